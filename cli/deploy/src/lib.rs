@@ -8,6 +8,7 @@
 //! | `project` | Reads the project's files on this machine | |
 //! | `cluster` | Connects to the hosts | |
 //! | [`protocol`] | Defines the requests to the agent, `cli_agent::host::projects`, and its responses | Yes |
+//! | [`listing`] | Merges the operator's changes into files that containers can write to | Yes |
 //! | [`release`] | Describes what a deployment has put on the hosts | Yes |
 //!
 //! A command records no progress. It inspects the hosts on every run, so repeating an interrupted command does only
@@ -22,10 +23,15 @@ mod cluster;
 mod commands;
 mod hash;
 pub mod image;
+pub mod listing;
 mod planning;
 mod project;
 pub mod protocol;
 pub mod release;
 mod session;
 
-pub use self::{args::Command, commands::run, project::holds_data};
+pub use self::{
+    args::Command,
+    commands::run,
+    project::{holds_data, paths::join, tree, volume_data},
+};

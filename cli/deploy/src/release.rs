@@ -3,7 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use overlay_api::services::deployment::Ledger;
 use serde::{Deserialize, Serialize};
+
+use crate::protocol::LivePath;
 
 /// The revision of the containers that `cli deploy` has not created.
 pub const ADOPTED: &str = "adopted";
@@ -18,6 +21,8 @@ pub struct History {
     pub(crate) previous: Option<Release>,
     /// Whether a later deployment has begun, and has neither completed nor been undone.
     pub(crate) is_unfinished: bool,
+    /// A copy of the store's ledger, in case the store is lost and returns from an older backup.
+    pub(crate) ledger: Ledger,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +43,9 @@ pub(crate) struct Service {
     /// The services whose namespaces or volumes this one joins.
     pub(crate) joins: BTreeSet<String>,
     pub(crate) mounts: Vec<Mount>,
+    /// The mounted copies of the operator's files. One that has been written to is also in `mounts`.
+    pub(crate) copies: Vec<Mount>,
+    pub(crate) followed: Vec<Followed>,
     /// The published ports, such as `80/tcp`.
     pub(crate) host_ports: BTreeSet<String>,
     pub(crate) container_name: Option<String>,
@@ -64,6 +72,17 @@ pub(crate) struct PinnedImage {
     pub(crate) tag: String,
     /// Whether the image came from an operator's Docker.
     pub(crate) was_copied: bool,
+}
+
+/// A path inside data that follows the operator's files.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Followed {
+    pub(crate) target: LivePath,
+    /// The path as the Compose file has it.
+    pub(crate) shown: String,
+    /// The copy with the operator's version.
+    pub(crate) copy: String,
+    pub(crate) is_empty: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,7 @@
 //! The part that `cli deploy` and `cli undeploy` share: they lock a project, inspect it, confirm a plan, and record
 //! the result.
 
-use std::{collections::BTreeSet, process::ExitCode};
+use std::{cell::RefCell, collections::BTreeSet, process::ExitCode};
 
 use anyhow::{Result, anyhow, ensure};
 use cli_common::{
@@ -14,14 +14,17 @@ use futures_util::future::join_all;
 use overlay_api::{
     containers::Name,
     dns::known::project_of,
-    services::{Registry, deployment::Deployment},
+    services::{
+        Registry,
+        deployment::{Deployment, Ledger},
+    },
 };
 
 use crate::{
     args::ChangeArgs,
     cluster::{Cluster, Host},
-    planning::{HostState, World, records},
-    protocol::{RegistryChange, Request, Survey, project_dir},
+    planning::{HostState, World, ledger, records},
+    protocol::{PROTOCOL, RegistryChange, Request, Survey, project_dir},
     release::{Data, History, Release, Service},
 };
 
@@ -60,6 +63,12 @@ pub(crate) fn require_whole_cluster(cluster: &Cluster) -> Result<(), Refusal> {
     for (host, why) in &cluster.down {
         problems.push(format!("{host}: {why}. To go on without this host, add --skip {host}"));
     }
+    for host in cluster.docker_hosts().filter(|host| host.facts.protocol < PROTOCOL) {
+        problems.push(format!(
+            "{}: its release of Weft cannot record where a project's data is: run `cli cluster upgrade`",
+            host.name()
+        ));
+    }
     if let Err(why) = &cluster.registry {
         problems.push(format!("the store cannot be read ({why}): see `cli cluster check`"));
     }
@@ -73,6 +82,11 @@ pub(crate) struct Session<'a> {
     pub(crate) project: Name,
     pub(crate) history: History,
     registry: Registry,
+    /// The store's record, as this command has last read or written it.
+    record: RefCell<Deployment>,
+    /// The ledger with the facts of all surveys, which may not be saved yet.
+    ledger: RefCell<Ledger>,
+    printed_notes: RefCell<BTreeSet<String>>,
 }
 
 impl<'a> Session<'a> {
@@ -94,21 +108,31 @@ impl<'a> Session<'a> {
         cluster.read_store().await?;
         let registry = cluster.registry.clone().map_err(|why| anyhow!("the store cannot be read: {why}"))?;
 
-        let generation = registry.deployments.get(&project).map_or(0, |record| record.generation);
+        let record = registry.deployments.get(&project).cloned().unwrap_or_default();
+        let generation = record.generation;
         let newest = copies
             .into_iter()
             .max_by_key(|copy| copy.generation)
             .filter(|copy| copy.generation >= generation);
         let history = newest.unwrap_or(History { generation, ..History::default() });
-        Ok(Self { cluster, screen, project, history, registry })
+
+        let ledger =
+            if history.ledger.version > record.ledger.version { &history.ledger } else { &record.ledger };
+        let ledger = ledger.clone().into();
+        Ok(Self {
+            cluster,
+            screen,
+            project,
+            history,
+            registry,
+            record: record.into(),
+            ledger,
+            printed_notes: RefCell::default(),
+        })
     }
 
     pub(crate) fn service_name(&self, service: &str) -> Result<Name> {
         Ok(format!("{service}.{}", self.project).parse()?)
-    }
-
-    pub(crate) fn record(&self) -> Deployment {
-        self.registry.deployments.get(&self.project).cloned().unwrap_or_default()
     }
 
     /// Returns whether the store gives the project's services their addresses.
@@ -128,8 +152,8 @@ impl<'a> Session<'a> {
         images: &BTreeSet<String>,
         data: &BTreeSet<String>,
     ) -> (World, Vec<anyhow::Error>) {
-        let record = self.record();
-        let mut data = data.clone();
+        let (record, ledger) = (self.record.borrow().clone(), self.ledger.borrow().clone());
+        let mut data = data | &ledger::names(&ledger);
         data.extend(record.services.values().flat_map(|service| service.data.iter().cloned()));
         data.extend(
             self.history
@@ -143,6 +167,7 @@ impl<'a> Session<'a> {
             project_dir: format!("{}/", project_dir(&self.project)),
             skipped: self.cluster.skipped.iter().cloned().collect(),
             record,
+            ledger,
             current: self.history.current.clone(),
             ..World::default()
         };
@@ -162,6 +187,10 @@ impl<'a> Session<'a> {
                 }
             }
         }
+
+        world.ignore_parents();
+        world.ledger = ledger::observe(&world);
+        self.ledger.replace(world.ledger.clone());
         (world, errors)
     }
 
@@ -202,15 +231,66 @@ impl<'a> Session<'a> {
         Ok(answer == Some(true))
     }
 
+    /// Prints those of the notes that the command has not printed yet.
     pub(crate) fn print_notes(&self, notes: &[String]) {
         for note in notes {
-            self.screen.print(&format!("Note: {note}."));
+            let is_new = self.printed_notes.borrow_mut().insert(note.clone());
+            if is_new {
+                self.screen.print(&format!("Note: {note}."));
+            }
         }
+    }
+
+    /// Records that these services of a release run, or are about to, and saves the ledger if it has changed.
+    pub(crate) async fn claim(
+        &self,
+        names: impl Iterator<Item = &String> + Clone,
+        release: &Release,
+        world: &World,
+    ) -> Result<()> {
+        let claimed = |world: &World| {
+            let mut ledger = self.ledger.borrow().clone();
+            for name in names.clone() {
+                ledger::claim(name, &release.services[name], world, &mut ledger);
+            }
+            ledger
+        };
+
+        // The copy that a service leaves behind may have changed since the survey, when its container was stopped.
+        let mut ledger = claimed(world);
+        let has_outdated_copy = ledger.data.values().any(|record| !record.outdated.is_empty());
+        if has_outdated_copy && ledger != *self.ledger.borrow() {
+            ledger = claimed(&self.survey(&BTreeSet::new(), &ledger::names(&ledger)).await?);
+        }
+
+        self.ledger.replace(ledger);
+        if *self.ledger.borrow() == self.record.borrow().ledger {
+            return Ok(());
+        }
+        let record = self.record.borrow().clone();
+        self.write_record(record, Vec::new()).await
+    }
+
+    /// Records that the images which have opened the data are now the current ones, except for these services.
+    pub(crate) fn settle(&self, untouched: &BTreeSet<String>) {
+        self.ledger.borrow_mut().upgraded.retain(|name| untouched.contains(name));
+    }
+
+    async fn write_record(&self, mut deployment: Deployment, removed: Vec<Name>) -> Result<()> {
+        self.ledger.borrow_mut().version += 1;
+        deployment.ledger.clone_from(&self.ledger.borrow());
+
+        let change =
+            RegistryChange::Record { project: self.project.clone(), deployment: deployment.clone(), removed };
+        self.cluster.change_registry(change).await?;
+        self.record.replace(deployment);
+        Ok(())
     }
 
     /// Writes the history to the hosts. One copy is enough, because the newest one counts.
     pub(crate) async fn save_history(&mut self) -> Result<()> {
         self.history.generation += 1;
+        self.history.ledger.clone_from(self.ledger.get_mut());
         let save = async |host: &Host| host.request::<()>(Request::SaveHistory(self.history.clone())).await;
         let results = join_all(self.cluster.docker_hosts().map(save)).await;
         results.into_iter().reduce(Result::or).unwrap_or(Ok(()))
@@ -270,10 +350,12 @@ impl<'a> Session<'a> {
         world: &World,
         removed: Vec<Name>,
     ) -> Result<()> {
-        let deployment = records::deployment(release, world, self.history.generation);
-        self.cluster
-            .change_registry(RegistryChange::Record { project: self.project.clone(), deployment, removed })
-            .await
+        self.write_record(records::deployment(release, world, self.history.generation), removed).await
+    }
+
+    /// Deletes the inputs of builds. A host that does not respond does that when its connection ends, or at the next lock.
+    pub(crate) async fn end_builds(&self) {
+        join_all(self.cluster.docker_hosts().map(|host| host.request::<()>(Request::EndBuilds))).await;
     }
 
     /// Ends all drains that this command has begun.
@@ -289,9 +371,16 @@ impl<'a> Session<'a> {
     pub(crate) async fn clean(&self, failed: Option<&Release>) {
         let services =
             self.history.services().chain(failed.into_iter().flat_map(|release| &release.services));
-        let keep: BTreeSet<_> =
-            services.map(|(name, service)| (name.clone(), service.revision.clone())).collect();
-        let clean = async |host: &Host| host.request::<()>(Request::Clean { keep: keep.clone() }).await;
+        let mut keep = BTreeSet::new();
+        let mut copies = ledger::names(&self.ledger.borrow());
+        for (name, service) in services {
+            keep.insert((name.clone(), service.revision.clone()));
+            copies.extend(service.followed.iter().map(|followed| followed.copy.clone()));
+        }
+
+        let clean = async |host: &Host| {
+            host.request::<()>(Request::Clean { keep: keep.clone(), copies: copies.clone() }).await
+        };
         for error in
             join_all(self.cluster.docker_hosts().map(clean)).await.into_iter().filter_map(Result::err)
         {
@@ -328,5 +417,6 @@ fn host_state(host: &Host, survey: Survey) -> HostState {
         data_root: docker.data_root,
         ssh: ssh_argument(&host.listed.ssh),
         uses_sudo: host.uses_sudo,
+        ..HostState::default()
     }
 }

@@ -107,8 +107,7 @@ fn fail_and_roll_back(site: &Site<'_>) -> Result<()> {
 fn move_to_web2(site: &Site<'_>) -> Result<()> {
     site.edit(FILE, "  db:\n", "  db:\n    x-hosts: [web2]\n")?;
     let refused = site.expect("cli deploy books --yes", 3, "its data is on web1")?;
-    let steps: Vec<&str> = refused.stdout.lines().filter(|line| line.starts_with("      ")).collect();
-    site.ok(&steps.join("\n"))?;
+    site.follow(&refused)?;
 
     let deploy =
         block("docs/guides/deployment.md#moving-a-service-with-data", 0)?.with("shop", "books")?.command()?;

@@ -5,6 +5,7 @@ mod behind_nat;
 mod data;
 mod operator;
 mod projects;
+mod restores;
 mod tutorial;
 mod updates;
 
@@ -79,6 +80,12 @@ impl<'f> Site<'f> {
             "`{command}` should say `{text}`: {output}"
         );
         Ok(output)
+    }
+
+    /// Runs the commands that a refusal has printed.
+    fn follow(&self, refusal: &Output) -> Result<()> {
+        let steps: Vec<&str> = refusal.stdout.lines().filter(|line| line.starts_with("      ")).collect();
+        self.ok(&steps.join("\n")).map(drop)
     }
 
     fn write(&self, path: &str, text: &str) -> Result<()> {

@@ -137,7 +137,11 @@ fn bad_input(site: &Site<'_>) -> Result<()> {
     for (service, why) in [
         ("[", "Compose rejects the project"),
         ("{image: busybox, env_file: missing.env}", "bad/missing.env"),
-        ("{image: busybox, volumes: ['./missing:/m:ro']}", "./missing does not exist on this machine"),
+        (
+            "{image: busybox, volumes: [{type: bind, source: ./missing, target: /m, read_only: true}]}",
+            "./missing does not exist on this machine",
+        ),
+        ("{image: 'busybox:${TAG}'}", "set TAG"),
         ("{image: busybox, x-hosts: [web9]}", "its x-hosts names web9"),
         ("{image: busybox, x-hosts: {a: b}}", "its x-hosts must be"),
         ("{image: '127.0.0.1:1/missing'}", "cannot pull 127.0.0.1:1/missing"),

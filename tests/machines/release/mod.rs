@@ -2,6 +2,7 @@
 //! roll it back, and install a cluster from the tarball.
 #![allow(clippy::print_stdout, reason = "the person who runs these tests reads the counts")]
 
+mod projects;
 mod rollback;
 mod traffic;
 

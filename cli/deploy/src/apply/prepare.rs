@@ -6,11 +6,13 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, Result};
 use cli_common::output::with_causes;
 
-use super::{images, uploads::upload_missing};
+use super::{
+    images,
+    uploads::{seed, upload_missing},
+};
 use crate::{
     cluster::Host,
-    image::pinned_tag,
-    planning::{Plan, World, data, steps},
+    planning::{Plan, World, records, steps},
     project::{self, Project, document},
     protocol::{Container, Definition, Request},
     release::{ADOPTED, Release},
@@ -25,27 +27,31 @@ pub(crate) async fn prepare(
 ) -> Result<()> {
     let starts = steps::starts(&plan.stages);
 
-    // The links come first, because another service's seed must not take the place of an adopted directory.
-    for &(name, host) in &starts {
-        let links = data::adopted_paths(name, &plan.release.services[name], &world.hosts[host], world);
-        for (path, target) in links {
-            session.cluster.host(host)?.request::<()>(Request::Link { path, target }).await?;
-        }
-    }
-
     for &(name, host) in &starts {
         let host = session.cluster.host(host)?;
         let draft = &project.services[name];
         let prepared = async {
             images::pin(session, host, draft, &plan.images[name], world).await?;
             session.screen.progress(&format!("{}: copying the files of {name}", host.name()));
-            upload_missing(host, &draft.uploads).await?;
+            upload_missing(host, &draft.files.copies).await?;
 
             let revision = plan.release.services[name].revision.clone();
             let definition = plan.definitions[name].clone();
             host.request::<()>(Request::Define { service: name.to_owned(), revision, definition }).await
         };
         prepared.await.with_context(|| format!("cannot prepare {name}"))?;
+    }
+
+    for (name, state) in &world.hosts {
+        // The links come first, because a seed must not take the place of an adopted directory.
+        let host = session.cluster.host(name)?;
+        for (path, target) in state.links.clone() {
+            host.request::<()>(Request::Link { path, target }).await?;
+        }
+
+        let starting = starts.iter().filter(|(_, host)| host == name);
+        let seeds = starting.flat_map(|(service, _)| project.services[*service].files.seeds.clone());
+        seed(host, &seeds.collect(), &state.survey).await?;
     }
     Ok(())
 }
@@ -60,7 +66,7 @@ pub(crate) async fn save_adopted(session: &Session<'_>, adopted: &Release, world
                 continue;
             };
 
-            if let Err(error) = save_definition(session, session.cluster.host(host)?, container).await {
+            if let Err(error) = save_definition(session.cluster.host(host)?, container).await {
                 session.screen.print(&format!(
                     "Note: {} cannot be restored if its successor fails, because its Compose files cannot be read: {}",
                     container.name,
@@ -72,15 +78,13 @@ pub(crate) async fn save_adopted(session: &Session<'_>, adopted: &Release, world
     Ok(())
 }
 
-async fn save_definition(session: &Session<'_>, host: &Host, container: &Container) -> Result<()> {
+async fn save_definition(host: &Host, container: &Container) -> Result<()> {
     let name = &container.service;
     let output: String = host.request(Request::ConfigOf { container: container.id.clone() }).await?;
     let resolved = document::parse(&output)?;
     resolved["services"].get(name).context("they no longer have this service")?;
 
-    // The image's name may mean a newer image by now.
-    let short_id: String = container.image_id.trim_start_matches("sha256:").chars().take(16).collect();
-    let tag = pinned_tag(session.project.as_str(), &container.image, &short_id);
+    let tag = records::adopted_tag(container);
     host.request::<bool>(Request::Tag { image: container.image_id.clone(), tag: tag.clone() }).await?;
 
     let mut document = document::extract(&resolved, name);

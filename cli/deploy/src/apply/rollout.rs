@@ -18,7 +18,7 @@ use super::readiness::{Expectation, Verdict, judge};
 use crate::{
     cluster::Host,
     planning::{
-        World,
+        World, ledger,
         steps::{Action, Stage, Step},
     },
     protocol::{Container, Hold, Launch, LogLine, RegistryChange, Request},
@@ -80,10 +80,13 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    /// Runs all stages, and stops at the first failure.
+    /// Runs all stages, and stops at the first failure. The place of a replica's data is recorded before it starts.
     pub(crate) async fn run(&mut self, stages: &'a [Stage]) -> Result<()> {
         for stage in stages {
             self.check_admitted().await?;
+
+            let starts = stage.iter().filter(|step| matches!(step.action, Action::Start { .. }));
+            self.session.claim(starts.map(|step| &step.service), self.release, self.world).await?;
             self.run_stage(stage).await?;
         }
         self.check_admitted().await
@@ -132,12 +135,13 @@ impl<'a> Rollout<'a> {
                 self.drain(host, drains.clone(), &step.service).await?;
                 self.session.screen.progress(&format!("{}: starting {}", step.host, step.service));
 
-                let revision = self.release.services[&step.service].revision.clone();
+                let service = &self.release.services[&step.service];
                 let request = Request::Start {
                     service: step.service.clone(),
-                    revision,
+                    revision: service.revision.clone(),
                     launch: launch.clone(),
                     hold: *hold,
+                    volumes: ledger::recorded_volumes(&step.service, service, &step.host, self.world),
                 };
                 let started: Vec<String> = host
                     .request(request)

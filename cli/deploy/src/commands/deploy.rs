@@ -4,7 +4,8 @@
 //! 2. After the confirmation, the hosts get the missing images. The plan is then computed again, because an image
 //!    can turn out to be unchanged, or to have volumes.
 //! 3. The hosts get the files and definitions, and the history is marked as unfinished.
-//! 4. The replicas are replaced. If one fails, the current release of the history is restored.
+//! 4. The replicas are replaced. If one fails, the current release of the history is restored, as far as
+//!    that is safe for the data.
 //! 5. The history and the store record the release.
 
 use std::{collections::BTreeSet, path::Path};
@@ -18,18 +19,18 @@ use cli_common::{
 use cli_install::cluster::{screen::Screen, transport::ssh::Ssh};
 use overlay_api::containers::{Health, Name};
 
+use super::restore::restore;
 use crate::{
     apply::{
-        images, prepare,
+        images,
+        merges::Merges,
+        prepare,
         rollout::{Rollout, Timing},
     },
     args::DeployArgs,
     cluster::{Cluster, Host},
-    planning::{
-        self, Options, Plan, World, describe, records,
-        steps::{self, Purpose},
-    },
-    project::{self, Compose, Project},
+    planning::{self, Options, Plan, World, adoption, describe, records, restore::Failed, steps},
+    project::{self, Compose, Project, Source},
     protocol::{Config, Request, Resolved, State},
     release::Release,
     session::{Refusal, Session, require_whole_cluster},
@@ -55,8 +56,8 @@ pub(super) async fn run(ssh: &Ssh, screen: &Screen, args: &DeployArgs) -> Result
     screen.progress("reading the project");
     let special_networks =
         cluster.docker_hosts().filter_map(Host::docker).flat_map(|docker| docker.special_networks.clone());
-    let project = project::load(resolver(&cluster)?, args, &special_networks.collect()).await?;
-    deploy(Session::lock(cluster, screen, project.name.clone()).await?, &project, args).await
+    let source = Source::read(resolver(&cluster)?, args, &special_networks.collect()).await?;
+    deploy(Session::lock(cluster, screen, source.name.clone()).await?, &source, args).await
 }
 
 /// Returns the host whose Compose resolves the project. It is always the same one, because the output of Compose
@@ -87,7 +88,7 @@ async fn rollback_project(cluster: &Cluster, args: &DeployArgs) -> Result<Name> 
     project::name(resolver(cluster)?, args).await
 }
 
-async fn deploy(mut session: Session<'_>, project: &Project, args: &DeployArgs) -> Result<Exit, Refusal> {
+async fn deploy(mut session: Session<'_>, source: &Source, args: &DeployArgs) -> Result<Exit, Refusal> {
     let mut options = Options {
         hosts: args.host.iter().map(|name| session.cluster.resolve(name)).collect::<Result<_>>()?,
         pulls: args.pull,
@@ -95,36 +96,42 @@ async fn deploy(mut session: Session<'_>, project: &Project, args: &DeployArgs) 
         accept_data: args.accept_data.iter().cloned().collect(),
         ..Options::default()
     };
-    let images: BTreeSet<String> = project.services.values().map(|draft| draft.image.clone()).collect();
-    let mounts = project.services.values().flat_map(|draft| &draft.service.mounts);
-    let data: BTreeSet<String> =
-        mounts.filter_map(|mount| mount.data.local_name()).map(str::to_owned).collect();
 
-    let (world, own_images) = tokio::join!(session.survey(&images, &data), images::find_own(project));
+    let mut data = source.possible_data();
+    let world = session.survey(&BTreeSet::new(), &data).await?;
+    let project = &project::load(source, &world.existing())?;
+    data.extend(adoption::old_paths(project, &world));
+
+    let (world, own_images) = tokio::join!(survey(&session, project, &data), images::find_own(project));
     let mut world = World { own_images, ..world? };
     if let Some(host) = options.hosts.iter().find(|host| !world.has_host(host)) {
         return Err(anyhow!("{host} has no Docker: install it, and run `cli cluster up`").into());
     }
 
     let mut plan = planning::plan(project, &world, &options).map_err(Refusal)?;
-    let notes = describe::notes(project, &plan, &world);
-    if plan.stages.is_empty() {
-        session.print_notes(&notes);
-        return Ok(finish_without_steps(&mut session, plan.release, &world).await);
-    }
-    session.check_hosts(steps::starts(&plan.stages).into_iter().map(|(_, host)| host))?;
-    if !session.confirm(&args.change, &describe::describe(&plan, &world, Some(project)), &notes)? {
+    let merges = Merges::new(&plan.release, Some(project), &world)?;
+    if !confirm(&session, &plan, &merges, &world, Some(project), args).await? {
         return Ok(Exit::Unchanged);
     }
 
-    // The hosts may also have changed while the prompt was waiting.
-    options.fetched = images::fetch_missing(&session, project, &plan, &world, args.pull).await?;
-    world = World { own_images: world.own_images, ..session.survey(&images, &data).await? };
-    plan = planning::plan(project, &world, &options).map_err(Refusal)?;
-    if plan.stages.is_empty() {
-        return Ok(finish_without_steps(&mut session, plan.release, &world).await);
+    if !plan.stages.is_empty() {
+        let prepared = async {
+            // The hosts may also have changed while the prompt was waiting.
+            options.fetched = images::fetch_missing(&session, project, &plan, &world, args.pull).await?;
+            world = World { own_images: world.own_images.clone(), ..survey(&session, project, &data).await? };
+            plan = planning::plan(project, &world, &options).map_err(Refusal)?;
+            session.print_notes(&describe::notes(project, &plan, &world));
+            Ok::<_, Refusal>(prepare::prepare(&session, project, &plan, &world).await?)
+        };
+        let prepared = prepared.await;
+        session.end_builds().await;
+        prepared?;
     }
-    prepare::prepare(&session, project, &plan, &world).await?;
+
+    merges.prepare(&session).await?;
+    if plan.stages.is_empty() {
+        return Ok(finish_without_steps(&mut session, plan.release, &merges, &world).await);
+    }
 
     if session.history.current.is_none()
         && let Some(adopted) = records::adopted(&world, &plan.release, &project.disabled)
@@ -133,7 +140,49 @@ async fn deploy(mut session: Session<'_>, project: &Project, args: &DeployArgs) 
         session.history.current = Some(adopted);
     }
     session.history.is_unfinished = true;
-    roll_out(session, plan, &world, args).await
+    roll_out(session, plan, &merges, &world, args).await
+}
+
+/// Inspects the project, and looks for its images, for its data, and for these further paths.
+async fn survey(session: &Session<'_>, project: &Project, paths: &BTreeSet<String>) -> Result<World> {
+    let images: BTreeSet<String> = project.services.values().map(|draft| draft.image.clone()).collect();
+    let mounts = project.services.values().flat_map(|draft| &draft.service.mounts);
+    let mut data: BTreeSet<String> =
+        mounts.filter_map(|mount| mount.data.local_name()).map(str::to_owned).collect();
+    data.extend(paths.iter().chain(project.writable.keys()).cloned());
+
+    let mut world = World { disabled: project.disabled.clone(), ..session.survey(&images, &data).await? };
+    adoption::assume_links(project, &mut world);
+    Ok(world)
+}
+
+/// Shows the plan, and asks for confirmation if it changes anything. A rollback has no `project`.
+async fn confirm(
+    session: &Session<'_>,
+    plan: &Plan,
+    merges: &Merges,
+    world: &World,
+    project: Option<&Project>,
+    args: &DeployArgs,
+) -> Result<bool, Refusal> {
+    let preview = merges.preview(session, world, &args.accept_data.iter().cloned().collect()).await?;
+    if !preview.problems.is_empty() {
+        return Err(Refusal(preview.problems));
+    }
+
+    let mut notes = match project {
+        Some(project) => describe::notes(project, plan, world),
+        None => describe::rollback_notes(plan, world),
+    };
+    notes.extend(preview.notes);
+    if plan.stages.is_empty() && preview.lines.is_empty() {
+        session.print_notes(&notes);
+        return Ok(true);
+    }
+
+    session.check_hosts(steps::starts(&plan.stages).into_iter().map(|(_, host)| host))?;
+    let text = preview.lines + &describe::describe(plan, world, project);
+    Ok(session.confirm(&args.change, &text, &notes)?)
 }
 
 async fn roll_back(mut session: Session<'_>, args: &DeployArgs) -> Result<Exit, Refusal> {
@@ -147,20 +196,20 @@ async fn roll_back(mut session: Session<'_>, args: &DeployArgs) -> Result<Exit, 
     let world = session.survey(&BTreeSet::new(), &BTreeSet::new()).await?;
     let plan = planning::plan_rollback(target, &world, &args.accept_data.iter().cloned().collect())
         .map_err(Refusal)?;
-    if plan.stages.is_empty() {
-        return Ok(finish_without_steps(&mut session, plan.release, &world).await);
-    }
-
-    session.check_hosts(steps::starts(&plan.stages).into_iter().map(|(_, host)| host))?;
-    if !session.confirm(&args.change, &describe::describe(&plan, &world, None), &[])? {
+    let merges = Merges::new(&plan.release, None, &world)?;
+    if !confirm(&session, &plan, &merges, &world, None, args).await? {
         return Ok(Exit::Unchanged);
     }
-    roll_out(session, plan, &world, args).await
+    if plan.stages.is_empty() {
+        return Ok(finish_without_steps(&mut session, plan.release, &merges, &world).await);
+    }
+    roll_out(session, plan, &merges, &world, args).await
 }
 
 async fn roll_out(
     mut session: Session<'_>,
     plan: Plan,
+    merges: &Merges,
     world: &World,
     args: &DeployArgs,
 ) -> Result<Exit, Refusal> {
@@ -173,23 +222,21 @@ async fn roll_out(
     let timing = Timing { port_timeout: args.port_timeout, drain_wait: args.drain_wait };
     let model = if args.rollback { Some(&plan.release) } else { session.history.current.as_ref() };
     let mut rollout = Rollout::new(&session, &plan.release, model, world, timing);
-    let result = rollout.run(&plan.stages).await;
+    let result = match merges.apply(&session).await {
+        Ok(()) => rollout.run(&plan.stages).await,
+        Err(error) => Err(error),
+    };
     let Rollout { touched, completed, .. } = rollout;
 
     if let Err(error) = result {
         session.screen.fail(&with_causes(&error));
-        match restore(&mut session, touched, timing).await {
-            Ok(outcome) => {
-session.clean(Some(&plan.release)).await;
-session.screen.print(outcome);
-}
-            Err(error) => session.screen.print(&format!(
-                "The previous release is not completely restored: {}\n`cli ps {1}` shows what runs. When the cause is \
-                 fixed, deploy again, or run `cli deploy --rollback {1}`.",
-                with_causes(&error),
-                session.project
-            )),
-        }
+        let accepted = args.accept_data.iter().cloned().collect();
+        restore(
+            &mut session,
+            Failed { release: &plan.release, touched: &touched, accepted: &accepted },
+            timing,
+        )
+        .await;
         return Ok(Exit::Failure);
     }
 
@@ -199,7 +246,11 @@ session.screen.print(outcome);
     }
     let finished = async {
         session.end_drains().await?;
-        let world = session.survey(&BTreeSet::new(), &BTreeSet::new()).await?;
+        let world = World {
+            disabled: world.disabled.clone(),
+            ..session.survey(&BTreeSet::new(), &BTreeSet::new()).await?
+        };
+        claim_all(&session, &release, &world).await?;
         record(&mut session, release, &world).await?;
         anyhow::Ok(world)
     };
@@ -209,67 +260,38 @@ session.screen.print(outcome);
     })
 }
 
-/// Returns the services that the failed command has touched to the current release. Returns a sentence on the outcome.
-async fn restore(
+/// Ends a command whose containers are all as they should be. An interrupted command may not have recorded that.
+async fn finish_without_steps(
     session: &mut Session<'_>,
-    mut touched: BTreeSet<String>,
-    timing: Timing,
-) -> Result<&'static str> {
-    let release = session.history.current.clone().unwrap_or_default();
-    let (world, mut errors) = session.survey_responding(&BTreeSet::new(), &BTreeSet::new()).await;
-
-    // An interrupted command may have changed further services.
-    for (_, container) in world.containers() {
-        let current = release.services.get(&container.service);
-        if current.is_some_and(|current| current.revision != container.revision) {
-            touched.insert(container.service.clone());
-        }
+    release: Release,
+    merges: &Merges,
+    world: &World,
+) -> Exit {
+    if let Err(error) = merges.apply(session).await {
+        session.screen.fail(&with_causes(&error));
+        return Exit::Failure;
     }
 
-    let stages = steps::compute(&release, &world, Purpose::Restore { touched: &touched });
-    let mut rollout = Rollout::new(session, &release, Some(&release), &world, timing);
-    let mut failed = BTreeSet::new();
-    for stage in &stages {
-        // The new replicas of a service are better than none, but the other services can still be restored.
-        if stage.iter().all(|step| failed.contains(&step.service)) {
-            continue;
+    let is_current = session.history.current.as_ref().is_some_and(|current| current.is_equivalent(&release));
+    let recorded = async {
+        claim_all(session, &release, world).await?;
+        if !is_current || session.history.is_unfinished || session.is_store_outdated(&release, world) {
+            session.add_addresses(&release, world).await?;
+            record(session, release, world).await?;
         }
-        if let Err(error) = rollout.run_stage(stage).await {
-            failed.extend(stage.iter().map(|step| &step.service));
-            errors.push(error);
-        }
+        anyhow::Ok(())
+    };
+    match recorded.await {
+        Ok(()) => report(session, world, "is up to date"),
+        Err(error) => not_recorded(session, &error),
     }
-
-    errors.extend(session.end_drains().await.err());
-    if !errors.is_empty() {
-        return Err(errors.swap_remove(0));
-    }
-
-    let world = session.survey(&BTreeSet::new(), &BTreeSet::new()).await?;
-    session.activate_instances(&release, &world).await?;
-    session.history.is_unfinished = false;
-    session.save_history().await?;
-
-    Ok(if release.services.is_empty() {
-        "The deployment has failed, and its containers are removed. Its volumes are kept."
-    } else {
-        "The deployment has failed, and the previous release is restored."
-    })
 }
 
-/// Ends a command whose containers are all as they should be. An interrupted command may not have recorded that.
-async fn finish_without_steps(session: &mut Session<'_>, release: Release, world: &World) -> Exit {
-    let is_current = session.history.current.as_ref().is_some_and(|current| current.is_equivalent(&release));
-    if !is_current || session.history.is_unfinished || session.is_store_outdated(&release, world) {
-        let recorded = async {
-            session.add_addresses(&release, world).await?;
-            record(session, release, world).await
-        };
-        if let Err(error) = recorded.await {
-            return not_recorded(session, &error);
-        }
-    }
-    report(session, world, "is up to date")
+/// Records the data of a release that runs. A service can also give up a host without starting a replica.
+async fn claim_all(session: &Session<'_>, release: &Release, world: &World) -> Result<()> {
+    session
+        .claim(release.services.keys().filter(|name| !world.disabled.contains(*name)), release, world)
+        .await
 }
 
 /// Makes `release` the current one.
@@ -288,6 +310,7 @@ async fn record(session: &mut Session<'_>, mut release: Release, world: &World) 
     let removed: BTreeSet<&String> = known.filter(|name| !release.services.contains_key(*name)).collect();
     let removed = removed.into_iter().map(|name| session.service_name(name)).collect::<Result<_>>()?;
 
+    session.settle(&world.disabled);
     session.history.complete(release.clone());
     session.save_history().await?;
     session.save_record(&release, world, removed).await?;

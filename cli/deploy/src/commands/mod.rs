@@ -5,6 +5,7 @@ mod exec;
 mod logs;
 mod ps;
 mod replicas;
+mod restore;
 mod undeploy;
 
 use std::process::ExitCode;

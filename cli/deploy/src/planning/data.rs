@@ -1,4 +1,4 @@
-//! Refuses a release in which a service would start without its data.
+//! Refuses a release in which a service would start without its current data, according to the [`ledger`].
 //!
 //! | The release | Example |
 //! |---|---|
@@ -7,86 +7,91 @@
 //! | Mounts something new in place of existing data | A renamed volume, or a renamed service with an anonymous one |
 //! | No longer mounts existing data | A deleted line, or a new copy of a file that the service has written to |
 //!
-//! `--accept-data` overrides each of them.
+//! `--accept-data` overrides each of them, except a move to a copy that is known to be outdated.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use cli_common::{output::shell_word, section::english_list};
+use cli_common::section::english_list;
 
-use super::{HostState, Problems, World, groups};
+use super::{
+    HostState, Problems, World,
+    groups::{self, is_within},
+    ledger::{self, Presence},
+    shell,
+};
 use crate::{
-    protocol::Container,
+    protocol::{Container, is_copy},
     release::{ADOPTED, Data, Mount, Release, Service},
 };
 
-/// Returns the hosts that have the service's current data. They may have left the cluster.
-pub(super) fn homes(name: &str, service: &Service, world: &World) -> BTreeSet<String> {
-    if let Some(recorded) = world.record.services.get(name).filter(|recorded| !recorded.data_hosts.is_empty())
-    {
-        // After `cli undeploy`, the operator may have deleted the volumes in order to start afresh.
-        let has_data = |host: &String| {
-            world.hosts.get(host).is_none_or(|state| !state.survey.data.is_disjoint(&recorded.data))
-        };
-        if !recorded.replicas.is_empty() || recorded.data_hosts.iter().any(has_data) {
-            return recorded.data_hosts.clone();
+/// Returns the hosts that have each part of a service's current data. They may have left the cluster.
+pub(super) fn homes(name: &str, service: &Service, world: &World) -> Vec<BTreeSet<String>> {
+    let seen = ledger::seen_by(name, service, world);
+    let mut homes: Vec<BTreeSet<String>> = Vec::new();
+    for (key, record) in &world.ledger.data {
+        // The service may mount something else in the data's place, or know it by the path of an adopted container.
+        let targets = record.writers.get(name);
+        let has_successor =
+            targets.is_some_and(|targets| service.mounts.iter().any(|mount| targets.contains(&mount.target)));
+        if seen.contains_key(key.as_str()) || has_successor {
+            homes.push(record.current.keys().cloned().collect());
         }
     }
 
-    let writes = |container: &Container| container.mounts.iter().any(|mount| mount.is_writable);
-    if !service.is_job && world.replicas(name).any(|(_, container)| writes(container)) {
+    if homes.is_empty() {
+        homes.push(unrecorded_homes(name, service, world));
+    }
+    homes.retain(|hosts| !hosts.is_empty());
+    homes
+}
+
+/// Looks for data on which no deployment has run yet, because it is adopted or restored from a backup.
+fn unrecorded_homes(name: &str, service: &Service, world: &World) -> BTreeSet<String> {
+    let is_adopted_writer =
+        |container: &Container| container.revision == ADOPTED && container.has_opened_data();
+    if service.has_local_data()
+        && !service.is_job
+        && world.replicas(name).any(|(_, container)| is_adopted_writer(container))
+    {
         return world.hosts_with_containers(name);
     }
 
-    // A path outside the project's directory may exist on any host, for other reasons.
-    let is_projects = |data: &&str| !data.starts_with('/') || data.starts_with(&world.project_dir);
-    let names: Vec<&str> = service.written_data().filter_map(Data::local_name).filter(is_projects).collect();
+    let has_data = |host: &HostState, mount: &Mount| {
+        let Some(data) = mount.data.local_name().filter(|data| host.survey.data.contains(*data)) else {
+            return false;
+        };
+        // A path outside the project's directory may exist on any host, for other reasons.
+        let is_projects = !data.starts_with('/') || data.starts_with(&world.project_dir);
+        let is_linked = host.links.keys().chain(host.survey.links.keys()).any(|link| is_within(data, link));
+        mount.is_writable && is_projects || is_linked && world.replicas(name).next().is_none()
+    };
     let with_data =
-        world.hosts.iter().filter(|(_, host)| names.iter().any(|name| host.survey.data.contains(*name)));
+        world.hosts.iter().filter(|(_, host)| service.mounts.iter().any(|mount| has_data(host, mount)));
     with_data.map(|(host, _)| host.clone()).collect()
 }
 
-/// Returns the directories of containers that were started by hand, by the paths at which the service expects them on
-/// this host. The host links the latter to the former.
-pub(crate) fn adopted_paths(
-    name: &str,
-    service: &Service,
-    host: &HostState,
+pub(super) fn check(
+    release: &Release,
     world: &World,
-) -> BTreeMap<String, String> {
-    let mut links = BTreeMap::new();
-    for mount in &service.mounts {
-        let Data::Path(path) = &mount.data else { continue };
-        if !path.starts_with(&world.project_dir) || host.survey.data.contains(path) {
-            continue;
-        }
-
-        let adopted = host.replicas(name).filter(|container| container.revision == ADOPTED);
-        let old = adopted.flat_map(|container| &container.mounts).find(|old| old.target == mount.target);
-        if let Some(Mount { data: Data::Path(source), .. }) = old {
-            links.insert(path.clone(), source.clone());
-        }
-    }
-    links
-}
-
-pub(super) fn check(release: &Release, world: &World, accepted: &BTreeSet<String>) -> Problems {
+    accepted: &BTreeSet<String>,
+    is_rollback: bool,
+) -> Problems {
     let services = &release.services;
     let are_related = |one: &str, other: &str| groups::shares_data(&services[one], &services[other]);
 
     let mut problems = Problems::new();
     for group in groups::connected(services.keys().map(String::as_str), are_related) {
-        if group.iter().any(|name| accepted.contains(*name)) {
-            continue;
-        }
+        let is_accepted = group.iter().any(|name| accepted.contains(*name));
+        let mut names: Vec<&str> =
+            group.iter().copied().filter(|name| services[*name].total_replicas() > 0).collect();
+        // A refusal names the database rather than its backup job.
+        names.sort_by_key(|name| !services[*name].has_local_data());
 
-        let mut checks =
-            group.iter().map(|name| Check { name, service: &services[*name], group: &group, release, world });
-        let problem = checks.find_map(|check| {
-            let why = check.new_host().or_else(|| check.lost_data());
-            let why = why.or_else(|| check.replaced_mount()).or_else(|| check.dropped_mount())?;
-            Some(format!("{}: {why}", check.name))
-        });
-        problems.extend(problem);
+        problems.extend(names.into_iter().find_map(|name| {
+            let check = Check { name, service: &services[name], group: &group, release, world, is_rollback };
+            let why = if is_accepted { check.outdated_move() } else { check.any_problem() };
+            Some(format!("{name}: {}", why?))
+        }));
     }
     problems
 }
@@ -98,9 +103,18 @@ struct Check<'a> {
     group: &'a BTreeSet<&'a str>,
     release: &'a Release,
     world: &'a World,
+    is_rollback: bool,
 }
 
 impl Check<'_> {
+    fn any_problem(&self) -> Option<String> {
+        let homes = homes(self.name, self.service, self.world);
+        self.started_elsewhere(&homes)
+            .or_else(|| homes.iter().find_map(|homes| self.new_host(homes)))
+            .or_else(|| self.lost_data())
+            .or_else(|| self.changed_mount())
+    }
+
     fn flag(&self) -> String {
         format!("--accept-data {}", self.name)
     }
@@ -110,223 +124,258 @@ impl Check<'_> {
         self.world.hosts.iter().filter(|(host, _)| self.service.replicas.contains_key(*host))
     }
 
-    fn new_host(&self) -> Option<String> {
-        if !self.service.has_local_data() {
+    /// The ledger cannot know what someone has done with Compose since the service was removed.
+    fn started_elsewhere(&self, homes: &[BTreeSet<String>]) -> Option<String> {
+        let homes = homes.first()?;
+        let replicas = || self.world.replicas(self.name);
+        if replicas().any(|(host, _)| homes.contains(host)) {
             return None;
         }
 
-        let homes = homes(self.name, self.service, self.world);
-        let (target, state) = self.wanted_hosts().find(|(host, _)| !homes.contains(*host))?;
-        let abandoned: Vec<&String> =
-            homes.iter().filter(|home| !self.service.replicas.contains_key(*home)).collect();
-
-        // An interrupted first deployment has created the data on only some of its hosts.
-        let is_established = self.world.record.services.contains_key(self.name)
-            || self.world.replicas(self.name).any(|(_, container)| container.revision == ADOPTED);
-        if homes.is_empty() || abandoned.is_empty() && !is_established {
-            return None;
-        }
-
-        let (homes, flag) = (english_list(&homes), self.flag());
-        let Some(source) = abandoned.first() else {
-            return Some(format!(
-                "its data is on {homes}, and a replica on {target} would not have it. Weft does not replicate volumes. \
-                 If the service does that itself, or needs no data, add {flag}"
-            ));
-        };
-        let Some(source_state) = self.world.hosts.get(*source) else {
-            let state =
-                if self.world.skipped.contains(*source) { "is skipped" } else { "has left the cluster" };
-            return Some(format!(
-                "its data is on {source}, which {state}. Restore the data on {target} from a backup, and add {flag}"
-            ));
-        };
-
-        if self.service.written_data().all(|data| data.local_name().is_none()) {
-            return Some(format!(
-                "its data is in an anonymous volume on {source}, which cannot move. Add {flag} to start without it on \
-                 {target}, and give the service a named volume"
-            ));
-        }
-
-        let steps = self.moving_steps(source_state, state).join(" &&\n      ");
+        let (host, _) =
+            replicas().find(|(_, container)| container.revision == ADOPTED && container.has_opened_data())?;
         Some(format!(
-            "its data is on {source}, so it cannot simply start on {target}. To move the data, run this in bash:\n      \
-             set -o pipefail\n      {steps}\n    Then repeat this command with {flag}. The old copy stays on {source}"
+            "its data was on {}, but it has been started by hand on {host}. Set its x-hosts to the host whose data \
+             is current, and add {}",
+            english_list(homes),
+            self.flag()
         ))
     }
 
-    /// Returns the commands that stop the group on `source`, and copy its data to `target`.
-    fn moving_steps(&self, source: &HostState, target: &HostState) -> Vec<String> {
-        // The data's present users may have other names than the services of the release.
-        let uses_data = |container: &&Container| {
-            let mut services = self.group.iter().map(|name| &self.release.services[*name]);
-            self.group.contains(container.service.as_str())
-                || services.any(|service| groups::uses_data_of(container, service))
-        };
-        let containers: Vec<&Container> = source.survey.containers.iter().filter(uses_data).collect();
+    fn new_host(&self, homes: &BTreeSet<String>) -> Option<String> {
+        let (target, state) = self.wanted_hosts().find(|(host, _)| !homes.contains(*host))?;
+        let abandoned = homes.iter().find(|home| !self.service.replicas.contains_key(*home));
 
-        let mut steps = Vec::new();
-        if !containers.is_empty() {
-            let names = containers.iter().map(|container| container.name.as_str());
-            // Without the first command, a reboot would start the old container again.
-            steps.push(remote(source, ["docker", "update", "--restart=no"].into_iter().chain(names.clone())));
-            steps.push(remote(source, ["docker", "stop"].into_iter().chain(names)));
+        // An interrupted first deployment has seeded the data on only some of its hosts.
+        let is_established = !ledger::seen_by(self.name, self.service, self.world).is_empty()
+            || self.world.replicas(self.name).next().is_some();
+        if abandoned.is_none() && !is_established {
+            return None;
         }
 
-        let written: BTreeSet<&Data> =
-            self.group.iter().flat_map(|name| self.release.services[*name].written_data()).collect();
-        for data in written {
-            let Some(name) = data.local_name().filter(|name| source.survey.data.contains(*name)) else {
-                continue;
-            };
-            let is_volume = matches!(data, Data::Volume(_));
-            let path = |host: &HostState| {
-                if is_volume { format!("{}/volumes/{name}/_data", host.data_root) } else { name.to_owned() }
-            };
-            let (from, to) = (path(source), path(target));
-            let (from_dir, from_name) = from.rsplit_once('/').unwrap_or_default();
-            let to_dir = to.rsplit_once('/').unwrap_or_default().0;
-
-            steps.push(remote(
-                target,
-                if is_volume {
-                    ["docker", "volume", "create", name].to_vec()
-                } else {
-                    ["mkdir", "-p", to_dir].to_vec()
-                },
+        let (homes, flag) = (english_list(homes), self.flag());
+        let Some(source) = abandoned else {
+            return Some(format!(
+                "its data is on {homes}, and a replica on {target} would not have it. Weft does not replicate \
+                 volumes. If the service does that itself, or needs no data, add {flag}"
             ));
-            if target.survey.data.contains(name) {
-                // Files of an outdated copy must not mix with the current ones.
-                steps.push(remote(target, ["mv", "--backup=numbered", "-T", &to, &format!("{to}.old")]));
-            }
+        };
+        let Some(source_state) = self.world.hosts.get(source) else {
+            let state =
+                if self.world.skipped.contains(source) { "is skipped" } else { "has left the cluster" };
+            return Some(format!(
+                "its data is on {source}, which {state}. Restore the data on {target} from a backup, and \
+                 add {flag}"
+            ));
+        };
 
-            // The trailing dot makes tar follow the link to an adopted directory.
-            let member = if is_volume || !self.is_file(data) {
-                format!("{from_name}/.")
-            } else {
-                from_name.to_owned()
-            };
-            let pack = remote(source, ["tar", "-C", from_dir, "--numeric-owner", "-cf", "-", &member]);
-            let unpack = remote(target, ["tar", "-C", to_dir, "--numeric-owner", "-xpf", "-"]);
-            steps.push(format!("{pack} | {unpack}"));
+        if self.service.mounts.iter().all(|mount| mount.data.local_name().is_none()) {
+            return Some(format!(
+                "its data is in an anonymous volume on {source}, which cannot move. Add {flag} to start \
+                 without it on {target}, and give the service a named volume"
+            ));
         }
-        steps
+
+        let mut written = self.services().flat_map(Service::written_data);
+        let remains = if written.any(|data| *data == Data::Anonymous) {
+            ", and so do the anonymous volumes, which start empty"
+        } else {
+            ""
+        };
+        Some(format!(
+            "its data is on {source}, so it cannot simply start on {target}. To move the data, run this in \
+             bash:{}Then repeat this command with {flag}. The old copy stays on {source}{remains}",
+            self.moving_script(source_state, state)
+        ))
     }
 
-    fn is_file(&self, data: &Data) -> bool {
-        data.local_name()
-            .is_some_and(|name| self.world.hosts.values().any(|host| host.survey.files.contains(name)))
-    }
-
-    fn lost_data(&self) -> Option<String> {
-        let recorded = self.world.record.services.get(self.name)?;
-        for (host, state) in self.wanted_hosts() {
-            if !recorded.data_hosts.contains(host)
-                || recorded.replicas.get(host).is_none_or(|count| *count == 0)
-            {
+    /// An outdated copy is acceptable only if the current one is out of reach.
+    fn outdated_move(&self) -> Option<String> {
+        for (key, record) in ledger::seen_by(self.name, self.service, self.world) {
+            let is_outdated = |host: &str, state: &HostState| {
+                // Only the operator knows which is newer, the recorded copy or that of a container started by hand.
+                let is_adopted = state.replicas(self.name).any(|container| container.revision == ADOPTED);
+                !is_adopted && ledger::is_outdated(key, record, host, self.world)
+            };
+            let Some((target, state)) = self.wanted_hosts().find(|(host, state)| is_outdated(host, state))
+            else {
                 continue;
-            }
+            };
 
-            for data in self.service.written_data() {
-                let lost = match data.local_name() {
-                    Some(name) if recorded.data.contains(name) && !state.survey.data.contains(name) => name,
-                    None if *data == Data::Anonymous
-                        && recorded.data.is_empty()
-                        && state.replicas(self.name).next().is_none() =>
-                    {
-                        "its container and anonymous volume"
-                    }
-                    _ => continue,
-                };
-                return Some(format!(
-                    "{host} no longer has {lost}. Restore the data from a backup, or add {} to start without it",
-                    self.flag()
-                ));
-            }
+            let is_abandoned = |host: &String| {
+                record.current.contains_key(host) && !self.service.replicas.contains_key(host)
+            };
+            let mut sources = self.world.hosts.iter().filter(|(host, _)| is_abandoned(host));
+            let Some((source, source_state)) = sources.find(|(_, state)| state.survey.data.contains(key))
+            else {
+                continue;
+            };
+            return Some(format!(
+                "the copy of {key} on {target} is outdated, because the data has been in use on {source} since. \
+                 To copy it again, run this in bash:{}Then repeat this command with {}",
+                self.moving_script(source_state, state),
+                self.flag()
+            ));
         }
         None
     }
 
-    /// Returns the mounts with data that the service takes over on a host. A new service may be a renamed one.
-    fn old_mounts<'h>(&self, host: &'h HostState) -> Vec<&'h Mount> {
-        let is_new = self.world.replicas(self.name).next().is_none();
-        let is_predecessor = |container: &&Container| {
-            container.service == self.name
-                || is_new && !self.release.services.contains_key(&container.service)
-        };
-        let mounts =
-            host.survey.containers.iter().filter(is_predecessor).flat_map(|container| &container.mounts);
-        mounts.filter(|mount| mount.is_writable).collect()
+    fn services(&self) -> impl Iterator<Item = &Service> {
+        self.group.iter().map(|name| &self.release.services[*name])
     }
 
-    fn replaced_mount(&self) -> Option<String> {
-        if self.service.is_job {
-            return None;
+    /// Returns the commands that stop the data's users on `source`, and copy it to `target`.
+    fn moving_script(&self, source: &HostState, target: &HostState) -> String {
+        let mut names: BTreeSet<&str> =
+            self.services().flat_map(Service::written_data).filter_map(Data::local_name).collect();
+        for name in self.group {
+            names.extend(ledger::seen_by(name, &self.release.services[*name], self.world).into_keys());
         }
+        let links = source.links.keys().filter(|link| names.iter().any(|name| is_within(name, link)));
+        let links: Vec<&str> = links.map(String::as_str).collect();
+        names.extend(links);
+        names.retain(|name| source.survey.data.contains(*name));
 
-        for (host, state) in &self.world.hosts {
-            let adopted = adopted_paths(self.name, self.service, state, self.world);
-            let is_recreated =
-                self.service.replicas.contains_key(host) && state.replicas(self.name).next().is_some();
+        // The data's present users may have other names than the services of the release.
+        let uses_data = |container: &&Container| {
+            let mut mounted = container.mounts.iter().filter_map(|mount| mount.data.local_name());
+            self.group.contains(container.service.as_str())
+                || container.borrows_data
+                || mounted.any(|own| names.iter().any(|name| is_within(own, name)))
+        };
+        let mut steps = shell::stop(source, source.survey.containers.iter().filter(uses_data));
 
-            for old in self.old_mounts(state) {
-                let Some(new) = self.service.mounts.iter().find(|new| new.target == old.target) else {
-                    continue;
-                };
-                let is_kept = match new.data.local_name() {
-                    Some(name) => state.survey.data.contains(name) || adopted.contains_key(name),
-                    None => new.data != Data::Anonymous || old.data == Data::Anonymous && is_recreated,
-                };
-                // Removing one of several replicas with their own data is what the operator has asked for.
-                let is_scaled_in =
-                    state.replicas(self.name).next().is_some() && !self.service.replicas.contains_key(host);
+        for name in &names {
+            if !names.iter().any(|outer| outer != name && is_within(name, outer)) {
+                steps.extend(shell::copy(name, source, target));
+            }
+        }
+        shell::script(&steps)
+    }
 
-                if !is_kept && !is_scaled_in {
+    fn lost_data(&self) -> Option<String> {
+        let flag = self.flag();
+        for (key, record) in ledger::seen_by(self.name, self.service, self.world) {
+            let shown = if ledger::data_of(key) == Data::Anonymous { "its anonymous volume" } else { key };
+            for (host, state) in self.wanted_hosts() {
+                if ledger::is_outdated(key, record, host, self.world) {
                     return Some(format!(
-                        "{} would be the empty {} instead of {} on {host}, which has its data. Copy the data, or undo \
-                         the change, or add {} to start without it",
-                        new.target,
-                        new.data.local_name().unwrap_or("anonymous volume of a new container"),
-                        old.data.local_name().unwrap_or("an anonymous volume"),
-                        self.flag()
+                        "{host} has only an outdated copy of {shown}. Delete it, or add {flag} to start with it"
                     ));
+                }
+
+                let Some(Some(identity)) = record.current.get(host) else { continue };
+                match ledger::presence(key, identity, state, &self.world.ledger) {
+                    Presence::Intact => {}
+                    Presence::Missing => {
+                        return Some(format!(
+                            "{host} no longer has {shown}. Restore the data from a backup, and add {flag}. \
+                             Without a backup, that option starts the service without the data"
+                        ));
+                    }
+                    Presence::Recreated => {
+                        return Some(format!(
+                            "{shown} on {host} has been created anew since the last deployment, so it may be \
+                             empty or outdated. If it has the right data, add {flag}"
+                        ));
+                    }
                 }
             }
         }
         None
     }
 
-    fn dropped_mount(&self) -> Option<String> {
+    /// Returns the mounts with data that the service takes over on a host. A new service may be a renamed one.
+    fn old_mounts(&self, host: &str, state: &HostState) -> Vec<OldMount> {
+        let recorded = ledger::written_by(self.name, host, self.world);
+        let is_new = self.world.replicas(self.name).next().is_none() && recorded.is_empty();
+        let mut mounts: Vec<OldMount> =
+            recorded.into_iter().map(|mount| OldMount { mount, is_own: true, is_adopted: false }).collect();
+
+        for container in &state.survey.containers {
+            let is_own = container.service == self.name;
+            let is_predecessor = is_new
+                && !self.release.services.contains_key(&container.service)
+                && !self.world.disabled.contains(&container.service);
+            if is_predecessor || is_own && container.revision != self.service.revision {
+                let written = container.mounts.iter().filter(|mount| mount.is_writable).cloned();
+                mounts.extend(written.map(|mount| OldMount {
+                    mount,
+                    is_own,
+                    is_adopted: container.revision == ADOPTED,
+                }));
+            }
+        }
+        mounts
+    }
+
+    fn changed_mount(&self) -> Option<String> {
         if self.service.is_job {
             return None;
         }
 
-        let is_dropped =
-            |old: &&Mount| old.is_writable && self.service.mounts.iter().all(|new| new.target != old.target);
-        let mut replicas = self.world.replicas(self.name);
-        let (host, old) =
-            replicas.find_map(|(host, container)| Some((host, container.mounts.iter().find(is_dropped)?)))?;
-        Some(format!(
-            "{} would no longer be {} on {host}, which has its data. Mount that again, or add {} to start without it",
-            old.target,
-            old.data.local_name().unwrap_or("the anonymous volume"),
+        for (host, state) in &self.world.hosts {
+            for old in self.old_mounts(host, state) {
+                let new = self.service.mounts.iter().find(|new| new.target == old.mount.target);
+                // Removing one of several replicas with their own data is what the operator has asked for.
+                let is_scaled_in = old.is_own && !self.service.replicas.contains_key(host);
+                match new {
+                    None if old.is_own => return Some(self.describe_dropped(&old.mount, host, state)),
+                    Some(new) if !is_scaled_in && !self.keeps_data(&old, new, state) => {
+                        return Some(self.describe_replaced(&old.mount, new, host, state));
+                    }
+                    _ => {}
+                }
+            }
+        }
+        None
+    }
+
+    fn keeps_data(&self, old: &OldMount, new: &Mount, host: &HostState) -> bool {
+        if host.is_same_data(&old.mount.data, &new.data) {
+            return old.is_own || new.data != Data::Anonymous;
+        }
+        let Some(name) = new.data.local_name() else { return new.data != Data::Anonymous };
+
+        // An operator who names other data that exists has copied it. In these cases, nobody has named it.
+        let is_unintended = self.is_rollback
+            || old.mount.data.local_name().is_some_and(is_copy)
+            || old.is_adopted && name.starts_with(&self.world.project_dir);
+        host.survey.data.contains(name) && !(is_unintended && old.is_own)
+    }
+
+    fn describe_replaced(&self, old: &Mount, new: &Mount, host: &str, state: &HostState) -> String {
+        let name = new.data.local_name().unwrap_or("anonymous volume of a new container");
+        let adjective = if state.survey.data.contains(name) { "possibly outdated" } else { "empty" };
+        format!(
+            "{} would be the {adjective} {name} instead of {} on {host}, which has its data. Copy the data, or \
+             undo the change, or add {} to start without it",
+            new.target,
+            old.data.local_name().unwrap_or("an anonymous volume"),
             self.flag()
-        ))
+        )
+    }
+
+    fn describe_dropped(&self, old: &Mount, host: &str, state: &HostState) -> String {
+        let (target, flag) = (&old.target, self.flag());
+        let name = old.data.local_name().unwrap_or("the anonymous volume");
+        if state.survey.files.contains(name) && self.service.copies.iter().any(|copy| copy.target == *target)
+        {
+            return format!(
+                "{target} would no longer be {name} on {host}, which may have its data, but another version of \
+                 that file. To keep the host's, move this machine's away. To replace it, add {flag}"
+            );
+        }
+        format!(
+            "{target} would no longer be {name} on {host}, which has its data. Mount that again, or add {flag} \
+             to start without it"
+        )
     }
 }
 
-/// Formats a command that the operator can paste in order to run `words` as root on a host.
-fn remote<'a>(host: &HostState, words: impl IntoIterator<Item = &'a str>) -> String {
-    let mut line = format!("ssh {}", shell_word(&host.ssh));
-    if host.uses_sudo {
-        line += " sudo";
-    }
-
-    // Both the local and the remote shell remove one level of quotes.
-    for word in words {
-        line += " ";
-        line += &shell_word(&shell_word(word));
-    }
-    line
+struct OldMount {
+    mount: Mount,
+    /// Whether the mount was this service's, and not that of a removed one.
+    is_own: bool,
+    is_adopted: bool,
 }

@@ -5,14 +5,15 @@ use std::{collections::BTreeSet, fmt::Write as _};
 use cli_common::section::{count, english_list};
 
 use super::{
-    Plan, World,
+    Plan, World, groups,
     images::Fetch,
-    steps::{Action, Step},
+    ledger,
+    steps::{self, Action, Step},
 };
 use crate::{
     project::Project,
     protocol::Launch,
-    release::{ADOPTED, Data, Service},
+    release::{ADOPTED, Service},
 };
 
 /// Returns the lines of the plan. A rollback has no `project`.
@@ -96,13 +97,7 @@ fn describe_service(name: &str, steps: &[&Step], plan: &Plan, world: &World) -> 
     let phrases = [(&started, "start"), (&replaced, "replace"), (&removed, "remove"), (&awaited, "wait for")];
     let mut line =
         phrases.iter().filter_map(|(tally, verb)| tally.phrase(verb)).collect::<Vec<_>>().join(", and ");
-    let Some(service) = service else {
-        let mut mounts = world.replicas(name).flat_map(|(_, container)| &container.mounts);
-        if mounts.any(|mount| mount.data == Data::Anonymous) {
-            line += ". No rollback or later deployment will find its anonymous volume again";
-        }
-        return line;
-    };
+    let Some(service) = service else { return line };
 
     if replaced.replicas > 0 {
         let _ = write!(line, " ({})", reason(name, service, plan, world));
@@ -136,7 +131,7 @@ fn reason(name: &str, service: &Service, plan: &Plan, world: &World) -> &'static
     }
 }
 
-/// Returns what the operator should know about the services that start for the first time, and about seeds.
+/// Returns what the operator should know about the services that start for the first time, and about files.
 pub(crate) fn notes(project: &Project, plan: &Plan, world: &World) -> Vec<String> {
     let mut notes = plan.notes.clone();
     if !project.unset_variables.is_empty() {
@@ -163,14 +158,91 @@ pub(crate) fn notes(project: &Project, plan: &Plan, world: &World) -> Vec<String
         ));
     }
 
-    let uploads = project.services.values().flat_map(|draft| draft.uploads.values());
-    let seeds: BTreeSet<&String> =
-        uploads.filter(|upload| upload.has_contents).map(|upload| &upload.shown).collect();
-    if !seeds.is_empty() {
-        notes.push(format!(
-            "a writable directory is copied only once ({}). Mount it with :ro to deploy its changes",
-            english_list(seeds)
-        ));
+    notes.extend(project.warnings.iter().cloned());
+    notes.extend(project.services.values().flat_map(|draft| draft.files.notes.iter().cloned()));
+    notes.extend(new_data(project, plan, world));
+    notes.extend(separate_copies(project, plan));
+    notes.extend(returning_volumes(plan, world));
+    notes
+}
+
+/// Returns what the operator should know before a rollback.
+pub(crate) fn rollback_notes(plan: &Plan, world: &World) -> Vec<String> {
+    let mut notes = returning_volumes(plan, world);
+    for (name, service) in &plan.release.services {
+        let has_other_image = world.ledger.upgraded.contains(name)
+            || world.current_service(name).is_some_and(|current| current.image.tag != service.image.tag);
+        if has_other_image && !service.is_job && service.written_data().next().is_some() {
+            notes.push(format!(
+                "{name} returns to its earlier image, but its data stays as the later one has left it"
+            ));
+        }
+    }
+    notes
+}
+
+/// Names the writable paths that a host does not have yet. The operator may expect data there.
+fn new_data(project: &Project, plan: &Plan, world: &World) -> Vec<String> {
+    let mut notes = Vec::new();
+    for (name, host) in steps::starts(&plan.stages) {
+        let (files, state) = (&project.services[name].files, &world.hosts[host]);
+        let is_missing = |path: &String| !state.survey.data.contains(path);
+        let is_new = state.replicas(name).next().is_none();
+
+        for (path, writable) in &project.writable {
+            let is_seeded = files.seeds.keys().any(|seed| groups::is_within(seed, path)) && is_missing(path);
+            let mut copies = files.copies.iter().filter(|(_, upload)| upload.shown == writable.shown);
+            let is_copied =
+                writable.is_copy && is_new && copies.any(|(copy, _)| !state.survey.copies.contains_key(copy));
+            if is_seeded || is_copied {
+                let how = if writable.is_empty { "empty" } else { "as a copy of this machine's" };
+                notes.push(format!("{} starts {how} on {host}", writable.shown));
+            }
+        }
+    }
+    notes
+}
+
+/// Names the mounts in which a service cannot see what another one writes, because they run on different hosts.
+fn separate_copies(project: &Project, plan: &Plan) -> Vec<String> {
+    let mut notes = Vec::new();
+    for (name, draft) in &project.services {
+        let reader = &plan.release.services[name];
+        for writer in plan.release.services.values() {
+            if writer.replicas.keys().all(|host| reader.replicas.contains_key(host)) {
+                continue;
+            }
+
+            let Some(path) = groups::loosely_shared(writer, reader).and_then(|mount| mount.data.local_name())
+            else {
+                continue;
+            };
+            let shown = draft.files.copies.get(path).map_or(path, |upload| &upload.shown);
+            notes.push(format!(
+                "{shown} is a separate copy for {name}, which does not see what other services write to it"
+            ));
+        }
+    }
+    notes
+}
+
+fn returning_volumes(plan: &Plan, world: &World) -> Vec<String> {
+    let mut notes = Vec::new();
+    for (name, host) in steps::starts(&plan.stages) {
+        let replicas = ledger::recorded_volumes(name, &plan.release.services[name], host, world);
+        for (target, volume) in replicas.iter().flatten() {
+            if world.hosts[host]
+                .replicas(name)
+                .any(|container| container.anonymous_volumes.contains_key(target))
+            {
+                continue;
+            }
+
+            notes.push(format!(
+                "{name} gets its anonymous volume back at {target}. For an empty one, first run \
+                 `docker volume rm {volume}` on {host}"
+            ));
+        }
     }
     notes
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    protocol::Container,
+    protocol::{Container, ROOT},
     release::{Data, Mount, Service},
 };
 
@@ -39,8 +39,29 @@ fn is_written_by(mounts: &[Mount], writer: &Service) -> bool {
     writer.written_data().filter_map(Data::local_name).any(is_mounted)
 }
 
-/// Returns whether a mount has the volume or path `name`, or something inside that path.
+/// Returns whether a mount has the volume or path `name`, something inside it, or a project's directory around it.
 fn overlaps(mount: &Mount, name: &str) -> bool {
-    let rest = mount.data.local_name().and_then(|own| own.strip_prefix(name));
-    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    mount
+        .data
+        .local_name()
+        .is_some_and(|own| is_within(own, name) || is_within(name, own) && is_within(own, ROOT))
+}
+
+/// Returns what `reader` mounts and `writer` may write to, but that does not force them to share a host: a copied file,
+/// or a directory of the host around the writer's.
+pub(super) fn loosely_shared<'a>(writer: &Service, reader: &'a Service) -> Option<&'a Mount> {
+    let written = writer.mounts.iter().chain(&writer.copies).filter(|mount| mount.is_writable);
+    let written: Vec<&str> = written.filter_map(|mount| mount.data.local_name()).collect();
+
+    let mut mounts = reader.mounts.iter().chain(&reader.copies);
+    mounts.find(|mount| {
+        mount.data.local_name().is_some_and(|own| written.iter().any(|name| is_within(name, own)))
+    })
+}
+
+/// Returns whether `inner` is the volume or path `outer`, or a path inside it.
+pub(crate) fn is_within(inner: &str, outer: &str) -> bool {
+    inner
+        .strip_prefix(outer)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('/') && outer.starts_with('/'))
 }

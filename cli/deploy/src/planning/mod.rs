@@ -4,20 +4,28 @@
 //! |---|---|
 //! | `placement` | Which hosts run each service |
 //! | [`images`] | Which image all replicas of a service run, and where it comes from |
-//! | [`data`] | Whether a service would start without its data |
+//! | [`ledger`] | What is recorded about the place of the data |
+//! | [`adoption`] | Where a project that was started by hand has its data |
+//! | `data` | Whether a service would start without its data |
 //! | [`steps`] | Which containers start and stop, and in which order |
+//! | [`restore`] | What a failed deployment undoes |
 //! | [`describe`] | How the plan reads |
 //! | [`records`] | What the history and the store say afterwards |
 
-pub(crate) mod data;
+pub(crate) mod adoption;
+mod data;
 pub(crate) mod describe;
+mod existing;
 mod groups;
 pub(crate) mod images;
+pub(crate) mod ledger;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod model;
 mod placement;
 pub(crate) mod records;
+pub(crate) mod restore;
+mod shell;
 pub(crate) mod steps;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
@@ -28,7 +36,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cli_common::section::english_list;
 
-pub(crate) use self::world::{HostState, World};
+pub(crate) use self::{
+    groups::is_within,
+    world::{HostState, World},
+};
 use self::{
     images::{Fetched, ImagePlan},
     steps::{Purpose, Stage},
@@ -76,6 +87,11 @@ pub(crate) fn plan(project: &Project, world: &World, options: &Options) -> Resul
         return Err(unknown);
     }
 
+    let unclear = adoption::check_stopped_project(project, world, &options.accept_data);
+    if let Some(problem) = unclear.or_else(|| adoption::check_enclosed_links(project, world)) {
+        return Err(vec![problem]);
+    }
+
     let mut plan = Plan::default();
     let mut problems = Problems::new();
     for (name, hosts) in placement::place(project, world, options, &mut plan.notes)? {
@@ -83,7 +99,7 @@ pub(crate) fn plan(project: &Project, world: &World, options: &Options) -> Resul
             problems.push(format!("{name}: {why}"));
         }
     }
-    problems.extend(data::check(&plan.release, world, &options.accept_data));
+    problems.extend(data::check(&plan.release, world, &options.accept_data, false));
     if !problems.is_empty() {
         return Err(problems);
     }
@@ -92,9 +108,10 @@ pub(crate) fn plan(project: &Project, world: &World, options: &Options) -> Resul
     plan.stages =
         steps::compute(&plan.release, world, Purpose::Deploy { recreate: &options.recreate, untouched });
     for name in untouched {
-        plan.release
-            .services
-            .extend(world.current_service(name).map(|service| (name.clone(), service.clone())));
+        // Its version of a followed file must not replace the newer one of another service.
+        let service =
+            world.current_service(name).map(|service| Service { followed: Vec::new(), ..service.clone() });
+        plan.release.services.extend(service.map(|service| (name.clone(), service)));
     }
     Ok(plan)
 }
@@ -108,13 +125,14 @@ pub(crate) fn plan_rollback(
     let mut release = target.clone();
     let mut problems = Problems::new();
     for (name, service) in &mut release.services {
+        add_written_copies(service, world, false);
         let recorded: Vec<String> = service.replicas.keys().cloned().collect();
         service.replicas.retain(|host, _| world.has_host(host));
         if service.replicas.is_empty() && !service.is_job {
             problems.push(format!("{name}: it ran on {}, which left the cluster", english_list(recorded)));
         }
     }
-    problems.extend(data::check(&release, world, accept_data));
+    problems.extend(data::check(&release, world, accept_data, true));
 
     let stages = steps::compute(&release, world, Purpose::Rollback);
     for (name, host) in steps::starts(&stages) {
@@ -178,21 +196,32 @@ fn add_implicit_data(service: &mut Service, name: &str, draft: &Draft, plan: &Im
         service.mounts.push(Mount { target: target.to_owned(), data: Data::Anonymous, is_writable: true });
     }
 
-    for old in world.replicas(name).flat_map(|(_, container)| &container.mounts) {
-        let stays = match &old.data {
-            // An image that has yet to be fetched probably asks for the same volumes as its predecessor.
-            Data::Anonymous => plan.image.is_none(),
-            // A copied file becomes data when the service writes to it.
-            Data::Path(path) => draft.uploads.contains_key(path),
-            Data::Volume(_) | Data::Remote(_) => false,
-        };
-        if stays && service.mounts.iter().all(|mount| mount.target != old.target) {
-            service.mounts.push(old.clone());
+    // An image that has yet to be fetched probably asks for the same volumes as its predecessor.
+    if plan.image.is_none() {
+        let recorded = world.hosts.keys().flat_map(|host| ledger::written_by(name, host, world));
+        for old in recorded.filter(|old| old.data == Data::Anonymous) {
+            if service.mounts.iter().all(|mount| mount.target != old.target) {
+                service.mounts.push(old);
+            }
         }
     }
+    add_written_copies(service, world, draft.wishes.starts_first);
 
     if service.is_job {
         service.mounts.retain(|mount| mount.data != Data::Anonymous);
+    }
+}
+
+/// A copied file becomes data when a container writes to it.
+fn add_written_copies(service: &mut Service, world: &World, may_overlap: bool) {
+    for copy in &service.copies {
+        let is_written = copy.data.local_name().is_some_and(|path| world.ledger.data.contains_key(path));
+        if is_written && !service.mounts.contains(copy) {
+            service.mounts.push(copy.clone());
+            if copy.is_writable && !may_overlap {
+                service.exclusive = service.exclusive.or(Some(Exclusive::Volume));
+            }
+        }
     }
 }
 

@@ -1,25 +1,27 @@
 //! A seeded model of hosts that carry out plans. Releases change at random, replicas fail, and commands are
 //! interrupted after any stage. These invariants must hold:
 //!
-//! 1. The database never runs twice, and never starts on a host without its current data.
+//! 1. The database never runs twice, and never starts without all of its writes. That also holds for an operator
+//!    who copies its data whenever a refusal says so, and then keeps passing `--accept-data`.
 //! 2. A stateless service never has fewer running replicas than both the old and the new release want.
 //! 3. A sidecar is left in the namespace of a container that exists.
 //! 4. A migration that has completed does not run again, until it changes.
 //! 5. A completed or restored release is exactly what runs, and leaves nothing to do.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, json};
 
 use super::{
-    HostState, Options, World, plan, plan_rollback, records,
-    steps::{self, Action, Purpose, Stage, Step},
+    HostState, Options, World, ledger, plan, plan_rollback, records,
+    restore::{self, Failed},
+    steps::{Action, Stage, Step},
 };
 use crate::{
     image::Image,
     project::resolved_project,
-    protocol::{Container, Launch, State},
+    protocol::{Container, Identity, Launch, State},
     release::{Data, History, Release},
 };
 
@@ -29,8 +31,8 @@ pub(super) struct Model {
     pub(super) world: World,
     history: History,
     next_id: u64,
-    /// The host with the database's current data.
-    data_host: Option<String>,
+    /// The number of writes in each host's copy of the database.
+    writes: BTreeMap<String, u32>,
     /// The revision of the last migration that has completed.
     migrated: Option<String>,
 }
@@ -58,11 +60,17 @@ impl Model {
             host.survey.images.insert("app".to_owned(), image("a", 1));
             world.hosts.insert(name.to_owned(), host);
         }
-        Self { world, history: History::default(), next_id: 0, data_host: None, migrated: None }
+        Self { world, history: History::default(), next_id: 0, writes: BTreeMap::new(), migrated: None }
     }
 
     /// Runs a whole deployment that must succeed.
     pub(super) fn deploy(&mut self, services: Value, options: &Options) {
+        let release = self.start(services, options);
+        self.complete(release);
+    }
+
+    /// Runs all steps of a deployment, but does not record it as completed.
+    pub(super) fn start(&mut self, services: Value, options: &Options) -> Release {
         let plan = plan(&resolved_project(services), &self.world, options).unwrap();
         for (name, image) in &plan.images {
             for host in plan.release.services[name].replicas.keys() {
@@ -71,14 +79,74 @@ impl Model {
             }
         }
         self.run(&plan.stages, &plan.release);
-        self.complete(plan.release);
+        plan.release
+    }
+
+    /// Does what a survey does.
+    pub(super) fn observe(&mut self) {
+        self.world.ledger = ledger::observe(&self.world);
+    }
+
+    /// Creates a volume on a host, or replaces it.
+    pub(super) fn create_volume(&mut self, host: &str, name: &str) {
+        self.next_id += 1;
+        let identity = Identity {
+            inode: self.next_id,
+            birth: self.next_id.to_string(),
+            change: self.next_id.to_string(),
+        };
+        let survey = &mut self.world.hosts.get_mut(host).unwrap().survey;
+        survey.data.insert(name.to_owned());
+        survey.identities.insert(name.to_owned(), identity);
+    }
+
+    /// Stops the database, and copies its newest data, as the commands in a refusal do.
+    pub(super) fn copy_database(&mut self, target: &str) {
+        let containers = self.world.hosts.values_mut().flat_map(|host| &mut host.survey.containers);
+        containers
+            .filter(|container| container.service == "db")
+            .for_each(|container| container.state = State::Exited);
+        self.writes.insert(target.to_owned(), self.all_writes());
+        self.create_volume(target, "shop_data");
+        self.observe();
+    }
+
+    fn all_writes(&self) -> u32 {
+        self.writes.values().max().copied().unwrap_or(0)
+    }
+
+    /// Does what happens to the data when a replica starts.
+    fn open_data(&mut self, Step { host, service: name, .. }: &Step, release: &Release) {
+        let service = &release.services[name];
+        let mut claimed = self.world.ledger.clone();
+        ledger::claim(name, service, &self.world, &mut claimed);
+        claimed.version += 1;
+        self.world.ledger = claimed;
+
+        for volume in service.written_data().filter_map(Data::local_name) {
+            if !self.world.hosts[host].survey.data.contains(volume) {
+                self.create_volume(host, volume);
+            }
+        }
+        if name == "db" {
+            let all = self.all_writes();
+            assert_eq!(
+                self.writes.insert(host.clone(), all + 1).unwrap_or(0),
+                all,
+                "the database lacks writes"
+            );
+        }
     }
 
     fn run(&mut self, stages: &[Stage], release: &Release) {
         for step in stages.iter().flatten() {
+            if matches!(step.action, Action::Start { .. }) {
+                self.open_data(step, release);
+            }
             self.step(step, release);
             assert!(self.running("db") <= 1, "two databases run");
         }
+        self.observe();
     }
 
     fn step(&mut self, step: &Step, release: &Release) {
@@ -103,13 +171,6 @@ impl Model {
 
         let service = &release.services[&step.service];
         let revision = &service.revision;
-        if step.service == "db" {
-            assert_eq!(
-                self.data_host.get_or_insert(step.host.clone()),
-                &step.host,
-                "the database starts without its data"
-            );
-        }
         if service.is_job {
             assert_ne!(
                 self.migrated.replace(revision.clone()).as_ref(),
@@ -121,11 +182,19 @@ impl Model {
         let owners = survey.containers.iter().filter(|container| service.joins.contains(&container.service));
         let joins: BTreeSet<String> = owners.map(|container| container.id.clone()).collect();
         assert_eq!(joins.len(), service.joins.len(), "a sidecar has no owner");
-        survey.data.extend(service.written_data().filter_map(Data::local_name).map(str::to_owned));
         survey.revisions.insert((step.service.clone(), revision.clone()));
         for _ in 0..count {
             self.next_id += 1;
+            let anonymous = service.mounts.iter().filter(|mount| mount.data == Data::Anonymous);
+            let anonymous_volumes: BTreeMap<_, _> =
+                anonymous.map(|mount| (mount.target.clone(), format!("volume{}", self.next_id))).collect();
+            survey.data.extend(anonymous_volumes.values().cloned());
+            let image = survey.images["app"].clone();
+            let image_id = survey.images.entry(service.image.tag.clone()).or_insert(image).id.clone();
+
             survey.containers.push(Container {
+                anonymous_volumes,
+                image_id,
                 id: self.next_id.to_string(),
                 name: format!("shop-{}-{}", step.service, self.next_id),
                 service: step.service.clone(),
@@ -140,6 +209,7 @@ impl Model {
     }
 
     fn complete(&mut self, release: Release) {
+        self.world.ledger.upgraded.clear();
         self.world.record = records::deployment(&release, &self.world, 0);
         self.history.complete(release);
         self.world.current.clone_from(&self.history.current);
@@ -185,11 +255,11 @@ impl Model {
 
         if let Some(current) = self.history.current.clone().filter(|_| random.random_bool(0.5)) {
             let touched = release.services.keys().chain(current.services.keys()).cloned().collect();
-            self.run(
-                &steps::compute(&current, &self.world, Purpose::Restore { touched: &touched }),
-                &current,
-            );
-            self.assert_runs(&current);
+            let restore =
+                restore::plan(Failed { release, touched: &touched, accepted: &BTreeSet::new() }, &self.world);
+            assert!(!restore.left.contains_key("web"), "{:?}", restore.left);
+            self.run(&restore.stages, &restore.release);
+            self.assert_runs(&restore.release);
         }
         false
     }
@@ -218,14 +288,25 @@ fn random_services(random: &mut StdRng, migration: u32) -> Value {
 
 #[test]
 fn random_releases_keep_the_invariants() {
-    let (mut completed, mut refused) = (0, 0);
+    let (mut completed, mut refused, mut outdated) = (0, 0, 0);
     for seed in 0..60 {
         let random = &mut StdRng::seed_from_u64(seed);
         let mut model = Model::new();
         for round in 0..25 {
-            let project = resolved_project(random_services(random, round / 3));
-            let options =
+            let services = random_services(random, round / 3);
+            let target = services["db"]["x-hosts"][0].as_str().map(str::to_owned);
+            let project = resolved_project(services);
+            let mut options =
                 Options { hosts: [HOSTS[random.random_range(0..3)].to_owned()].into(), ..Options::default() };
+            if let Some(target) = target.filter(|_| model.all_writes() > 0 && random.random_bool(0.5)) {
+                options.accept_data.insert("db".to_owned());
+                let is_outdated = plan(&project, &model.world, &options).is_err();
+                outdated += u32::from(is_outdated);
+                if is_outdated || !model.writes.contains_key(&target) {
+                    model.copy_database(&target);
+                }
+            }
+
             let rollback = model.history.rollback_target().filter(|_| random.random_bool(0.15));
             let planned = match rollback {
                 Some(target) => plan_rollback(target, &model.world, &BTreeSet::new()),
@@ -245,5 +326,6 @@ fn random_releases_keep_the_invariants() {
         }
     }
     assert!(completed > 300, "only {completed} deployments have completed");
+    assert!(outdated > 20, "only {outdated} outdated copies were refused");
     assert!(refused > 100, "only {refused} moves of the database were refused");
 }

@@ -4,9 +4,10 @@
 //!
 //! 1. `x-hosts` names the hosts.
 //! 2. The services stay where they run, or where their data is.
-//! 3. `--host` names the hosts.
-//! 4. A job runs beside a service that waits for it.
-//! 5. The project or the cluster has only one host.
+//! 3. They run beside a service that may write to a file or directory which they mount.
+//! 4. `--host` names the hosts.
+//! 5. A job runs beside a service that waits for it.
+//! 6. The project or the cluster has only one host.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,6 +43,14 @@ pub(super) fn place(
         return Err(problems);
     }
 
+    unplaced.retain(|group| {
+        let hosts = placer.writers_host(group, &placed).unwrap_or_else(|| options.hosts.clone());
+        if !hosts.is_empty() {
+            placer.assign(group, &hosts, &mut placed);
+        }
+        hosts.is_empty()
+    });
+
     let mut homeless = Vec::new();
     for group in unplaced {
         match placer.obvious_host(&group, &placed) {
@@ -76,7 +85,7 @@ impl Placer<'_> {
             || !first.wishes.local_networks.is_disjoint(&second.wishes.local_networks)
     }
 
-    /// Applies the first three rules. Returns no host if none of them applies.
+    /// Applies the first two rules. Returns no host if none of them applies.
     fn place_group(
         &self,
         group: &Group<'_>,
@@ -89,7 +98,7 @@ impl Placer<'_> {
 
         let hosts = self.location(group)?;
         if hosts.is_empty() {
-            return Ok(options.hosts.clone());
+            return Ok(hosts);
         }
         if !options.hosts.is_empty() && hosts != options.hosts {
             notes.push(format!(
@@ -147,12 +156,14 @@ impl Placer<'_> {
     fn location(&self, group: &Group<'_>) -> Result<HostSet, String> {
         let mut with_data = BTreeSet::new();
         let mut others = HostSet::new();
+        let is_new = group.iter().all(|name| self.recorded_hosts(name).is_empty());
         for name in group {
             let recorded = self.recorded_hosts(name);
-            let mut homes = data::homes(name, &self.draft(name).service, self.world);
+            let homes = data::homes(name, &self.draft(name).service, self.world);
+            let mut homes = homes.into_iter().min_by_key(BTreeSet::len).unwrap_or_default();
             homes.retain(|host| self.world.has_host(host));
 
-            if homes.len() > 1 && recorded.is_empty() {
+            if homes.len() > 1 && is_new {
                 return Err(format!(
                     "{name}: it has data on {}. Set its x-hosts to the host whose data is current, or to all that \
                      should run it",
@@ -160,7 +171,7 @@ impl Placer<'_> {
                 ));
             }
             if !homes.is_empty() {
-                with_data.insert(if recorded.is_empty() { homes } else { recorded });
+                with_data.insert(if recorded.is_disjoint(&homes) { homes } else { recorded });
             } else if recorded.is_empty() {
                 others.extend(self.world.hosts_with_containers(name));
             } else {
@@ -175,6 +186,19 @@ impl Placer<'_> {
             ));
         }
         Ok(with_data.pop_first().unwrap_or(others))
+    }
+
+    /// Applies the third rule.
+    fn writers_host(&self, group: &Group<'_>, placed: &BTreeMap<String, HostSet>) -> Option<HostSet> {
+        let writes_to = |writer: &str, reader: &str| {
+            groups::loosely_shared(&self.draft(writer).service, &self.draft(reader).service).is_some()
+        };
+        let is_related =
+            |other: &str| group.iter().any(|name| writes_to(other, name) || writes_to(name, other));
+        placed
+            .iter()
+            .find(|(other, hosts)| hosts.len() == 1 && is_related(other))
+            .map(|(_, hosts)| hosts.clone())
     }
 
     /// Applies the last two rules.

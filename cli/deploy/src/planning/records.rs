@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_api::services::deployment::{DeployedService, Deployment};
 
-use super::{World, data};
+use super::World;
 use crate::{
+    image::pinned_tag,
     protocol::Container,
-    release::{ADOPTED, Data, Exclusive, Release, Service},
+    release::{ADOPTED, Data, Exclusive, PinnedImage, Release, Service},
 };
 
 /// Returns the store's record for a release that now runs.
@@ -19,8 +20,7 @@ pub(crate) fn deployment(release: &Release, world: &World, generation: u64) -> D
     {
         let mut kept = old.clone();
         kept.replicas.retain(|host, _| world.skipped.contains(host));
-        let has_data =
-            !old.data.is_empty() && data::homes(name, &Service::default(), world) == old.data_hosts;
+        let has_data = old.data.iter().any(|key| world.ledger.data.contains_key(key));
         if has_data || !kept.replicas.is_empty() {
             services.insert(name.clone(), kept);
         }
@@ -43,7 +43,7 @@ pub(crate) fn deployment(release: &Release, world: &World, generation: u64) -> D
         }
         services.insert(name.clone(), record);
     }
-    Deployment { generation, services }
+    Deployment { generation, services, ledger: world.ledger.clone() }
 }
 
 /// Describes the containers that were started by hand as a release, so that a deployment can return to them. `new`
@@ -65,7 +65,10 @@ pub(crate) fn adopted(world: &World, new: &Release, untouched: &BTreeSet<String>
             Service {
                 revision: ADOPTED.to_owned(),
                 replicas: BTreeMap::new(),
+                image: PinnedImage { tag: adopted_tag(container), ..PinnedImage::default() },
                 mounts: container.mounts.clone(),
+                copies: Vec::new(),
+                followed: Vec::new(),
                 host_ports: container.host_ports.clone(),
                 exclusive: successor.exclusive.or(if needs_exclusion {
                     Some(Exclusive::Volume)
@@ -80,6 +83,12 @@ pub(crate) fn adopted(world: &World, new: &Release, untouched: &BTreeSet<String>
     }
 
     if release.services.is_empty() { None } else { Some(release) }
+}
+
+/// Returns the tag that keeps the image of an adopted container. Its name may mean a newer image by now.
+pub(crate) fn adopted_tag(container: &Container) -> String {
+    let short_id: String = container.image_id.trim_start_matches("sha256:").chars().take(16).collect();
+    pinned_tag(&container.project, &container.image, &short_id)
 }
 
 /// Records the ports on which all running replicas of each service listen. Their successors must listen there too,

@@ -315,7 +315,9 @@ impl<'a> Planner<'a> {
         let missing = site.wanted - site.current.len();
         let additions = missing.saturating_sub(serving.len());
         if additions > 0 {
-            layer.together.push(site.start(Launch::Add(count(additions)), hold(Hold::Discard)));
+            // An interruption must not stop a database that is initializing.
+            let fate = if stops_first && service.has_local_data() { Hold::Keep } else { Hold::Discard };
+            layer.together.push(site.start(Launch::Add(count(additions)), hold(fate)));
         }
 
         // The replicas that are not ready go first, so that the others keep serving for as long as possible.

@@ -3,10 +3,12 @@
 use serde_json::{Value, json};
 
 use super::{
-    Options, Plan, describe,
+    Options, Plan, World, describe,
     images::Fetch,
+    ledger,
     model::{Model, image},
     plan, records,
+    restore::{self, Failed},
 };
 use crate::{
     image::Image,
@@ -24,7 +26,8 @@ fn accepting(service: &str) -> Options {
 }
 
 fn try_plan(model: &Model, services: Value, options: &Options) -> Result<Plan, String> {
-    plan(&resolved_project(services), &model.world, options).map_err(|problems| problems.join("\n"))
+    let world = World { ledger: ledger::observe(&model.world), ..model.world.clone() };
+    plan(&resolved_project(services), &world, options).map_err(|problems| problems.join("\n"))
 }
 
 #[track_caller]
@@ -130,6 +133,7 @@ fn every_way_to_lose_sight_of_the_data_needs_consent() {
     type Event = fn(&mut Model);
     let unchanged: Event = |_| {};
     let pruned: Event = |model| model.world.hosts.get_mut("web1").unwrap().survey.data.clear();
+    let recreated: Event = |model| model.create_volume("web1", "shop_data");
     let replaced: Event = |model| drop(model.world.hosts.remove("web1"));
     let skipped: Event =
         |model| model.world.skipped.extend(model.world.hosts.remove_entry("web1").map(|(name, _)| name));
@@ -145,6 +149,8 @@ fn every_way_to_lose_sight_of_the_data_needs_consent() {
         (unchanged, "data", json!("all"), "a replica on web2 would not have it"),
         (unchanged, "renamed", Value::Null, "/data would be the empty shop_renamed instead of shop_data"),
         (pruned, "data", Value::Null, "web1 no longer has shop_data"),
+        (recreated, "data", Value::Null, "shop_data on web1 has been created anew"),
+        (undeployed, "renamed", Value::Null, "would be the empty shop_renamed"),
         (replaced, "data", json!(["web2"]), "web1, which has left the cluster"),
         (skipped, "data", json!(["web2"]), "web1, which is skipped"),
         (stale_copy, "data", json!(["web2"]), "ssh root@web2 mv --backup=numbered"),
@@ -227,6 +233,64 @@ fn data_is_not_left_behind_by_a_renamed_service_or_a_changed_mount() {
     let mut model = Model::new();
     model.deploy(json!({"db": {"image": "app", "volumes": [anonymous]}}), &on("web1"));
     assert_refused(&model, renamed(anonymous, json!("web1")), "instead of an anonymous volume on web1");
+}
+
+#[test]
+fn paused_database_keeps_its_host_and_its_anonymous_volume() {
+    let database = |host: &str, replicas: u32| {
+        let volumes = json!([{"type": "volume", "source": "", "target": "/data"}]);
+        json!({"db": {"image": "app", "x-hosts": host, "scale": replicas, "volumes": volumes}})
+    };
+    let mut model = Model::new();
+    model.deploy(database("web1", 1), &Options::default());
+    let volumes = model.world.hosts["web1"].survey.containers[0].anonymous_volumes.clone();
+
+    model.deploy(database("web2", 0), &Options::default());
+    assert_refused(&model, database("web2", 1), "anonymous volume on web1");
+    let resumed = try_plan(&model, database("web1", 1), &Options::default()).unwrap();
+    assert_eq!(
+        ledger::recorded_volumes("db", &resumed.release.services["db"], "web1", &model.world),
+        [volumes]
+    );
+
+    model.world.hosts.get_mut("web1").unwrap().survey.data.clear();
+    assert_refused(&model, database("web1", 1), "web1 no longer has its anonymous volume");
+}
+
+#[test]
+fn restore_leaves_a_database_only_if_undoing_it_could_harm_its_data() {
+    type Event = fn(&mut Model);
+    let unchanged: Event = |_| {};
+    let first_deployment: Event = |model| *model = Model::new();
+    let copied: Event = |model| model.copy_database("web2");
+    let pulled: Event = |model| {
+        model.world.hosts.get_mut("web1").unwrap().survey.images.insert("app".to_owned(), image("b", 2));
+    };
+
+    for (event, volume, host, why) in [
+        (unchanged, "data", "web1", None),
+        (unchanged, "other", "web1", Some("it has run with other data at /data")),
+        (first_deployment, "data", "web1", Some("stopping it could interrupt the initialization")),
+        (copied, "data", "web2", Some("its current data is now on web2")),
+        (pulled, "data", "web1", Some("its new image has opened its data")),
+    ] {
+        let mut model = with_database();
+        event(&mut model);
+        let mut services = database(volume, json!(host));
+        services["db"]["command"] = json!(["changed"]);
+        services["web"] = json!({"image": "app", "x-hosts": "web3"});
+        let release = &model.start(services, &accepting("db"));
+
+        let touched = &release.services.keys().cloned().collect();
+        let restore = restore::plan(Failed { release, touched, accepted: &[].into() }, &model.world);
+        let changed: Vec<&str> = restore.stages.iter().flatten().map(|step| step.service.as_str()).collect();
+        if let Some(why) = why {
+            assert!(restore.left["db"].starts_with(why), "{:?}", restore.left);
+            assert_eq!(changed, ["web"]);
+        } else {
+            assert_eq!(changed, ["db", "web"]);
+        }
+    }
 }
 
 #[test]

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_api::services::deployment::Deployment;
+use overlay_api::services::deployment::{Deployment, Ledger};
 
+use super::groups::is_within;
 use crate::{
     image::Image,
     protocol::{Container, Survey},
-    release::{Release, Service},
+    release::{Data, Release, Service},
 };
 
 #[derive(Debug, Clone, Default)]
@@ -19,9 +20,12 @@ pub(crate) struct World {
     pub(crate) skipped: BTreeSet<String>,
     /// The store's record of the last completed deployment.
     pub(crate) record: Deployment,
+    pub(crate) ledger: Ledger,
     pub(crate) current: Option<Release>,
     /// The single-instance services by their lower-case names, each with the host of its active instance.
     pub(crate) single: BTreeMap<String, Option<String>>,
+    /// The services of the profiles that are not enabled.
+    pub(crate) disabled: BTreeSet<String>,
     /// The images of the operator's Docker.
     pub(crate) own_images: BTreeMap<String, Image>,
 }
@@ -29,6 +33,8 @@ pub(crate) struct World {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct HostState {
     pub(crate) survey: Survey,
+    /// The links to adopted data that the deployment will create. The survey anticipates them.
+    pub(crate) links: BTreeMap<String, String>,
     pub(crate) architecture: String,
     /// The directory in which Docker keeps its volumes.
     pub(crate) data_root: String,
@@ -38,6 +44,23 @@ pub(crate) struct HostState {
 }
 
 impl HostState {
+    /// Returns the number and the birth time of the inode of a volume or path.
+    pub(super) fn inode(&self, name: &str) -> Option<(u64, &str)> {
+        self.survey.identities.get(name).map(|identity| (identity.inode, identity.birth.as_str()))
+    }
+
+    /// Returns whether two names mean the same data, as a link to an adopted directory and its target do.
+    pub(super) fn is_same_data(&self, one: &Data, other: &Data) -> bool {
+        let resolve = |data: &Data| match data {
+            Data::Volume(name) => self.survey.volumes.get(name).unwrap_or(data).clone(),
+            _ => data.clone(),
+        };
+        let (one, other) = (resolve(one), resolve(other));
+
+        let inode = |data: &Data| self.inode(data.local_name()?);
+        one == other || inode(&one).is_some() && inode(&one) == inode(&other)
+    }
+
     pub(crate) fn replicas<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a Container> {
         self.survey.containers.iter().filter(move |container| container.service == service)
     }
@@ -50,6 +73,30 @@ impl World {
 
     pub(crate) fn current_service(&self, name: &str) -> Option<&Service> {
         self.current.as_ref()?.services.get(name)
+    }
+
+    /// Returns whether a container has another image than its service has in the current release.
+    pub(super) fn has_other_image(&self, host: &str, container: &Container) -> bool {
+        let Some(current) = self.current_service(&container.service) else { return false };
+        if current.revision == container.revision {
+            return false;
+        }
+
+        let image = self.hosts[host].survey.images.get(&current.image.tag);
+        image.is_none_or(|image| image.id != container.image_id)
+    }
+
+    /// Removes the directories that exist only as the parents of other paths from the surveys' data.
+    pub(crate) fn ignore_parents(&mut self) {
+        for survey in self.hosts.values_mut().map(|host| &mut host.survey) {
+            let formerly_recorded = || self.record.services.values().flat_map(|service| &service.data);
+            let is_data = |path: &str| {
+                self.ledger.data.keys().chain(formerly_recorded()).any(|key| is_within(path, key))
+            };
+            survey.parents.retain(|path| !is_data(path));
+            survey.data.retain(|path| !survey.parents.contains(path));
+            survey.identities.retain(|path, _| !survey.parents.contains(path));
+        }
     }
 
     pub(crate) fn is_single(&self, service: &str) -> bool {

@@ -1,208 +1,342 @@
-//! Decides which of the operator's files each service needs, and rewrites their paths to those on the hosts.
+//! Decides which of the operator's files a service needs, and rewrites their paths to those on the hosts.
 //!
-//! | The project refers to | The hosts get |
+//! | The service mounts | It gets |
 //! |---|---|
-//! | A file, a read-only directory, a secret or a config | A copy whose path contains its hash, so that a change updates the service |
-//! | A writable directory, an empty writable file, or a read-only view of either | A *seed*, which is copied once and then belongs to the host |
-//! | A build context | A copy without the files that `.dockerignore` excludes |
+//! | A path that has nothing to do with [data](super::layout) | A copy whose path contains its hash |
+//! | A directory that contains data | Such a copy, with the data mounted into it |
+//! | A writable directory | The data, which is *seeded* once with the operator's files |
+//! | Another path inside data | The data, which *follows* the operator's files through a [merge](crate::listing) |
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context as _, Result, ensure};
-use cli_common::json::{fields, items};
-use serde_json::{Map, Value};
+use anyhow::{Result, ensure};
+use cli_common::output::with_causes;
+use serde_json::{Map, Value, json};
 
 use super::{
-    ignore::Ignore,
-    paths::{Mirror, normalize, relative},
+    copies::{Copies, Upload, Uploads},
+    layout::{Layout, Writable, real_path},
+    paths::{join, relative},
+    settings::{self, Hosts},
+    source::Source,
     tree::Tree,
 };
+use crate::{
+    protocol::{LivePath, is_copy},
+    release::Followed,
+};
 
-/// A file or directory to be copied to a host.
-#[derive(Debug, Clone)]
-pub(crate) struct Upload {
-    pub(crate) tree: Tree,
-    /// The path as the Compose file has it.
-    pub(crate) shown: String,
-    /// Whether this is a seed that has contents, which the operator might expect to be updated.
-    pub(crate) has_contents: bool,
+/// The operator's files that a service needs.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Files {
+    pub(crate) copies: Uploads,
+    /// The first contents of the paths in the tree of data.
+    pub(crate) seeds: Uploads,
+    /// The data that belongs to its host, and gets only the operator's `chown` and `chmod`, by its paths.
+    pub(crate) host_owned: BTreeMap<String, (LivePath, Upload)>,
+    pub(crate) followed: BTreeMap<String, Followed>,
+    /// The hashes of the files that the service mounts as copies in place of an adopted container's, by target.
+    pub(crate) adopted_hashes: BTreeMap<String, String>,
+    pub(crate) notes: BTreeSet<String>,
 }
 
-/// Uploads by their paths on the host.
-pub(crate) type Uploads = BTreeMap<String, Upload>;
+/// The paths of a host that together show one of the operator's paths.
+struct View {
+    path: String,
+    /// The data that must be mounted into it, by relative paths.
+    nested: BTreeMap<PathBuf, String>,
+}
 
 pub(super) struct Rewriter<'a> {
-    pub(super) mirror: &'a Mirror,
-    /// Translates a path of the resolved project to a local one.
-    pub(super) to_local: &'a dyn Fn(&str) -> Result<Option<PathBuf>>,
-    /// The project's directory on the hosts.
-    pub(super) project_dir: String,
-    /// The local paths that some service writes to.
-    pub(super) written: BTreeSet<PathBuf>,
+    source: &'a Source,
+    copies: Copies<'a>,
+    layout: &'a Layout,
+    service: &'a str,
+    files: Files,
 }
 
-impl Rewriter<'_> {
-    /// Finds the local paths that the project's services write to.
-    pub(super) fn find_written(&mut self, document: &Value) -> Result<()> {
-        let mounts = fields(&document["services"]).flat_map(|(_, service)| items(&service["volumes"]));
-        let binds = mounts.filter(|mount| mount["type"] == "bind" && mount["read_only"] != true);
-        let devices = fields(&document["volumes"]).map(|(_, volume)| &volume["driver_opts"]["device"]);
+impl Source {
+    pub(super) fn local(&self, path: &Value) -> Result<Option<PathBuf>> {
+        path.as_str().map_or(Ok(None), |path| self.to_local(path))
+    }
 
-        for source in binds.map(|mount| &mount["source"]).chain(devices).filter_map(Value::as_str) {
-            if let Some(local) = (self.to_local)(source)?.filter(|local| !is_configuration_file(local)) {
-                self.written.insert(local);
-            }
-        }
+    pub(super) fn require(&self, local: &Path) -> Result<()> {
+        ensure!(
+            local.exists(),
+            "{} does not exist on this machine: create it, or use an absolute path for a file of the host",
+            self.mirror.display(local)
+        );
         Ok(())
     }
+}
 
-    /// Rewrites the paths of a project that has only the service `name`, and returns what must be uploaded.
-    pub(super) fn service(&self, project: &mut Value, name: &str) -> Result<Uploads> {
-        let mut uploads = Uploads::new();
-        let mounts = project["services"][name].get_mut("volumes").and_then(Value::as_array_mut);
-        for mount in mounts.into_iter().flatten().filter(|mount| mount["type"] == "bind") {
-            self.mount(&mut mount["source"], &mut uploads)?;
-        }
-        for volume in section(project, "volumes") {
-            if let Some(device) = volume.pointer_mut("/driver_opts/device") {
-                self.mount(device, &mut uploads)?;
-            }
-        }
-
-        // Compose reads a seccomp profile itself, relative to the project's directory.
-        let options = project["services"][name].get_mut("security_opt").and_then(Value::as_array_mut);
-        for option in options.into_iter().flatten() {
-            let profile =
-                option.as_str().and_then(|text| text.strip_prefix("seccomp")?.strip_prefix([':', '=']));
-            let Some(profile) = profile.filter(|path| !["unconfined", "builtin"].contains(path)) else {
-                continue;
-            };
-            let path = self.mirror.mirrored.join(profile);
-            if let Some(local) = (self.to_local)(&path.to_string_lossy())? {
-                *option = format!("seccomp={}", self.copy(local, Ignore::default(), &mut uploads)?).into();
-            }
-        }
-
-        self.secrets_and_configs(project, &mut uploads)?;
-        Ok(uploads)
+impl<'a> Rewriter<'a> {
+    pub(super) fn new(copies: Copies<'a>, layout: &'a Layout, service: &'a str) -> Self {
+        Self { source: copies.source, copies, layout, service, files: Files::default() }
     }
 
-    /// Rewrites the paths of a project that only builds the service `name`, and returns what must be uploaded.
-    pub(super) fn build(&self, project: &mut Value, name: &str) -> Result<Uploads> {
-        let mut uploads = Uploads::new();
-        let build = &mut project["services"][name]["build"];
-
-        if let Some(context) = self.local(&build["context"])? {
-            let dockerfile = build["dockerfile"].as_str().unwrap_or("Dockerfile");
-            let dockerfile =
-                normalize(&Path::new(build["context"].as_str().unwrap_or_default()).join(dockerfile));
-            let dockerfile = (self.to_local)(&dockerfile.to_string_lossy())?;
-            let mut ignore = read_ignore_file(&context, dockerfile.as_deref())?;
-
-            match dockerfile.filter(|_| build.get("dockerfile_inline").is_none()) {
-                Some(inside) if inside.starts_with(&context) => {
-                    ignore.keep(&relative(&context, &inside).to_string_lossy())?;
-                }
-                Some(outside) => {
-                    build["dockerfile"] = self.copy(outside, Ignore::default(), &mut uploads)?.into();
-                }
-                None => {}
-            }
-            build["context"] = self.copy(context, ignore, &mut uploads)?.into();
+    /// Rewrites the paths of a project that has only this service.
+    pub(super) fn rewrite(mut self, project: &mut Value) -> Result<Files> {
+        let settings = &mut project["services"][self.service];
+        if let Some(mounts) = settings.get_mut("volumes").and_then(Value::as_array_mut) {
+            self.bind_mounts(mounts)?;
+        }
+        for option in settings.get_mut("security_opt").and_then(Value::as_array_mut).into_iter().flatten() {
+            self.seccomp_profile(option)?;
         }
 
-        for context in section(build, "additional_contexts") {
-            if let Some(local) = self.local(context)? {
-                let ignore = read_ignore_file(&local, None)?;
-                *context = self.copy(local, ignore, &mut uploads)?.into();
+        for device in
+            section(project, "volumes").filter_map(|volume| volume.pointer_mut("/driver_opts/device"))
+        {
+            if let Some(local) = self.source.local(device)? {
+                *device = self.view(&local)?.path.into();
             }
         }
 
-        self.secrets_and_configs(project, &mut uploads)?;
-        Ok(uploads)
-    }
-
-    fn secrets_and_configs(&self, project: &mut Value, uploads: &mut Uploads) -> Result<()> {
         for kind in ["secrets", "configs"] {
             for file in section(project, kind).filter_map(|source| source.get_mut("file")) {
-                if let Some(local) = self.local(file)? {
-                    *file = self.copy(local, Ignore::default(), uploads)?.into();
+                let Some(local) = self.source.local(file)? else { continue };
+                if !self.copies.existing.files.contains(&self.source.data_path(&local)) {
+                    self.source.require(&local)?;
                 }
+                *file = self.view(&local)?.path.into();
             }
         }
+        Ok(self.files)
+    }
+
+    fn bind_mounts(&mut self, mounts: &mut Vec<Value>) -> Result<()> {
+        let target_of = |mount: &Value| PathBuf::from(mount["target"].as_str().unwrap_or_default());
+        let targets: Vec<PathBuf> = mounts.iter().map(target_of).collect();
+
+        let mut added = Vec::new();
+        for mount in mounts.iter_mut().filter(|mount| mount["type"] == "bind") {
+            let Some(local) = self.source.local(&mount["source"])? else { continue };
+            let view = self.view(&local)?;
+            if is_copy(&view.path) && !self.files.host_owned.contains_key(&view.path) {
+                self.check_copy(mount, &local, &view)?;
+            }
+            mount["source"] = view.path.into();
+
+            let outer = target_of(mount);
+            for (inner, path) in view.nested {
+                // Another of the service's mounts may cover that part of this one.
+                let target = outer.join(inner);
+                if targets.iter().any(|other| target.starts_with(other) && !outer.starts_with(other)) {
+                    continue;
+                }
+
+                let mut nested = mount.clone();
+                nested["source"] = path.into();
+                nested["target"] = json!(target.to_string_lossy());
+                added.push(nested);
+            }
+        }
+        mounts.extend(added);
         Ok(())
     }
 
-    fn mount(&self, source: &mut Value, uploads: &mut Uploads) -> Result<()> {
-        let Some(local) = self.local(source)? else { return Ok(()) };
-        let is_inside_data = self.written.iter().any(|written| local.starts_with(written));
-        if !is_inside_data || is_configuration_file(&local) {
-            *source = self.copy(local, Ignore::default(), uploads)?.into();
+    /// Compares a copy with what the service's replicas mount now.
+    fn check_copy(&mut self, mount: &Value, local: &Path, view: &View) -> Result<()> {
+        let target = mount["target"].as_str().unwrap_or_default().trim_end_matches('/');
+        let present =
+            self.copies.existing.services.get(self.service).and_then(|service| service.binds.get(target));
+        if local.is_file() && present.is_some_and(|path| !is_copy(path)) {
+            self.files.adopted_hashes.insert(target.to_owned(), super::tree::hash_file(local)?);
+        }
+        if local.exists() || !view.nested.is_empty() {
             return Ok(());
         }
 
-        // The enclosing directories are seeded too, because they would otherwise exist afterwards, and stay empty.
-        for seed in self.written.iter().filter(|written| local.starts_with(written)).chain([&local]) {
-            let has_contents = fs::read_dir(seed).is_ok_and(|mut entries| entries.next().is_some());
-            let tree = Tree::new(seed.clone(), Ignore::default());
-            let upload = Upload { tree, shown: self.mirror.display(seed), has_contents };
-            uploads.insert(self.data_path(seed), upload);
+        // Compose would create an empty directory. That must not replace files which only this checkout lacks.
+        let replaces_files = present.is_some_and(|path| is_copy(path) && *path != view.path);
+        let creates_path = mount["bind"].is_object() && mount["bind"]["create_host_path"] != false;
+        if replaces_files || !creates_path {
+            self.source.require(local)?;
         }
-        *source = self.data_path(&local).into();
+
+        let shown = self.source.mirror.display(local);
+        self.files
+            .notes
+            .insert(format!("{shown} does not exist on this machine, so it is an empty directory"));
         Ok(())
     }
 
-    fn data_path(&self, local: &Path) -> String {
-        format!("{}/{}", self.project_dir, self.mirror.data_path(local))
+    /// Compose reads a seccomp profile itself, relative to the project's directory.
+    fn seccomp_profile(&mut self, option: &mut Value) -> Result<()> {
+        let profile = option.as_str().and_then(|text| text.strip_prefix("seccomp")?.strip_prefix([':', '=']));
+        let Some(profile) = profile.filter(|path| !["unconfined", "builtin"].contains(path)) else {
+            return Ok(());
+        };
+
+        if let Some(local) =
+            self.source.to_local(&self.source.mirror.mirrored.join(profile).to_string_lossy())?
+        {
+            self.source.require(&local)?;
+            *option = format!("seccomp={}", self.copy(Tree::new(local))?).into();
+        }
+        Ok(())
     }
 
-    /// Adds a copy whose path contains its hash, and returns that path.
-    fn copy(&self, local: PathBuf, ignore: Ignore, uploads: &mut Uploads) -> Result<String> {
-        let shown = self.mirror.display(&local);
-        ensure!(
-            local.exists(),
-            "{shown} does not exist on this machine: create it, or use an absolute path for a file of the host"
-        );
+    fn view(&mut self, local: &Path) -> Result<View> {
+        let real = real_path(local);
+        // All names of a writable path must lead to the same data.
+        let local = self.layout.get(&real).map_or(local, |writable| &writable.local);
+        if let Some(path) = self.written_copy(local)? {
+            return Ok(View { path, nested: BTreeMap::new() });
+        }
 
-        let tree = Tree::new(local, ignore);
-        let path = format!("{}/files/{}/content", self.project_dir, tree.hash(&shown)?);
-        uploads.insert(path.clone(), Upload { tree, shown, has_contents: false });
+        match self.layout.root_of(&real) {
+            Some(root) if !self.stays_apart(local, &real)? => self.live_view(root, &real),
+            _ => self.copied_view(local, &real),
+        }
+    }
+
+    fn written_copy(&mut self, local: &Path) -> Result<Option<String>> {
+        let upload = self.copies.upload(Tree::new(local.to_owned()));
+        let Some(path) = self.copies.written(&upload)? else { return Ok(None) };
+
+        let target = LivePath { path: path.clone(), root: path.clone(), holes: BTreeSet::new() };
+        self.files.host_owned.insert(path.clone(), (target, upload.clone()));
+        self.files.copies.insert(path.clone(), upload);
+        Ok(Some(path))
+    }
+
+    fn copied_view(&mut self, local: &Path, real: &Path) -> Result<View> {
+        let mut tree = Tree::new(local.to_owned());
+        let mut nested = BTreeMap::new();
+        for inner in self.layout.inside(real) {
+            let place = relative(real, &inner.real);
+            if nested.keys().any(|outer| place.starts_with(outer)) {
+                continue;
+            }
+
+            let view = self.view(&inner.local)?;
+            tree.add_mount_point(&place, inner.is_file);
+            nested.extend(view.nested.into_iter().map(|(deeper, path)| (place.join(deeper), path)));
+            nested.insert(place, view.path);
+        }
+        Ok(View { path: self.copy(tree)?, nested })
+    }
+
+    fn live_view(&mut self, root: &Writable, real: &Path) -> Result<View> {
+        let (source, layout, copies) = (self.source, self.layout, self.copies);
+        let describe = |real: &Path, holes: BTreeSet<PathBuf>| {
+            let local = join(&root.local, &relative(&root.real, real));
+            let target =
+                LivePath { path: source.data_path(&local), root: source.data_path(&root.local), holes };
+            (target, copies.upload(Tree::new(local)))
+        };
+
+        let mut nested = BTreeMap::new();
+        for inner in layout.inside(real) {
+            if let Some(path) = self.written_copy(&inner.local)? {
+                nested.insert(relative(real, &inner.real), path);
+            }
+        }
+
+        // An enclosing directory is seeded first, because it may have the contents of this path too.
+        let enclosing = layout.around(real).filter(|outer| !outer.writers.is_empty());
+        for seeded in enclosing.map(|outer| outer.real.as_path()).chain([real]) {
+            let (target, upload) = describe(seeded, BTreeSet::new());
+            self.files.seeds.insert(target.path, upload);
+        }
+
+        let mut holes: BTreeSet<PathBuf> = nested.keys().cloned().collect();
+        for owned in layout.all().filter(|path| path.is_copied_once && path.real.starts_with(real)) {
+            let (target, upload) = describe(&owned.real, BTreeSet::new());
+            self.files.host_owned.insert(target.path.clone(), (target, upload));
+            holes.insert(relative(real, &owned.real));
+        }
+
+        let (target, upload) = describe(real, holes);
+        let path = target.path.clone();
+        if !self.files.host_owned.contains_key(&path) && real.exists() {
+            self.follow(target, upload);
+        }
+        Ok(View { path, nested })
+    }
+
+    fn follow(&mut self, target: LivePath, Upload { tree, shown }: Upload) {
+        let tree = tree.without(target.holes.clone());
+        let is_empty = tree.is_empty();
+        match self.copy(tree) {
+            Ok(copy) => {
+                self.files.followed.insert(target.path.clone(), Followed { target, shown, copy, is_empty });
+            }
+            // Containers on this machine may have left files there that the operator cannot read.
+            Err(error) => {
+                self.files.notes.insert(format!("{shown} belongs to its host: {}", with_causes(&error)));
+            }
+        }
+    }
+
+    /// Returns whether a file gets a copy although another service mounts the whole project writable. Such a mount
+    /// says little about one file, and would otherwise tie every service that has settings or a secret to one host.
+    fn stays_apart(&mut self, local: &Path, real: &Path) -> Result<bool> {
+        let mut directories = self.layout.around(real).filter(|outer| !outer.is_file).peekable();
+        let Some(&root) = directories.peek() else { return Ok(false) };
+        let is_only_in_project = directories.all(|outer| self.source.mirror.local.starts_with(&outer.local));
+        let upload = self.copies.upload(Tree::new(local.to_owned()));
+        if !is_only_in_project || !local.is_file() || upload.tree.is_empty() {
+            return Ok(false);
+        }
+
+        let existing = self.copies.existing;
+        let binds = |service: &str, path: &String| {
+            existing
+                .services
+                .get(service)
+                .is_some_and(|service| service.binds.values().any(|bound| bound == path))
+        };
+        if binds(self.service, &self.source.data_path(local)) {
+            return Ok(false);
+        }
+
+        let own_hosts = self.hosts(self.service);
+        let is_elsewhere = |writer: &String| {
+            own_hosts.is_some() && self.hosts(writer).is_some_and(|hosts| Some(hosts) != own_hosts)
+        };
+        // Release 0.5.0 has always made a copy, and an upgrade must not replace the container.
+        let copy = self.copies.exact(&upload)?;
+        let has_former_copy =
+            matches!(existing.copies.get(&copy), Some(Some(_))) && binds(self.service, &copy);
+        if !root.writers.iter().any(is_elsewhere) && !has_former_copy {
+            return Ok(false);
+        }
+
+        self.files.notes.insert(format!(
+            "{} is a separate copy for {}, which does not see what other services write to it",
+            upload.shown, self.service
+        ));
+        Ok(true)
+    }
+
+    /// Returns a service's hosts, if they are known before it is placed.
+    fn hosts(&self, service: &str) -> Option<Hosts> {
+        match settings::hosts(&self.source.document["services"][service]).ok()? {
+            Some(Hosts::Named(mut names)) => {
+                names.sort();
+                Some(Hosts::Named(names))
+            }
+            Some(Hosts::All) => Some(Hosts::All),
+            None => Some(Hosts::Named(
+                self.copies.existing.services.get(service)?.hosts.iter().cloned().collect(),
+            )),
+        }
+    }
+
+    fn copy(&mut self, tree: Tree) -> Result<String> {
+        let upload = self.copies.upload(tree);
+        let path = self.copies.exact(&upload)?;
+        self.files.copies.insert(path.clone(), upload);
         Ok(path)
     }
-
-    fn local(&self, path: &Value) -> Result<Option<PathBuf>> {
-        path.as_str().map_or(Ok(None), self.to_local)
-    }
 }
 
-/// Returns whether a path is a file with contents. Users rarely mark such files as read-only, whereas an empty file
-/// is a placeholder for the container to fill.
-fn is_configuration_file(path: &Path) -> bool {
-    fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0)
-}
-
-fn section<'a>(parent: &'a mut Value, key: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+pub(super) fn section<'a>(parent: &'a mut Value, key: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
     parent.get_mut(key).and_then(Value::as_object_mut).into_iter().flat_map(Map::values_mut)
-}
-
-/// Reads the ignore file of a build. One that is named after the Dockerfile takes precedence.
-fn read_ignore_file(context: &Path, dockerfile: Option<&Path>) -> Result<Ignore> {
-    let own = dockerfile.map(|path| PathBuf::from(format!("{}.dockerignore", path.display())));
-    let Some(path) = own.into_iter().chain([context.join(".dockerignore")]).find(|path| path.is_file())
-    else {
-        return Ok(Ignore::default());
-    };
-
-    let shown = || path.display().to_string();
-    let mut ignore =
-        Ignore::parse(&String::from_utf8_lossy(&fs::read(&path).with_context(shown)?)).with_context(shown)?;
-    // The host's Docker needs the file too, so that it excludes the Dockerfile if the file says so.
-    if path.starts_with(context) {
-        ignore.keep(&relative(context, &path).to_string_lossy())?;
-    }
-    Ok(ignore)
 }

@@ -7,39 +7,53 @@
 //! | `paths` | Translates between this machine's paths and those that Compose sees | Yes |
 //! | [`document`] | Reads the resolved project, and splits it into one definition for each service | Yes |
 //! | `settings` | Reads what the planner must know of a service | Yes |
-//! | `files` | Decides which files the hosts need | |
-//! | `tree`, `ignore` | Hash and archive those files | |
+//! | `source` | Reads what the project means, with the modules above | |
+//! | `existing` | Describes what the hosts have of the project | Yes |
+//! | `layout` | Decides which paths are data | |
+//! | `files`, `build` | Decide which files a service and its build need | |
+//! | `copies`, [`tree`], `ignore` | Name, hash and archive those files | |
 
+mod build;
+mod copies;
 pub(crate) mod document;
+mod existing;
 mod files;
 mod ignore;
-mod paths;
+mod layout;
+pub(crate) mod paths;
 mod references;
 mod resolve;
 mod settings;
 mod source;
-mod tree;
+pub mod tree;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
 
 use anyhow::{Context as _, Result, anyhow};
 use cli_common::{json::fields, output};
 use overlay_api::{containers::Name, dns::ZONE};
-use serde_json::{Value, json};
+use serde_json::json;
 
-pub use self::settings::holds_data;
-use self::{files::Rewriter, source::Source};
+pub use self::settings::{holds_data, volume_data};
+use self::{
+    build::Build,
+    copies::Copies,
+    files::{Files, Rewriter},
+    layout::Layout,
+};
 pub(crate) use self::{
-    files::Uploads,
+    copies::{Upload, Uploads},
+    existing::Existing,
     resolve::Compose,
     settings::{Hosts, Wishes},
-    source::name,
+    source::{Source, name},
 };
 use crate::{
-    args::DeployArgs,
     hash,
-    image::pinned_tag,
-    protocol::{Definition, IMAGE_LABEL, REVISION_LABEL, project_dir},
+    protocol::{Definition, IMAGE_LABEL, REVISION_LABEL},
     release::Service,
 };
 
@@ -50,7 +64,30 @@ pub(crate) struct Project {
     /// The services of the profiles that are not enabled. A deployment leaves them as they are.
     pub(crate) disabled: BTreeSet<String>,
     pub(crate) unset_variables: BTreeSet<String>,
+    /// The paths that are or may become data, by their places in the hosts' tree of data.
+    pub(crate) writable: BTreeMap<String, WritablePath>,
+    /// The notes for a plan that has a new service.
     pub(crate) notes: Vec<String>,
+    /// The notes for every plan.
+    pub(crate) warnings: Vec<String>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct WritablePath {
+    /// The path from the project's directory.
+    pub(crate) relative: PathBuf,
+    /// The path as the Compose file has it.
+    pub(crate) shown: String,
+    /// Whether it is a file that is deployed as a copy, outside the tree of data.
+    pub(crate) is_copy: bool,
+    is_outermost: bool,
+    pub(crate) is_empty: bool,
+}
+
+impl Project {
+    pub(crate) fn outermost_writable(&self) -> impl Iterator<Item = (&String, &WritablePath)> {
+        self.writable.iter().filter(|(_, path)| path.is_outermost)
+    }
 }
 
 /// A service as the project describes it, before it has hosts and an image.
@@ -65,13 +102,7 @@ pub(crate) struct Draft {
     pub(crate) build: Option<Build>,
     /// The definition, with literal strings and without its image.
     pub(crate) definition: Definition,
-    pub(crate) uploads: Uploads,
-}
-
-#[derive(Debug, Clone)]
-pub(crate) struct Build {
-    pub(crate) definition: Definition,
-    pub(crate) uploads: Uploads,
+    pub(crate) files: Files,
 }
 
 impl Draft {
@@ -86,7 +117,13 @@ impl Draft {
         if let Some(links) = hashed.document["services"][name]["external_links"].as_array_mut() {
             links.retain(|link| link.as_str().and_then(|link| link.split(':').next()) != Some(ZONE));
         }
-        let revision = hash::of_json(&json!(hashed));
+
+        // The paths of followed files never change, so the hashes of their copies are added.
+        let mut hashed = json!(hashed);
+        for followed in self.service.followed.iter().filter(|followed| !followed.is_empty) {
+            hashed["followed"][&followed.target.path] = followed.copy.as_str().into();
+        }
+        let revision = hash::of_json(&hashed);
 
         let definition = labelled(definition, name, &revision, &self.shown_image);
         (revision, definition)
@@ -108,41 +145,41 @@ pub(crate) fn labelled(
     Definition { document: document::escape(&definition.document), ..definition }
 }
 
-/// Loads the project. `special_networks` are the Docker networks of the hosts that the overlay cannot replace.
-pub(crate) async fn load(
-    compose: &impl Compose,
-    args: &DeployArgs,
-    special_networks: &BTreeSet<String>,
-) -> Result<Project> {
-    let source = Source::read(compose, args, special_networks).await?;
-    let Source { name, document, variables, .. } = source.clone();
-
-    let mut rewriter = Rewriter {
-        mirror: &source.mirror,
-        to_local: &|path| source.to_local(path),
-        project_dir: project_dir(&name),
-        written: BTreeSet::new(),
-    };
-    rewriter.find_written(&document)?;
+/// Splits the project into its services, and gives its files their places on the hosts.
+pub(crate) fn load(source: &Source, existing: &Existing) -> Result<Project> {
+    let existing = &copies::with_sources(source, existing)?;
+    let layout = Layout::new(source, existing)?;
 
     let mut services = BTreeMap::new();
-    for (service, _) in fields(&document["services"]) {
-        let draft = draft(&document, &name, service, &rewriter, &variables);
+    for (service, _) in fields(&source.document["services"]) {
+        let draft = draft(source, existing, &layout, service);
         services.insert(service.clone(), draft.with_context(|| output::name(service).into_owned())?);
     }
     share_builds(&mut services);
-    let disabled = fields(&source.inactive["services"]).map(|(service, _)| service.clone()).collect();
-    let notes = [source.notes.clone(), source.warnings.clone()].concat();
-    Ok(Project { name, services, disabled, unset_variables: source.unset_variables.clone(), notes })
+
+    let writable = layout.all().map(|path| {
+        let described = WritablePath {
+            relative: paths::relative(&source.mirror.local, &path.local),
+            shown: source.mirror.display(&path.local),
+            is_copy: path.is_copy,
+            is_outermost: layout.root_of(&path.real).is_none_or(|root| root.local == path.local),
+            is_empty: tree::Tree::new(path.local.clone()).is_empty(),
+        };
+        (source.data_path(&path.local), described)
+    });
+    Ok(Project {
+        name: source.name.clone(),
+        services,
+        disabled: fields(&source.inactive["services"]).map(|(service, _)| service.clone()).collect(),
+        unset_variables: source.unset_variables.clone(),
+        writable: writable.collect(),
+        notes: source.notes.clone(),
+        warnings: source.warnings.clone(),
+    })
 }
 
-fn draft(
-    document: &Value,
-    project: &Name,
-    name: &str,
-    rewriter: &Rewriter<'_>,
-    variables: &BTreeMap<String, String>,
-) -> Result<Draft> {
+fn draft(source: &Source, existing: &Existing, layout: &Layout, name: &str) -> Result<Draft> {
+    let Source { name: project, document, variables, .. } = source;
     if let Err(why) = format!("{name}.{project}").parse::<Name>() {
         return Err(anyhow!("its name cannot be used in DNS, because {why}: rename the service"));
     }
@@ -150,34 +187,27 @@ fn draft(
     let settings = &document["services"][name];
 
     let mut own = document::extract(document, name);
-    let uploads = rewriter.service(&mut own, name)?;
+    let files = Rewriter::new(Copies { source, existing }, layout, name).rewrite(&mut own)?;
     let shown_image = settings["image"].as_str().map_or_else(|| format!("{project}-{name}"), str::to_owned);
 
     let mut image = shown_image.clone();
     let mut build = None;
     if settings.get("build").is_some() {
-        let mut built = document::extract_build(document, name);
-        let uploads = rewriter.build(&mut built, name)?;
-        image = pinned_tag(
-            project.as_str(),
-            "build",
-            &hash::of_json(&json!([built["services"][name], built["secrets"]])),
-        );
-        built["services"][name]["image"] = image.as_str().into();
-
-        let variables = document::select_variables(&built, variables);
-        build =
-            Some(Build { definition: Definition { document: document::escape(&built), variables }, uploads });
+        let current_tag = existing.services.get(name).map(|service| service.image.as_str());
+        let (tag, described) = build::describe(source, name, current_tag)?;
+        image = tag;
+        build = Some(described);
     }
 
+    let followed = files.followed.values().cloned().collect();
     Ok(Draft {
-        service: settings::service(document, &own, name),
+        service: Service { followed, ..settings::service(document, &own, name) },
         wishes,
         image,
         shown_image,
         build,
         definition: Definition { variables: document::select_variables(&own, variables), document: own },
-        uploads,
+        files,
     })
 }
 
@@ -202,7 +232,7 @@ fn share_builds(services: &mut BTreeMap<String, Draft>) {
 /// Returns the project `shop` with these resolved services. They are in the overlay, and refer to no local file.
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
-pub(crate) fn resolved_project(mut services: Value) -> Project {
+pub(crate) fn resolved_project(mut services: serde_json::Value) -> Project {
     let mut volumes = json!({});
     for service in services.as_object_mut().unwrap().values_mut() {
         for mount in cli_common::json::items(&service["volumes"]).filter(|mount| mount["type"] == "volume") {
@@ -215,22 +245,5 @@ pub(crate) fn resolved_project(mut services: Value) -> Project {
     }
     let document = json!({"name": "shop", "services": services, "volumes": volumes, "networks": {"default": {"name": "weft"}}});
 
-    let name: Name = "shop".parse().unwrap();
-    let mirror = paths::Mirror::new("/shop".into());
-    let rewriter = Rewriter {
-        mirror: &mirror,
-        to_local: &|_| Ok(None),
-        project_dir: project_dir(&name),
-        written: BTreeSet::new(),
-    };
-    let drafts = fields(&document["services"]).map(|(service, _)| {
-        (service.clone(), draft(&document, &name, service, &rewriter, &BTreeMap::new()).unwrap())
-    });
-    Project {
-        services: drafts.collect(),
-        name: name.clone(),
-        disabled: BTreeSet::new(),
-        unset_variables: BTreeSet::new(),
-        notes: Vec::new(),
-    }
+    load(&Source::resolved("/shop".into(), document, json!({})), &Existing::default()).unwrap()
 }

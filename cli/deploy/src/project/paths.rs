@@ -17,7 +17,7 @@ use crate::protocol::MIRROR;
 const DEPTH: usize = 12;
 
 /// Resolves `.` and `..` without asking the file system, as Compose does.
-pub(super) fn normalize(path: &Path) -> PathBuf {
+pub(crate) fn normalize(path: &Path) -> PathBuf {
     let mut normal = PathBuf::new();
     for component in path.components() {
         match component {
@@ -31,10 +31,23 @@ pub(super) fn normalize(path: &Path) -> PathBuf {
 }
 
 /// Returns the path that leads from the directory `base` to `path`. Both must be absolute and normalized.
-pub(super) fn relative(base: &Path, path: &Path) -> PathBuf {
+pub(crate) fn relative(base: &Path, path: &Path) -> PathBuf {
     let common = base.components().zip(path.components()).take_while(|(left, right)| left == right).count();
     let upwards = base.components().skip(common).map(|_| Component::ParentDir);
     upwards.chain(path.components().skip(common)).collect()
+}
+
+/// Joins two paths. Unlike [`Path::join`], it adds no slash for an empty `rest`, so `base` may be a file.
+pub fn join(base: &Path, rest: &Path) -> PathBuf {
+    base.components().chain(rest.components()).collect()
+}
+
+/// Returns the path relative to the operator's project that a result of [`Mirror::data_path`] stands for.
+pub(crate) fn from_data_path(place: &str) -> Option<PathBuf> {
+    let (top, rest) = place.split_once('/').unwrap_or((place, ""));
+    let levels = if top == "data" { 0 } else { top.strip_prefix("data-up-")?.parse().ok()? };
+    let upwards: PathBuf = std::iter::repeat_n("..", DEPTH.min(levels)).collect();
+    Some(join(&upwards, Path::new(rest)))
 }
 
 #[derive(Debug, Clone)]
@@ -114,6 +127,7 @@ mod tests {
             assert_eq!(mirror.to_local(&mirror.to_mirror(local)).unwrap(), local);
             assert_eq!(mirror.display(local), shown);
             assert_eq!(mirror.data_path(local), data);
+            assert_eq!(from_data_path(data).unwrap(), relative(&mirror.local, local));
         }
         assert_eq!(mirror.to_local("/home/ann/shop/a"), None);
         assert_eq!(mirror.to_local("/.weft-project/../etc"), None);

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::document::joined_services;
 use crate::{
-    protocol::ROOT,
+    protocol::{ROOT, is_copy},
     release::{Data, Dependency, Exclusive, Mount, Service},
 };
 
@@ -96,7 +96,7 @@ pub(super) fn wishes(document: &Value, name: &str) -> Result<Wishes> {
     })
 }
 
-fn hosts(service: &Value) -> Result<Option<Hosts>> {
+pub(super) fn hosts(service: &Value) -> Result<Option<Hosts>> {
     // A misspelt key would silently leave the service where it is.
     if let Some(key) = ["x-host", "x-machines"].into_iter().find(|key| service.get(key).is_some()) {
         bail!("it has {key}, which Weft does not read: write x-hosts");
@@ -141,10 +141,16 @@ pub(super) fn service(document: &Value, own: &Value, name: &str) -> Service {
         || settings["healthcheck"].get("test").is_some();
     let mut others = fields(&document["services"]).map(|(_, other)| other);
 
+    let mounts = items(&own["services"][name]["volumes"]).filter_map(|item| mount(own, item));
+    let (copies, mounts) = mounts
+        .chain(mounted_secrets(own, name))
+        .partition(|mount| mount.data.local_name().is_some_and(is_copy));
+
     let mut service = Service {
         depends_on: depends_on.collect(),
         joins: joined_services(settings),
-        mounts: items(&own["services"][name]["volumes"]).filter_map(|item| mount(own, item)).collect(),
+        mounts,
+        copies,
         host_ports: host_ports.collect(),
         container_name: settings["container_name"].as_str().map(str::to_owned),
         is_in_overlay: fields(&settings["networks"])
@@ -185,12 +191,35 @@ fn exclusive(document: &Value, name: &str, service: &Service) -> Option<Exclusiv
     }
 }
 
+/// Returns the mounts of the secrets and configs that are files of the project.
+fn mounted_secrets(project: &Value, name: &str) -> Vec<Mount> {
+    let mut mounts = Vec::new();
+    for (kind, directory) in [("secrets", "/run/secrets"), ("configs", "/")] {
+        for item in items(&project["services"][name][kind]) {
+            let key = item["source"].as_str().or(item.as_str()).unwrap_or_default();
+            let Some(path) = project[kind][key]["file"].as_str().filter(|path| path.starts_with(ROOT)) else {
+                continue;
+            };
+
+            let target = Path::new(directory).join(item["target"].as_str().unwrap_or(key));
+            mounts.push(Mount {
+                target: target.to_string_lossy().into_owned(),
+                data: Data::Path(path.to_owned()),
+                is_writable: false,
+            });
+        }
+    }
+    mounts
+}
+
 /// Returns the mount if it can hold data.
 fn mount(project: &Value, settings: &Value) -> Option<Mount> {
     let data = match (settings["type"].as_str()?, settings["source"].as_str()) {
         ("volume", None | Some("")) => Data::Anonymous,
         ("volume", Some(key)) => volume(&project["volumes"][key])?,
-        ("bind", Some(path)) if holds_data(path) => Data::Path(path.trim_end_matches('/').to_owned()),
+        ("bind", Some(path)) if holds_data(path) || is_copy(path) => {
+            Data::Path(path.trim_end_matches('/').to_owned())
+        }
         _ => return None,
     };
     let target = settings["target"].as_str()?.trim_end_matches('/').to_owned();
@@ -198,10 +227,22 @@ fn mount(project: &Value, settings: &Value) -> Option<Mount> {
 }
 
 fn volume(settings: &Value) -> Option<Data> {
-    let name = settings["name"].as_str()?.to_owned();
-    let is_local_driver = settings["driver"].as_str().is_none_or(|driver| driver == "local");
-    let device = settings["driver_opts"]["device"].as_str();
-    match settings["driver_opts"]["type"].as_str().unwrap_or_default() {
+    volume_data(settings["name"].as_str()?, settings["driver"].as_str(), &settings["driver_opts"])
+}
+
+/// Returns the data in a named volume with this driver and these options, unless it keeps none.
+pub fn volume_data(name: &str, driver: Option<&str>, options: &Value) -> Option<Data> {
+    let name = name.to_owned();
+    let is_local_driver = driver.is_none_or(|driver| driver == "local");
+    let device = options["device"].as_str();
+    let is_bind = options["o"]
+        .as_str()
+        .unwrap_or_default()
+        .split(',')
+        .any(|option| ["bind", "rbind"].contains(&option));
+
+    // The kernel ignores the type of a bind mount.
+    match if is_bind { "bind" } else { options["type"].as_str().unwrap_or_default() } {
         "tmpfs" => None,
         // The volume's own directory is empty while no container uses it.
         "none" | "bind" if is_local_driver => {
@@ -216,11 +257,11 @@ fn volume(settings: &Value) -> Option<Data> {
 /// Returns whether a path of the host can hold an application's data.
 pub fn holds_data(path: &str) -> bool {
     let path = Path::new(path);
-    let is_copy =
-        path.strip_prefix(ROOT).is_ok_and(|rest| rest.iter().nth(1).is_some_and(|top| top == "files"));
     let is_system = path == Path::new("/") || SYSTEM_PATHS.iter().any(|system| path.starts_with(system));
     let is_application = path.starts_with("/usr/local")
         || path.starts_with("/var/lib/docker/volumes/") && path.iter().count() > 5;
 
-    !is_copy && (!is_system || is_application) && path.extension().is_none_or(|extension| extension != "sock")
+    !is_copy(path)
+        && (!is_system || is_application)
+        && path.extension().is_none_or(|extension| extension != "sock")
 }

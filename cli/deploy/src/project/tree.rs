@@ -1,6 +1,7 @@
-//! Hashes and archives a file or a directory on this machine.
+//! Hashes, lists and archives a file or a directory.
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File, Metadata},
     io::{self, Seek as _},
     os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
@@ -9,29 +10,167 @@ use std::{
 
 use anyhow::{Context as _, Result};
 
-use super::ignore::Ignore;
-use crate::{hash::Hasher, protocol::ARCHIVE_ENTRY};
+use super::{ignore::Ignore, paths::join};
+use crate::{
+    hash::Hasher,
+    listing::{Attributes, Content, Entry, Listing},
+    protocol::{ARCHIVE_ENTRY, Identity},
+};
 
-/// The permission bits that are part of a hash: executable by the owner, and readable by others. The others vary with
-/// each operator's umask.
+/// The permission bits in the hash of the contents, which must stay as release 0.5.0 has computed it.
 const HASHED_MODE: u32 = 0o104;
+/// The number of entries up to which the owners and modes inside a writable directory follow the operator's.
+const MAX_OUTLINE: usize = 10_000;
 
-/// A file, or a directory with its contents.
+/// A file, or a directory with its contents. A missing one stands for an empty directory, as it does in Docker.
 #[derive(Debug, Clone)]
-pub(crate) struct Tree {
+pub struct Tree {
     root: PathBuf,
     ignore: Ignore,
+    /// The relative paths that are left out.
+    holes: BTreeSet<PathBuf>,
+    /// The empty entries that an archive has in addition. The flag says whether one is a file.
+    placeholders: BTreeMap<PathBuf, bool>,
+}
+
+/// Returns the hash of a file's bytes.
+pub fn hash_reader(mut file: impl io::Read) -> io::Result<String> {
+    let mut hasher = Hasher::new();
+    io::copy(&mut file, &mut hasher)?;
+    Ok(hasher.finish())
+}
+
+pub fn hash_file(path: &Path) -> io::Result<String> {
+    hash_reader(File::open(path)?)
+}
+
+/// Describes a directory entry without reading a file's contents.
+pub fn entry(path: &Path, metadata: &Metadata) -> io::Result<Entry> {
+    let content = if metadata.is_dir() {
+        Content::Directory
+    } else if metadata.is_symlink() {
+        Content::Link(fs::read_link(path)?)
+    } else {
+        Content::Unknown
+    };
+    Ok(Entry { content, attributes: attributes(metadata), origin: String::new() })
+}
+
+fn origin_of(path: &Path, uses_parent: bool) -> String {
+    let directory = if uses_parent { path.parent().unwrap_or(path) } else { path };
+    let Ok(metadata) = fs::metadata(directory) else { return String::new() };
+    let Identity { inode, birth, .. } = Identity::of(&metadata);
+    format!("{inode}@{birth}")
+}
+
+fn attributes(metadata: &Metadata) -> Attributes {
+    // The owner and mode of a symbolic link have no effect.
+    if metadata.is_symlink() {
+        return Attributes::default();
+    }
+    Attributes { uid: metadata.uid(), gid: metadata.gid(), mode: metadata.mode() & 0o7777 }
 }
 
 impl Tree {
-    pub(super) fn new(root: PathBuf, ignore: Ignore) -> Self {
-        Self { root, ignore }
+    pub fn new(root: PathBuf) -> Self {
+        Self { root, ignore: Ignore::default(), holes: BTreeSet::new(), placeholders: BTreeMap::new() }
     }
 
-    /// Returns a hash of `name`, and of the tree's names, contents and modes.
+    pub(super) fn ignoring(self, ignore: Ignore) -> Self {
+        Self { ignore, ..self }
+    }
+
+    pub(crate) fn without(self, holes: BTreeSet<PathBuf>) -> Self {
+        Self { holes, ..self }
+    }
+
+    /// Replaces a path with an empty one. Docker cannot create a mount point in a read-only directory.
+    pub(super) fn add_mount_point(&mut self, path: &Path, is_file: bool) {
+        let missing = path.ancestors().filter(|parent| !self.root.join(parent).exists());
+        self.placeholders.extend(missing.map(|parent| (parent.to_owned(), false)));
+        self.placeholders.insert(path.to_owned(), is_file);
+        self.holes.insert(path.to_owned());
+    }
+
+    pub(crate) fn root(&self) -> &Path {
+        &self.root
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        match fs::metadata(&self.root) {
+            Ok(metadata) if metadata.is_dir() => {
+                fs::read_dir(&self.root).is_ok_and(|mut entries| entries.next().is_none())
+            }
+            Ok(metadata) => metadata.len() == 0,
+            Err(_) => true,
+        }
+    }
+
+    /// Returns the [`Entry::origin`] of the root. That of a file is its directory, because editors replace files.
+    pub(crate) fn origin(&self) -> String {
+        origin_of(&self.root, self.root.is_file())
+    }
+
+    /// Lists all entries with their contents.
+    pub fn list(&self) -> Result<Listing> {
+        self.list_up_to(usize::MAX, true)
+    }
+
+    /// Lists the entries, or only the root if there are too many, or if some cannot be read.
+    pub fn outline(&self, reads_files: bool) -> Listing {
+        self.list_up_to(MAX_OUTLINE, reads_files).unwrap_or_else(|_| {
+            let root = fs::metadata(&self.root).and_then(|metadata| entry(&self.root, &metadata));
+            root.into_iter().map(|root| (PathBuf::new(), Entry { origin: self.origin(), ..root })).collect()
+        })
+    }
+
+    fn list_up_to(&self, limit: usize, reads_files: bool) -> Result<Listing> {
+        let mut listing = Listing::new();
+        self.visit(&mut |relative, path, metadata| {
+            if listing.len() == limit {
+                return Err(io::Error::other("the directory has too many files"));
+            }
+            if relative.to_str().is_none() {
+                return Err(io::Error::other("its name is not valid UTF-8: rename it"));
+            }
+
+            let mut entry = entry(path, metadata)?;
+            entry.origin = origin_of(path, !metadata.is_dir());
+            if reads_files && metadata.is_file() {
+                entry.content = Content::File { size: metadata.len(), hash: hash_file(path)? };
+            }
+            listing.insert(relative.to_owned(), entry);
+            Ok(())
+        })?;
+        Ok(listing)
+    }
+
+    /// Returns a hash of the owners and modes.
+    pub fn hash_attributes(&self) -> Result<String> {
+        self.hash_each(|Attributes { uid, gid, mode }| format!("{uid}:{gid}:{mode}"))
+    }
+
+    pub(super) fn hash_modes(&self) -> Result<String> {
+        self.hash_each(|attributes| attributes.mode.to_string())
+    }
+
+    fn hash_each(&self, field: impl Fn(Attributes) -> String) -> Result<String> {
+        let mut hasher = Hasher::new();
+        self.visit(&mut |_, _, metadata| {
+            hasher.add(field(attributes(metadata)));
+            Ok(())
+        })?;
+        Ok(hasher.finish())
+    }
+
+    /// Returns a hash of `name`, and of the tree's names and contents.
     pub(super) fn hash(&self, name: &str) -> Result<String> {
         let mut hasher = Hasher::new();
         hasher.add(name);
+        for (path, is_file) in &self.placeholders {
+            hasher.add(path.as_os_str().as_bytes());
+            hasher.add([u8::from(*is_file)]);
+        }
 
         self.visit(&mut |relative, path, metadata| {
             hasher.add(relative.as_os_str().as_bytes());
@@ -47,26 +186,27 @@ impl Tree {
         Ok(hasher.finish())
     }
 
-    /// Returns a temporary file with a tar archive. A missing tree becomes an empty directory, as it does in Docker.
-    pub(crate) fn archive(&self) -> Result<File> {
+    /// Returns a temporary file with a tar archive.
+    pub fn archive(&self) -> Result<File> {
         let mut archive = tar::Builder::new(tempfile::tempfile()?);
         archive.follow_symlinks(false);
         archive.sparse(false);
 
-        if self.root.exists() {
-            self.visit(&mut |relative, path, _| {
-                let name: PathBuf =
-                    Path::new(ARCHIVE_ENTRY).components().chain(relative.components()).collect();
-                archive.append_path_with_name(path, name)
-            })?;
-        } else {
+        let name = |relative: &Path| join(Path::new(ARCHIVE_ENTRY), relative);
+        self.visit(&mut |relative, path, _| archive.append_path_with_name(path, name(relative)))?;
+
+        let mut placeholders = self.placeholders.clone();
+        if !self.root.exists() {
+            placeholders.insert(PathBuf::new(), false);
+        }
+        for (relative, is_file) in placeholders {
             let mut header = tar::Header::new_gnu();
-            header.set_entry_type(tar::EntryType::Directory);
+            header.set_entry_type(if is_file { tar::EntryType::Regular } else { tar::EntryType::Directory });
             header.set_mode(0o755);
             header.set_uid(0);
             header.set_gid(0);
             header.set_size(0);
-            archive.append_data(&mut header, ARCHIVE_ENTRY, io::empty())?;
+            archive.append_data(&mut header, name(&relative), io::empty())?;
         }
 
         let mut file = archive.into_inner()?;
@@ -77,9 +217,17 @@ impl Tree {
     /// Calls `visitor` with the relative path, the full path and the metadata of each entry, in a fixed order. Like
     /// a bind mount, it follows a symbolic link only at the root.
     fn visit(&self, visitor: &mut dyn FnMut(&Path, &Path, &Metadata) -> io::Result<()>) -> Result<()> {
-        let root = self.root.canonicalize().with_context(|| self.root.display().to_string())?;
+        let root = match self.root.canonicalize() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            root => root.with_context(|| self.root.display().to_string())?,
+        };
+
         let mut pending = vec![(PathBuf::new(), root)];
         while let Some((relative, path)) = pending.pop() {
+            if self.holes.contains(&relative) {
+                continue;
+            }
+
             let failed = || format!("cannot read {}", path.display());
             let metadata = fs::symlink_metadata(&path).with_context(failed)?;
             let is_excluded = self.ignore.excludes(&relative);
@@ -113,7 +261,7 @@ mod tests {
         let root = dir.path().join("context");
         fs::create_dir(&root).unwrap();
         std::os::unix::fs::symlink("../private", root.join("link")).unwrap();
-        let tree = Tree::new(root.clone(), Ignore::parse(".env").unwrap());
+        let tree = Tree::new(root.clone()).ignoring(Ignore::parse(".env").unwrap());
         let write_and_hash = |name: &str, text: &str| {
             fs::write(root.join(name), text).unwrap();
             tree.hash("").unwrap()

@@ -2,6 +2,7 @@
 //! the framing of `cli cluster`: one line of JSON, which a payload may follow. This module performs no I/O.
 
 mod config;
+mod files;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,14 +17,16 @@ use pki::identity::KeyHash;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use self::config::*;
+pub use self::{config::*, files::*};
 use crate::{
     image::Image,
-    release::{History, Mount},
+    release::{Data, History, Mount},
 };
 
 /// The subcommand of `cli host` that starts the agent. An incompatible change of the protocol needs a new name.
 pub const AGENT: &str = "projects-v1";
+/// The revision of the protocol. An agent also serves the earlier ones, but changing a project needs this one.
+pub const PROTOCOL: u32 = 1;
 /// The directory in which a host keeps each project's definitions, files and data. Uninstalling Weft deletes
 /// `/var/lib/weft*`, and the applications' data must outlive that.
 pub const ROOT: &str = "/srv/weft";
@@ -97,7 +100,14 @@ pub enum Request {
     /// Unpacks the archive in the transfer file as `path`, unless that exists.
     Unpack {
         path: String,
+        #[serde(default)]
+        provenance: Provenance,
+        /// Whether the path is one of [`Survey::parents`], which gets the entries that it lacks.
+        #[serde(default)]
+        fills: bool,
     },
+    /// Merges the operator's changes into data ([`crate::listing::Summary`]).
+    Merge(Merge),
     /// Makes `path` a symbolic link to a directory that an adopted container uses.
     Link {
         path: String,
@@ -112,6 +122,8 @@ pub enum Request {
         definition: Definition,
         pulls: bool,
     },
+    /// Deletes the inputs of all builds. The agent also does that when the connection ends.
+    EndBuilds,
     /// Gives an image another tag (whether the host has the image).
     Tag {
         image: String,
@@ -129,6 +141,9 @@ pub enum Request {
         revision: String,
         launch: Launch,
         hold: Hold,
+        /// For each new replica, the names of the anonymous volumes that it takes over, by their targets.
+        #[serde(default)]
+        volumes: Vec<BTreeMap<String, String>>,
     },
     /// Ends the hold of a container, and waits until the store lists it as ready.
     Admit {
@@ -147,6 +162,9 @@ pub enum Request {
     /// Deletes the definitions, files and pinned tags that neither these revisions nor any container needs.
     Clean {
         keep: BTreeSet<(String, String)>,
+        /// The copies that are needed although no definition names them.
+        #[serde(default)]
+        copies: BTreeSet<String>,
     },
 }
 
@@ -156,7 +174,11 @@ impl Request {
         let minutes = match self {
             Self::Pull { .. } | Self::Build { .. } | Self::SaveImage { .. } | Self::LoadImage => 120,
             // A container may have a long `stop_grace_period`.
-            Self::Start { .. } | Self::Remove { .. } | Self::Unpack { .. } | Self::EndDrains => 30,
+            Self::Start { .. }
+            | Self::Remove { .. }
+            | Self::Unpack { .. }
+            | Self::Merge(_)
+            | Self::EndDrains => 30,
             _ => 2,
         };
         Duration::from_secs(60 * minutes)
@@ -165,6 +187,9 @@ impl Request {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Facts {
+    /// The agent's [`PROTOCOL`]. It is 0 in release 0.5.0.
+    #[serde(default)]
+    pub protocol: u32,
     /// The kernel's hostname, under which overlayd publishes the host's containers.
     pub hostname: String,
     /// The public keys of the host's CA and store member. It is empty if the host belongs to no cluster.
@@ -222,6 +247,19 @@ pub struct Survey {
     pub data: BTreeSet<String>,
     /// Those of the paths that are not directories.
     pub files: BTreeSet<String>,
+    /// Those of the paths that contain nothing but the way to other ones, and so may have been created only for them.
+    pub parents: BTreeSet<String>,
+    /// Those of the project's paths that are links to an adopted directory or file, each with its target.
+    pub links: BTreeMap<String, String>,
+    /// The identities of the paths, and of the volumes that are plain directories.
+    pub identities: BTreeMap<String, Identity>,
+    /// The hashes of the files that adopted containers can write to, except for large ones.
+    pub hashes: BTreeMap<String, String>,
+    pub copies: BTreeMap<String, CopyState>,
+    /// The data behind the volumes. The Compose file does not show that an external one is a bind mount, or remote.
+    pub volumes: BTreeMap<String, Data>,
+    /// Whether Compose has created a volume for a project of this name.
+    pub has_volumes: bool,
     /// The saved revisions, each with the name of its service.
     pub revisions: BTreeSet<(String, String)>,
 }
@@ -255,6 +293,18 @@ pub struct Container {
     /// Whether the container belongs in the network `weft`, but has been disconnected from it.
     #[serde(default)]
     pub is_disconnected: bool,
+    /// The sources of all bind mounts, by their targets.
+    #[serde(default)]
+    pub binds: BTreeMap<String, String>,
+    /// The names of the anonymous volumes, by their targets.
+    #[serde(default)]
+    pub anonymous_volumes: BTreeMap<String, String>,
+    /// Whether the container can write to data through `volumes_from`. Such mounts are listed only for their owner.
+    #[serde(default)]
+    pub borrows_data: bool,
+    /// The project directory from which Compose has created the container.
+    #[serde(default)]
+    pub directory: String,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -281,6 +331,16 @@ impl Container {
     pub(crate) fn keeps_crashing(&self) -> bool {
         let uptime = Duration::from_millis(self.uptime_ms);
         crashes::remaining_probation(self.restarts, uptime).is_some()
+    }
+
+    pub(crate) fn binds_path(&self, path: &str) -> bool {
+        self.binds.values().any(|source| source == path)
+    }
+
+    /// Returns whether the container has ever run with write access to data.
+    pub(crate) fn has_opened_data(&self) -> bool {
+        self.state != State::Created
+            && (self.borrows_data || self.mounts.iter().any(|mount| mount.is_writable))
     }
 
     pub(crate) fn has_completed(&self) -> bool {

@@ -13,6 +13,8 @@ pub struct Deployment {
     pub generation: u64,
     /// The services, by their names in the Compose file.
     pub services: BTreeMap<String, DeployedService>,
+    #[serde(skip_serializing_if = "Ledger::is_unused")]
+    pub ledger: Ledger,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,10 +26,50 @@ pub struct DeployedService {
     /// Whether the service runs to completion, as a migration does.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_job: bool,
-    /// The hosts that have the service's current data. Copies on other hosts are outdated.
+    /// The hosts that have the service's current data. Release 0.5.0 reads this and the next field in place
+    /// of the ledger.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub data_hosts: BTreeSet<String>,
     /// The names of the volumes and the paths of the directories that hold the data.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub data: BTreeSet<String>,
+}
+
+/// The record of where a project's data is. It also follows failed deployments, and outlives `cli undeploy`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Ledger {
+    /// The number of times that the ledger has been saved. It is 0 in a record that release 0.5.0 has written.
+    pub version: u64,
+    /// The data, by the name of its volume, by its path, or by `SERVICE:TARGET` for anonymous volumes.
+    pub data: BTreeMap<String, DataRecord>,
+    /// The services whose data has been opened by another image than that of the last completed deployment.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub upgraded: BTreeSet<String>,
+}
+
+/// A volume, a directory, or a file that a container has written to.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DataRecord {
+    /// The host of the current copy, or several if each replica has its own data. The value identifies the copy once
+    /// it exists: the birth time of its inode, or the names of anonymous volumes.
+    pub current: BTreeMap<String, Option<String>>,
+    /// The hosts with an outdated copy, each with the change time of its inode.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub outdated: BTreeMap<String, String>,
+    /// The services that mounted the data writable when they last ran, each with the targets of its mounts.
+    pub writers: BTreeMap<String, BTreeSet<String>>,
+    /// The path that the Compose file has for a written file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
+    /// Whether the operator has replaced the written file with a new version.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_replaced: bool,
+}
+
+impl Ledger {
+    fn is_unused(&self) -> bool {
+        self.version == 0
+    }
 }

@@ -1,4 +1,4 @@
-//! Inspects the containers and volumes of Compose projects.
+//! Inspects the containers of Compose projects.
 
 #![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
@@ -12,14 +12,14 @@ use anyhow::{Context as _, Result};
 use cli_common::json::{fields, items};
 use cli_deploy::{
     holds_data,
-    protocol::{Container, IMAGE_LABEL, REVISION_LABEL, ROOT, State, Survey},
+    protocol::{Container, IMAGE_LABEL, REVISION_LABEL, State, is_copy},
     release::{ADOPTED, Data, Mount},
 };
 use overlay_api::containers::{Health, NETWORK, NETWORKS, Name, engine::FullId};
 use serde_json::Value;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-use super::{directory, sockets::Processes};
+use super::sockets::Processes;
 use crate::runtime_api::docker::Docker;
 
 /// Lists the replicas of one project or of all, in any state.
@@ -53,30 +53,6 @@ async fn raw(docker: &Docker<'_>, id: &str) -> Result<Option<Value>> {
     docker.get_if_exists(&format!("containers/{}/json", id.as_str())).await
 }
 
-/// Adds those of the volumes and paths that exist to the survey.
-pub(super) async fn find_data(
-    docker: &Docker<'_>,
-    wanted: BTreeSet<String>,
-    survey: &mut Survey,
-) -> Result<()> {
-    let (paths, volumes): (Vec<_>, Vec<_>) = wanted.into_iter().partition(|name| name.starts_with('/'));
-    for path in paths {
-        if let Ok(metadata) = Path::new(&path).metadata() {
-            if !metadata.is_dir() {
-                survey.files.insert(path.clone());
-            }
-            survey.data.insert(path);
-        }
-    }
-
-    if !volumes.is_empty() {
-        let listed: Value = docker.get("volumes").await?;
-        let exists = |name: &String| items(&listed["Volumes"]).any(|volume| volume["Name"] == **name);
-        survey.data.extend(volumes.into_iter().filter(exists));
-    }
-    Ok(())
-}
-
 /// Returns `None` for a container that is no replica, such as one of `compose run`.
 fn parse(inspected: &Value, processes: &Processes) -> Option<Container> {
     let (state, config, host_config) = (&inspected["State"], &inspected["Config"], &inspected["HostConfig"]);
@@ -88,12 +64,19 @@ fn parse(inspected: &Value, processes: &Processes) -> Option<Container> {
 
     let id = inspected["Id"].as_str()?;
     let time = |value: &Value| OffsetDateTime::parse(value.as_str()?, &Rfc3339).ok().map(SystemTime::from);
-    let created = time(&inspected["Created"]);
     let uptime = time(&state["StartedAt"]).and_then(|started| SystemTime::now().duration_since(started).ok());
     let last_check = items(&state["Health"]["Log"]).last().and_then(|check| check["Output"].as_str());
     let modes = ["NetworkMode", "IpcMode", "PidMode"].into_iter().filter_map(|key| host_config[key].as_str());
     let exposed =
         fields(&config["ExposedPorts"]).filter_map(|(port, _)| port.strip_suffix("/tcp")?.parse().ok());
+
+    let (borrowed, own): (Vec<&Value>, Vec<&Value>) =
+        items(&inspected["Mounts"]).partition(|mount| is_borrowed(mount, inspected));
+    let by_target = |mount: &Value, field: &str| {
+        Some((mount["Destination"].as_str()?.to_owned(), mount[field].as_str()?.to_owned()))
+    };
+    let binds = own.iter().filter(|mount| mount["Type"] == "bind");
+    let anonymous = own.iter().filter(|own| mount(own).is_some_and(|mount| mount.data == Data::Anonymous));
 
     Some(Container {
         id: id.to_owned(),
@@ -115,7 +98,11 @@ fn parse(inspected: &Value, processes: &Processes) -> Option<Container> {
         health_output: last_check.unwrap_or_default().to_owned(),
         restarts: inspected["RestartCount"].as_u64().unwrap_or_default(),
         uptime_ms: uptime.map_or(0, |uptime| uptime.as_millis().try_into().unwrap_or(u64::MAX)),
-        mounts: items(&inspected["Mounts"]).filter_map(|settings| mount(settings, created)).collect(),
+        mounts: own.iter().copied().filter_map(mount).collect(),
+        binds: binds.filter_map(|mount| by_target(mount, "Source")).collect(),
+        anonymous_volumes: anonymous.filter_map(|mount| by_target(mount, "Name")).collect(),
+        borrows_data: borrowed.into_iter().filter_map(mount).any(|mount| mount.is_writable),
+        directory: label("com.docker.compose.project.working_dir").unwrap_or_default().to_owned(),
         host_ports: host_ports(&host_config["PortBindings"]),
         listening: processes.listening_ports(id),
         exposed: exposed.collect(),
@@ -135,30 +122,39 @@ fn is_disconnected(inspected: &Value) -> bool {
         && inspected["NetworkSettings"]["Networks"][NETWORK].is_null()
 }
 
-/// Returns whether a bind mount holds data. A single file does only once it has been written to, because most are
-/// settings that nobody has marked as read-only.
-fn is_data(path: &str, container_created: Option<SystemTime>) -> bool {
-    if directory::is_modified_copy(Path::new(path)) {
-        return true;
+/// Returns whether a container has a mount only through `volumes_from`.
+fn is_borrowed(mount: &Value, inspected: &Value) -> bool {
+    let host_config = &inspected["HostConfig"];
+    if items(&host_config["VolumesFrom"]).next().is_none() {
+        return false;
     }
 
-    let is_own = Path::new(path).starts_with(ROOT);
-    match Path::new(path).metadata() {
-        Ok(metadata) if !metadata.is_dir() && !is_own => {
-            holds_data(path)
-                && metadata.is_file()
-                && (metadata.len() == 0 || metadata.modified().ok() > container_created)
-        }
-        Ok(_) | Err(_) => holds_data(path),
-    }
+    let is_target = |target: &str| Some(Path::new(target)) == mount["Destination"].as_str().map(Path::new);
+    let binds = items(&host_config["Binds"]).filter_map(|bind| bind.as_str()?.split(':').nth(1));
+    let mounts = items(&host_config["Mounts"]).filter_map(|own| own["Target"].as_str());
+    let is_anonymous = mount["Name"].as_str().is_some_and(is_anonymous);
+    let is_images =
+        is_anonymous && fields(&inspected["Config"]["Volumes"]).any(|(target, _)| is_target(target));
+    !binds.chain(mounts).any(is_target) && !is_images
 }
 
-fn mount(mount: &Value, container_created: Option<SystemTime>) -> Option<Mount> {
+/// Docker gives an anonymous volume a name that looks like a container's ID.
+fn is_anonymous(volume: &str) -> bool {
+    FullId::try_from(volume.to_owned()).is_ok()
+}
+
+fn can_hold_data(path: &str) -> bool {
+    let is_special =
+        Path::new(path).metadata().is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir());
+    is_copy(path) || holds_data(path) && !is_special
+}
+
+/// Returns the mount if it can hold data. A survey finds out whether it does.
+fn mount(mount: &Value) -> Option<Mount> {
     let data = match (mount["Type"].as_str()?, mount["Name"].as_str(), mount["Source"].as_str()) {
-        // Docker gives an anonymous volume a name that looks like a container's ID.
-        ("volume", Some(name), _) if FullId::try_from(name.to_owned()).is_ok() => Data::Anonymous,
+        ("volume", Some(name), _) if is_anonymous(name) => Data::Anonymous,
         ("volume", Some(name), _) => Data::Volume(name.to_owned()),
-        ("bind", _, Some(path)) if is_data(path, container_created) => Data::Path(path.to_owned()),
+        ("bind", _, Some(path)) if can_hold_data(path) => Data::Path(path.to_owned()),
         _ => return None,
     };
     Some(Mount { target: mount["Destination"].as_str()?.to_owned(), data, is_writable: mount["RW"] == true })

@@ -6,33 +6,35 @@
 //! | `drains.json` | The containers that the agent has drained |
 //! | `revisions/SERVICE@REVISION/` | A definition: `compose.json`, and the variables for its secrets |
 //! | `files/HASH/content` | A copy of one of the operator's files or directories |
+//! | `builds/` | The inputs of the builds of the running command |
+//! | `received.json` | The state in which files that containers can write to were received |
 //! | `data/` | The writable directories, which are never deleted |
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File, Permissions},
     io::{self, Write as _},
-    os::unix::fs::{PermissionsExt as _, symlink},
+    os::unix::fs::PermissionsExt as _,
     path::{Component, Path, PathBuf},
     time::Duration,
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use cli_deploy::{
-    protocol::{ARCHIVE_ENTRY, Definition, ROOT, project_dir},
+    protocol::{ARCHIVE_ENTRY, BUILDS, Definition, FILES, ROOT, project_dir},
     release::History,
 };
-use nix::{fcntl::Flock, unistd::syncfs};
+use nix::fcntl::Flock;
 use overlay_api::containers::Name;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use weft_common::file::{Writers, replace};
 
+use super::received::Received;
 use crate::host::try_lock;
 
 const HISTORY: &str = "history.json";
 const REVISIONS: &str = "revisions";
-const FILES: &str = "files";
 const COMPOSE_FILE: &str = "compose.json";
 const VARIABLES: &str = "variables.json";
 /// How long to wait for the agent of an interrupted command, which finishes its request and ends its drains.
@@ -51,9 +53,11 @@ pub(super) struct SavedDefinition {
 }
 
 fn create_private(path: &Path) -> Result<()> {
-    fs::create_dir_all(ROOT).context(ROOT)?;
-    // The operator may have created the directory in order to restore data into it.
-    fs::set_permissions(ROOT, Permissions::from_mode(0o700)).context(ROOT)?;
+    if path.starts_with(ROOT) {
+        fs::create_dir_all(ROOT).context(ROOT)?;
+        // The operator may have created the directory in order to restore data into it.
+        fs::set_permissions(ROOT, Permissions::from_mode(0o700)).context(ROOT)?;
+    }
     fs::create_dir_all(path).with_context(|| path.display().to_string())
 }
 
@@ -93,6 +97,14 @@ impl Directory {
         // The process ID only serves the message above, so a full `/run` is no reason to fail.
         let _ = lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id()));
         Ok(Self { path: project_dir(&project).into(), project, _lock: lock })
+    }
+
+    /// Returns the project `shop` in a test's directory.
+    #[cfg(test)]
+    #[allow(clippy::unwrap_used, reason = "tests")]
+    pub(super) fn at(path: PathBuf) -> Self {
+        let lock = Flock::lock(tempfile::tempfile().unwrap(), nix::fcntl::FlockArg::LockExclusive).unwrap();
+        Self { project: "shop".parse().unwrap(), path, _lock: lock }
     }
 
     pub(super) fn project(&self) -> &Name {
@@ -161,51 +173,52 @@ impl Directory {
         document.map(|document| document["services"][service].clone()).unwrap_or_default()
     }
 
-    /// Creates the parent directories of a path in the project's directory. Returns `false` if the path exists.
-    fn make_room(&self, path: &Path) -> Result<bool> {
+    /// Saves a definition that is needed only until [`Self::end_builds`].
+    pub(super) fn save_temporary(&self, definition: Definition) -> Result<SavedDefinition> {
+        let file = self.path.join(BUILDS).join(COMPOSE_FILE);
+        write(&file, &definition.document)?;
+        Ok(SavedDefinition { file, variables: definition.variables })
+    }
+
+    /// Deletes the inputs of builds. A build context may contain the secrets of services on other hosts.
+    pub(super) fn end_builds(&self) -> Result<()> {
+        let path = self.path.join(BUILDS);
+        match fs::remove_dir_all(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed.with_context(|| path.display().to_string()),
+        }
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub(super) fn require_inside(&self, path: &Path) -> Result<()> {
         let is_inside =
             path.starts_with(&self.path) && path.components().all(|part| part != Component::ParentDir);
         ensure!(is_inside, "{} is outside the project's directory", path.display());
-        if path.symlink_metadata().is_ok() {
-            return Ok(false);
-        }
-
-        create_private(&self.path)?;
-        fs::create_dir_all(path.parent().unwrap_or(&self.path))
-            .with_context(|| path.display().to_string())?;
-        Ok(true)
-    }
-
-    /// Unpacks an archive as `path`, unless that exists. The path appears only once it is complete and on the disk.
-    pub(super) fn unpack(&self, archive: File, path: &Path) -> Result<()> {
-        if !self.make_room(path)? {
-            return Ok(());
-        }
-
-        let staging =
-            tempfile::Builder::new().prefix(".weft-").tempdir_in(path.parent().unwrap_or(&self.path))?;
-        let mut archive = tar::Archive::new(io::BufReader::new(archive));
-        // The container sees the same owners and modes as it would with Compose on the operator's machine.
-        archive.set_preserve_permissions(true);
-        archive.set_preserve_ownerships(true);
-        // The time of a copy must come from this host's clock, because it shows whether the copy has been modified.
-        archive.set_preserve_mtime(!path.starts_with(self.path.join(FILES)));
-        archive.unpack(staging.path())?;
-
-        syncfs(File::open(staging.path())?)?;
-        Ok(fs::rename(staging.path().join(ARCHIVE_ENTRY), path)?)
-    }
-
-    pub(super) fn link(&self, path: &Path, target: &Path) -> Result<()> {
-        if self.make_room(path)? {
-            symlink(target, path).with_context(|| path.display().to_string())?;
-        }
         Ok(())
     }
 
-    /// Deletes all revisions except `keep`, and the files that only those have needed. Returns the text of the
-    /// remaining definitions.
-    pub(super) fn clean(&self, keep: &BTreeSet<(String, String)>) -> Result<String> {
+    /// Creates the parent directory of a path in the project's directory, and returns it.
+    pub(super) fn create_parent<'a>(&self, path: &'a Path) -> Result<&'a Path> {
+        self.require_inside(path)?;
+        let parent = path.parent().context("the path has no directory")?;
+        create_private(parent)?;
+        Ok(parent)
+    }
+
+    pub(super) fn copies(&self) -> impl Iterator<Item = PathBuf> + use<> {
+        entries(&self.path.join(FILES)).map(|directory| directory.join(ARCHIVE_ENTRY))
+    }
+
+    /// Deletes all revisions except `keep`, and the files that only those have needed, except `copies`.
+    /// Returns the text of the remaining definitions.
+    pub(super) fn clean(
+        &self,
+        keep: &BTreeSet<(String, String)>,
+        copies: &BTreeSet<String>,
+    ) -> Result<String> {
         let kept: Vec<PathBuf> = keep
             .iter()
             .map(|(service, revision)| self.revision_dir(service, revision))
@@ -219,23 +232,21 @@ impl Directory {
             }
         }
 
-        for directory in entries(&self.path.join(FILES)) {
-            if !definitions.contains(&*directory.to_string_lossy())
-                && !is_modified_copy(&directory.join(ARCHIVE_ENTRY))
-            {
-                fs::remove_dir_all(&directory)?;
+        let mut received = Received::load(self)?;
+        let recorded = received.entries.len();
+        for copy in self.copies() {
+            let name = copy.to_string_lossy();
+            if definitions.contains(&*name) || copies.contains(&*name) || received.is_written(&copy) {
+                continue;
             }
+
+            fs::remove_dir_all(copy.parent().unwrap_or(&copy))?;
+            received.entries.remove(&copy);
+            received.sources.remove(&copy);
+        }
+        if received.entries.len() != recorded {
+            received.save(self)?;
         }
         Ok(definitions)
     }
-}
-
-/// Returns whether `path` is a copied file that a container has written to since it was unpacked. It may then be a
-/// database.
-pub(super) fn is_modified_copy(path: &Path) -> bool {
-    let Some(directory) = path.parent() else { return false };
-    let is_copy = path.starts_with(ROOT) && directory.parent().is_some_and(|files| files.ends_with(FILES));
-
-    let modified = |path: &Path| path.symlink_metadata().and_then(|metadata| metadata.modified()).ok();
-    is_copy && path.is_file() && modified(path) > modified(directory)
 }

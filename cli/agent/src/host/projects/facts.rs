@@ -4,7 +4,7 @@ use std::{env, fs, path::Path};
 
 use anyhow::Result;
 use cli_common::{hosts, output::with_causes};
-use cli_deploy::protocol::{DockerFacts, Facts};
+use cli_deploy::protocol::{DockerFacts, Facts, PROTOCOL};
 use cli_install::cluster::protocol::files;
 use overlay_api::containers::{NETWORK, UNIT};
 use serde_json::Value;
@@ -26,6 +26,7 @@ pub(super) async fn describe(docker: &Result<Docker<'_>>, compose: &Result<Compo
         Err(_) => None,
     };
     Facts {
+        protocol: PROTOCOL,
         hostname: hostname(),
         keys: certificates.iter().flat_map(|pem| hosts::keys_in(pem)).collect(),
         docker,

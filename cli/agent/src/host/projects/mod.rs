@@ -8,21 +8,32 @@
 //! | `compose` | Runs Compose and Docker's command line |
 //! | `containers`, `sockets`, `logs` | Inspect containers |
 //! | `directory` | Keeps a project's history, definitions and files |
+//! | `survey` | Finds the project's data |
+//! | `unpack`, `merge` | Create and update the operator's files |
+//! | `received`, `beneath` | Record those files, and access them safely |
 //! | `images` | Finds, tags and deletes images |
 //! | `replicas` | Starts and removes containers |
 //! | `drains` | Keeps traffic away from containers |
 //! | `registry` | Reads and changes the service registry |
 
+mod beneath;
 mod compose;
 mod containers;
 mod directory;
 mod drains;
 mod facts;
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod files_tests;
 mod images;
 mod logs;
+mod merge;
+mod received;
 mod registry;
 mod replicas;
 mod sockets;
+mod survey;
+mod unpack;
 
 use std::{
     fs::File,
@@ -32,7 +43,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use cli_common::exit::Exit;
-use cli_deploy::protocol::{CHUNK, Request, Survey};
+use cli_deploy::protocol::{CHUNK, Request};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _};
 
@@ -56,7 +67,8 @@ pub(super) async fn serve() -> Result<Exit> {
     let mut agent = Agent::default();
     let served = agent.serve().await;
     if agent.project.is_some() {
-        agent.replicas()?.end_drains().await?;
+        let ended = agent.directory()?.end_builds();
+        agent.replicas()?.end_drains().await.and(ended)?;
     }
     served.map(|()| Exit::Success)
 }
@@ -129,24 +141,13 @@ impl Agent {
                 let drains = Drains::load(&directory)?;
                 self.project = Some((directory, drains));
 
-                // An agent that was killed, or has lost its power, could not end its drains.
+                // An agent that was killed, or has lost its power, could not end its builds and drains.
+                self.directory()?.end_builds()?;
                 self.replicas()?.end_drains().await?;
                 json(self.directory()?.history()?)
             }
-            Request::Survey { images, mut data } => {
-                let (docker, directory) = (self.docker()?, self.directory()?);
-                let mut survey = Survey {
-                    containers: containers::list(docker, Some(directory.project())).await?,
-                    images: images::find(docker, directory.project(), images).await?,
-                    revisions: directory.revisions(),
-                    ..Survey::default()
-                };
-
-                // Only this host knows which copied files have been written to, and so count as data.
-                let mounts = survey.containers.iter().flat_map(|container| &container.mounts);
-                data.extend(mounts.filter_map(|mount| mount.data.local_name()).map(str::to_owned));
-                containers::find_data(docker, data, &mut survey).await?;
-                json(survey)
+            Request::Survey { images, data } => {
+                json(survey::run(self.docker()?, self.directory()?, images, data).await?)
             }
             Request::SaveHistory(history) => json(self.directory()?.save_history(&history)?),
             Request::ConfigOf { container } => {
@@ -163,24 +164,26 @@ impl Agent {
                 )
             }
             Request::Build { definition, pulls } => {
-                let saved = self.directory()?.save_definition("build", "latest", &definition)?;
+                let saved = self.directory()?.save_temporary(definition)?;
                 json(
                     self.compose()?
                         .run(&saved, if pulls { &["build", "--pull"] } else { &["build"] })
                         .await?,
                 )
             }
+            Request::EndBuilds => json(self.directory()?.end_builds()?),
             Request::Upload { size, is_first } => json(self.upload(size, is_first, input).await?),
             Request::Download => {
                 let file = self.transfer.as_mut().context("no image was saved")?;
                 json(file.take(CHUNK).read_to_end(&mut self.payload)?)
             }
-            Request::Unpack { path } => {
+            Request::Unpack { path, provenance, fills } => {
                 let archive = self.take_transfer()?;
-                json(self.directory()?.unpack(archive, Path::new(&path))?)
+                json(unpack::unpack(self.directory()?, archive, Path::new(&path), &provenance, fills)?)
             }
+            Request::Merge(request) => json(merge::run(self.directory()?, &request)?),
             Request::Link { path, target } => {
-                json(self.directory()?.link(Path::new(&path), Path::new(&target))?)
+                json(unpack::link(self.directory()?, Path::new(&path), Path::new(&target))?)
             }
             Request::Pull { image, platform } => json(images::pull(&image, platform.as_deref()).await?),
             Request::Tag { image, tag } => json(images::tag(self.docker()?, &image, &tag).await?),
@@ -192,14 +195,14 @@ impl Agent {
                 json(())
             }
             Request::LoadImage => json(images::load(self.take_transfer()?).await?),
-            Request::Start { service, revision, launch, hold } => {
-                json(self.replicas()?.start(&service, &revision, &launch, hold).await?)
+            Request::Start { service, revision, launch, hold, volumes } => {
+                json(self.replicas()?.start(&service, &revision, &launch, hold, volumes).await?)
             }
             Request::Admit { container } => json(self.replicas()?.admit(&container).await?),
             Request::Drain { containers } => json(self.replicas()?.drain(&containers).await?),
             Request::Remove { container } => json(self.replicas()?.remove(&container).await?),
             Request::EndDrains => json(self.replicas()?.end_drains().await?),
-            Request::Clean { keep } => json(self.replicas()?.clean(keep).await?),
+            Request::Clean { keep, copies } => json(self.replicas()?.clean(keep, &copies).await?),
         }
     }
 

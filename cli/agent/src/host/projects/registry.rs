@@ -127,7 +127,7 @@ fn add_addresses(
 }
 
 fn record(registry: &mut Registry, project: &Name, deployment: &Deployment, removed: &[Name]) {
-    if deployment.services.is_empty() {
+    if deployment.services.is_empty() && deployment.ledger.data.is_empty() {
         registry.deployments.remove(project);
     } else {
         registry.deployments.insert(project.clone(), deployment.clone());

@@ -1,16 +1,19 @@
 //! Starts and removes the containers of the locked project.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+};
 
 use anyhow::{Context as _, Result, ensure};
 use cli_common::json::{fields, items};
-use cli_deploy::protocol::{Container, Hold, Launch, State};
-use serde_json::Value;
+use cli_deploy::protocol::{Container, Definition, Hold, Launch, State};
+use serde_json::{Value, json};
 
 use super::{
     compose::{self, Compose, docker, output},
     containers,
-    directory::Directory,
+    directory::{Directory, SavedDefinition},
     drains::Drains,
     images,
 };
@@ -37,9 +40,10 @@ impl Replicas<'_> {
         revision: &str,
         launch: &Launch,
         hold: Hold,
+        mut volumes: Vec<BTreeMap<String, String>>,
     ) -> Result<Vec<String>> {
         let before = self.of_service(service).await?;
-        let (count, mode) = match launch {
+        let (count, mut mode) = match launch {
             Launch::Add(count) => (before.len() + *count as usize, "--no-recreate"),
             Launch::Recreate(count) => (*count as usize, "--force-recreate"),
             Launch::Resume(id) => return self.resume(service, revision, id, hold).await,
@@ -54,6 +58,28 @@ impl Replicas<'_> {
             for container in before.iter().filter(|container| container.is_running()) {
                 self.run_pre_stop_hooks(container).await;
             }
+        }
+
+        // Compose itself hands the anonymous volumes of a container to its successor.
+        let attached: Vec<&String> =
+            before.iter().flat_map(|container| container.anonymous_volumes.values()).collect();
+        volumes.retain(|volumes| volumes.values().any(|volume| !attached.contains(&volume)));
+        let numbers = match launch {
+            Launch::Recreate(1) => 1..2,
+            Launch::Add(_) => before.len() + 1..count + 1,
+            // Compose would recreate all replicas with the same volumes.
+            Launch::Recreate(_) | Launch::Resume(_) => 0..0,
+        };
+        for (number, volumes) in numbers.zip(&volumes) {
+            let definition = self.directory.save_temporary(with_volumes(&definition, service, volumes)?)?;
+            let scale = format!("--scale={service}={number}");
+            compose
+                .run(
+                    &definition,
+                    &["up", "--no-start", "--no-deps", "--no-build", mode, &scale, "--", service],
+                )
+                .await?;
+            mode = "--no-recreate";
         }
         compose
             .run(&definition, &["up", "--no-start", "--no-deps", "--no-build", mode, &scale, "--", service])
@@ -167,7 +193,11 @@ impl Replicas<'_> {
         Ok(())
     }
 
-    pub(super) async fn clean(&self, mut keep: BTreeSet<(String, String)>) -> Result<()> {
+    pub(super) async fn clean(
+        &self,
+        mut keep: BTreeSet<(String, String)>,
+        copies: &BTreeSet<String>,
+    ) -> Result<()> {
         let project = self.directory.project();
         let containers = containers::list(self.docker, Some(project)).await?;
         if containers.is_empty() {
@@ -176,7 +206,27 @@ impl Replicas<'_> {
         }
 
         keep.extend(containers.into_iter().map(|container| (container.service, container.revision)));
-        let definitions = self.directory.clean(&keep)?;
+        let definitions = self.directory.clean(&keep, copies)?;
         images::clean(self.docker, project, &definitions).await
     }
+}
+
+/// Returns a definition that mounts existing volumes, by their targets, in place of new anonymous ones.
+fn with_volumes(
+    saved: &SavedDefinition,
+    service: &str,
+    volumes: &BTreeMap<String, String>,
+) -> Result<Definition> {
+    let mut document: Value = serde_json::from_slice(&fs::read(&saved.file)?)?;
+    let mut mounts: Vec<Value> = items(&document["services"][service]["volumes"]).cloned().collect();
+
+    for (target, name) in volumes {
+        let target = target.replace('$', "$$");
+        mounts.retain(|mount| mount["target"].as_str().map(|own| own.trim_end_matches('/')) != Some(&target));
+        mounts.push(json!({"type": "volume", "source": name, "target": target}));
+        document["volumes"][name] = json!({"name": name, "external": true});
+    }
+
+    document["services"][service]["volumes"] = mounts.into();
+    Ok(Definition { document, variables: saved.variables.clone() })
 }

@@ -1,0 +1,192 @@
+//! Tests the seeding and merging of files in real directories.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, Permissions},
+    os::unix::fs::{PermissionsExt as _, symlink},
+    path::{Path, PathBuf},
+};
+
+use cli_deploy::{
+    listing::{Conflict, Content, Summary},
+    protocol::{LivePath, Merge, MergeInput, Provenance},
+    tree::Tree,
+};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use tempfile::TempDir;
+
+use super::{directory::Directory, merge, received::Received, unpack::unpack};
+
+struct Fixture {
+    root: TempDir,
+    directory: Directory,
+    operator: PathBuf,
+    live: PathBuf,
+}
+
+impl Fixture {
+    /// Returns a host that has been seeded with these files of the operator.
+    fn new(files: &[&str]) -> Self {
+        let root = tempfile::tempdir().unwrap();
+        let (operator, live) = (root.path().join("checkout/conf"), root.path().join("host/data/conf"));
+        fs::create_dir_all(&operator).unwrap();
+        for file in files {
+            write(&operator.join(file), "seed");
+        }
+
+        let fixture = Self { directory: Directory::at(root.path().join("host")), root, operator, live };
+        fixture.unpack(&fixture.operator, &fixture.live, false);
+        fixture.merge(false);
+        fixture
+    }
+
+    fn unpack(&self, from: &Path, to: &Path, fills: bool) {
+        let archive = Tree::new(from.to_owned()).archive().unwrap();
+        unpack(&self.directory, archive, to, &Provenance::default(), fills).unwrap();
+    }
+
+    fn merge(&self, is_dry_run: bool) -> Summary {
+        let path = self.live.to_string_lossy().into_owned();
+        let target = LivePath { root: path.clone(), path, ..LivePath::default() };
+        let listing = Some(Tree::new(self.operator.clone()).list().unwrap());
+        let input = MergeInput::Contents { copy: self.operator.to_string_lossy().into_owned(), listing };
+        merge::run(&self.directory, &Merge { target, input, is_dry_run, link: None }).unwrap()
+    }
+}
+
+fn write(path: &Path, text: &str) {
+    remove(path);
+    path.ancestors().filter(|parent| parent.is_file()).for_each(remove);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, text).unwrap();
+}
+
+fn remove(path: &Path) {
+    let _ = fs::remove_dir_all(path).or_else(|_| fs::remove_file(path));
+}
+
+fn contents(root: &Path) -> BTreeMap<PathBuf, Content> {
+    Tree::new(root.to_owned())
+        .list()
+        .unwrap()
+        .into_iter()
+        .map(|(path, entry)| (path, entry.content))
+        .collect()
+}
+
+fn mode(path: &Path) -> u32 {
+    path.metadata().unwrap().permissions().mode() & 0o777
+}
+
+#[test]
+fn random_changes_arrive_completely_or_not_at_all_and_no_write_is_lost() {
+    const PATHS: [&str; 6] = ["a", "b", "d", "d/a", "d/e", "d/e/a"];
+    let (mut applied, mut conflicts) = (0, 0);
+    for seed in 0..30 {
+        let random = &mut StdRng::seed_from_u64(seed);
+        let host = Fixture::new(&["a", "d/a"]);
+        let mut is_pristine = true;
+
+        for round in 0..5 {
+            let is_container = random.random_bool(0.3);
+            let path = PATHS[random.random_range(0..PATHS.len())];
+            let (root, text) = if is_container {
+                (&host.live, "data".to_owned())
+            } else {
+                (&host.operator, round.to_string())
+            };
+            if random.random_bool(0.3) {
+                remove(&root.join(path));
+            } else {
+                write(&root.join(path), &text);
+            }
+            is_pristine &= !is_container;
+
+            let read = |root: &Path, path: &str| fs::read_to_string(root.join(path)).ok();
+            let written = || PATHS.map(|path| read(&host.live, path).is_some_and(|text| text == "data"));
+            let (before, written_before) = (contents(&host.live), written());
+            let preview = host.merge(true);
+            assert_eq!(host.merge(false), preview, "seed {seed}");
+            assert_eq!(written(), written_before, "seed {seed}");
+            assert!(!host.merge(true).has_changes(), "seed {seed}");
+
+            if is_pristine {
+                assert_eq!(contents(&host.live), contents(&host.operator), "seed {seed}");
+            } else if preview.conflict.is_some() {
+                conflicts += 1;
+                assert_eq!(contents(&host.live), before, "seed {seed}");
+            } else if read(&host.operator, path).as_ref() == Some(&text) {
+                applied += 1;
+                assert_eq!(read(&host.live, path), Some(text), "seed {seed}");
+            }
+        }
+    }
+    assert!(applied >= 5, "only {applied} changes were applied beside written data");
+    assert!(conflicts >= 5, "there were only {conflicts} conflicts");
+}
+
+#[test]
+fn operators_database_is_not_mixed_into_the_hosts() {
+    let host = Fixture::new(&[]);
+    write(&host.live.join("segment-7"), "production");
+    write(&host.operator.join("segment-1"), "development");
+
+    assert_eq!(host.merge(false).conflict, Some(Conflict::BothChanged));
+    assert!(!host.live.join("segment-1").exists());
+}
+
+#[test]
+fn link_of_a_container_is_not_followed() {
+    for (link, target) in [("d", "outside"), ("d/a", "outside/a")] {
+        let host = Fixture::new(&["d/a"]);
+        let outside = host.root.path().join("outside/a");
+        write(&outside, "seed");
+        remove(&host.live.join(link));
+        symlink(host.root.path().join(target), host.live.join(link)).unwrap();
+
+        write(&host.operator.join("d/a"), "new");
+        fs::set_permissions(host.operator.join("d/a"), Permissions::from_mode(0o777)).unwrap();
+        assert!(host.merge(false).conflict.is_some());
+        assert_eq!(fs::read_to_string(&outside).unwrap(), "seed");
+        assert_ne!(mode(&outside), 0o777);
+    }
+}
+
+#[test]
+fn chmod_is_deployed_but_the_modes_of_another_checkout_are_not() {
+    let mut host = Fixture::new(&[]);
+    fs::set_permissions(&host.operator, Permissions::from_mode(0o777)).unwrap();
+    host.merge(false);
+    assert_eq!(mode(&host.live), 0o777);
+
+    host.operator = host.root.path().join("clone");
+    fs::create_dir(&host.operator).unwrap();
+    fs::set_permissions(&host.operator, Permissions::from_mode(0o755)).unwrap();
+    assert!(host.merge(false).keeps_attributes);
+    assert_eq!(mode(&host.live), 0o777);
+}
+
+#[test]
+fn new_directory_is_seeded_around_existing_data() {
+    let host = Fixture::new(&["a"]);
+    write(&host.operator.join("later"), "development");
+    write(&host.operator.with_file_name("index.html"), "page");
+
+    host.unpack(host.operator.parent().unwrap(), host.live.parent().unwrap(), true);
+    assert!(host.live.with_file_name("index.html").exists());
+    assert!(!host.live.join("later").exists());
+}
+
+#[test]
+fn copy_is_data_if_its_contents_have_changed_whatever_its_time() {
+    let host = Fixture::new(&["a"]);
+    let copy = host.directory.path().join("files/1-2/content");
+    host.unpack(&host.operator.join("a"), &copy, false);
+    let is_written = || Received::load(&host.directory).unwrap().is_written(&copy);
+
+    fs::write(&copy, "seed").unwrap();
+    assert!(!is_written());
+    fs::write(&copy, "data").unwrap();
+    fs::File::open(&copy).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    assert!(is_written());
+}

@@ -1,0 +1,176 @@
+//! Finds out which volumes, paths and copies this host has of the locked project, and which of them hold data.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+};
+
+use anyhow::Result;
+use cli_deploy::{
+    protocol::{CopyState, Identity, Survey, is_copy},
+    release::{ADOPTED, Data},
+    tree::{Tree, hash_file},
+    volume_data,
+};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::{containers, directory::Directory, images, received::Received};
+use crate::runtime_api::docker::Docker;
+
+/// The size in bytes above which an adopted container's file counts as data without being read.
+const MAX_HASHED: u64 = 64 << 20;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Volumes {
+    volumes: Option<Vec<Volume>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Volume {
+    name: String,
+    driver: String,
+    mountpoint: String,
+    labels: Option<BTreeMap<String, String>>,
+    #[serde(default)]
+    options: Value,
+}
+
+impl Volume {
+    fn data(&self) -> Option<Data> {
+        volume_data(&self.name, Some(&self.driver), &self.options)
+    }
+
+    /// The directory of any other volume is a mount point, whose identity depends on whether a container runs.
+    fn is_plain_directory(&self) -> bool {
+        self.driver == "local" && self.options.get("device").is_none()
+    }
+}
+
+pub(super) async fn run(
+    docker: &Docker<'_>,
+    directory: &Directory,
+    images: BTreeSet<String>,
+    mut wanted: BTreeSet<String>,
+) -> Result<Survey> {
+    let project = directory.project();
+    let received = Received::load(directory)?;
+    let volumes = docker.get::<Volumes>("volumes").await?.volumes.unwrap_or_default();
+    let mut owners =
+        volumes.iter().filter_map(|volume| volume.labels.as_ref()?.get("com.docker.compose.project"));
+
+    let mut survey = Survey {
+        containers: containers::list(docker, Some(project)).await?,
+        images: images::find(docker, project, images).await?,
+        revisions: directory.revisions(),
+        copies: copies(directory, &received),
+        has_volumes: owners.any(|owner| owner == project.as_str()),
+        ..Survey::default()
+    };
+    classify_mounts(&mut survey, &volumes);
+    hash_adopted_files(&mut survey);
+
+    for container in &survey.containers {
+        wanted.extend(container.mounts.iter().filter_map(|mount| mount.data.local_name()).map(str::to_owned));
+        wanted.extend(container.anonymous_volumes.values().cloned());
+    }
+    wanted.extend(survey.copies.iter().filter(|(_, copy)| copy.is_written).map(|(path, _)| path.clone()));
+
+    for volume in volumes.iter().filter(|volume| wanted.contains(&volume.name)) {
+        survey.data.insert(volume.name.clone());
+        survey.volumes.extend(volume.data().map(|data| (volume.name.clone(), data)));
+        if volume.is_plain_directory()
+            && let Ok(metadata) = fs::metadata(&volume.mountpoint)
+        {
+            survey.identities.insert(volume.name.clone(), Identity::of(&metadata));
+        }
+    }
+    add_paths(&mut survey, &wanted, directory, &received);
+    Ok(survey)
+}
+
+fn copies(directory: &Directory, received: &Received) -> BTreeMap<String, CopyState> {
+    let mut copies = BTreeMap::new();
+    for path in directory.copies().filter(|path| path.exists()) {
+        let name = path.parent().and_then(Path::file_name).unwrap_or_default();
+        let has_attributes_in_name = name.to_string_lossy().contains('-');
+        let attributes =
+            if has_attributes_in_name { None } else { Tree::new(path.clone()).hash_attributes().ok() };
+
+        let state = CopyState {
+            is_written: received.is_written(&path),
+            source: received.sources.get(&path).cloned(),
+            attributes,
+        };
+        copies.insert(path.to_string_lossy().into_owned(), state);
+    }
+    copies
+}
+
+/// Keeps the mounts that hold data, and describes them as the planner describes those of a Compose file.
+fn classify_mounts(survey: &mut Survey, volumes: &[Volume]) {
+    for container in &mut survey.containers {
+        container.mounts.retain_mut(|mount| match &mount.data {
+            Data::Path(path) if is_copy(path) => survey.copies.get(path).is_some_and(|copy| copy.is_written),
+            Data::Volume(name) => {
+                let Some(volume) = volumes.iter().find(|volume| volume.name == *name) else { return true };
+                let Some(data) = volume.data() else { return false };
+                mount.data = data;
+                true
+            }
+            Data::Path(_) | Data::Anonymous | Data::Remote(_) => true,
+        });
+    }
+}
+
+fn hash_adopted_files(survey: &mut Survey) {
+    let adopted = survey.containers.iter().filter(|container| container.revision == ADOPTED);
+    for mount in adopted.flat_map(|container| &container.mounts).filter(|mount| mount.is_writable) {
+        let Data::Path(path) = &mount.data else { continue };
+        if fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.len() <= MAX_HASHED) {
+            survey.hashes.extend(hash_file(Path::new(path)).ok().map(|hash| (path.clone(), hash)));
+        }
+    }
+}
+
+fn add_paths(survey: &mut Survey, wanted: &BTreeSet<String>, directory: &Directory, received: &Received) {
+    let is_known =
+        |path: &Path| received.entries.contains_key(path) || wanted.contains(&*path.to_string_lossy());
+
+    for name in wanted.iter().filter(|name| name.starts_with('/')) {
+        let path = Path::new(name);
+        let Ok(metadata) = path.metadata() else { continue };
+        survey.data.insert(name.clone());
+        survey.identities.insert(name.clone(), Identity::of(&metadata));
+        if !metadata.is_dir() {
+            survey.files.insert(name.clone());
+        }
+
+        // The rest applies only to what the agent or the operator has made, and not to the contents of data.
+        let mut outer = path.ancestors().skip(1).take_while(|outer| *outer != directory.path());
+        if !path.starts_with(directory.path())
+            || outer.any(|outer| outer.is_symlink() || received.entries.contains_key(outer))
+        {
+            continue;
+        }
+        if let Ok(target) = fs::read_link(path)
+            && target.is_absolute()
+        {
+            survey.links.insert(name.clone(), target.to_string_lossy().into_owned());
+        } else if !received.entries.contains_key(path) && is_only_parent(path, &is_known) {
+            survey.parents.insert(name.clone());
+        }
+    }
+}
+
+fn is_only_parent(path: &Path, is_known: &dyn Fn(&Path) -> bool) -> bool {
+    let mut children =
+        fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path()).peekable();
+    if path.is_symlink() || children.peek().is_none() {
+        return false;
+    }
+    children.all(|child| is_known(&child) || is_only_parent(&child, is_known))
+}

@@ -1,0 +1,104 @@
+//! Returns the services that a failed deployment has touched to the current release, and reports the outcome.
+
+use std::collections::BTreeSet;
+
+use anyhow::Result;
+use cli_common::{output::with_causes, section::english_list};
+
+use crate::{
+    apply::{
+        merges::Merges,
+        rollout::{Rollout, Timing},
+    },
+    planning::{
+        World,
+        restore::{self, Failed, Restore},
+    },
+    session::Session,
+};
+
+pub(super) async fn restore(session: &mut Session<'_>, failed: Failed<'_>, timing: Timing) {
+    let (world, mut errors) = session.survey_responding(&BTreeSet::new(), &BTreeSet::new()).await;
+    let plan = restore::plan(failed, &world);
+
+    // No data moves, so the restore goes on even if the store has failed.
+    let restored = failed.touched.iter().filter(|name| plan.release.services.contains_key(*name));
+    errors.extend(session.claim(restored, &plan.release, &world).await.err());
+    errors.extend(run(session, &plan, &world, timing).await);
+    if errors.is_empty() {
+        errors.extend(record(session, &plan, failed).await.err());
+    }
+    for (name, why) in &plan.left {
+        session.screen.print(&format!("{name} is left as it is, because {why}."));
+    }
+
+    // The commands that copy a service's data stop it, and starting it again would outdate the copy.
+    for name in
+        failed.accepted.difference(failed.touched).filter(|name| plan.release.services.contains_key(*name))
+    {
+        if !world.replicas(name).any(|(_, container)| container.is_running()) {
+            session.screen.print(&format!("{name} is stopped, as it was before this command."));
+        }
+    }
+
+    let project = &session.project;
+    let has_earlier_release = session.history.current.is_some();
+    let mut next = format!("`cli ps {project}` shows what runs. When the cause is fixed, deploy again");
+    if has_earlier_release {
+        next = format!("{next}, or run `cli deploy --rollback {project}`");
+    }
+    if let Some(error) = errors.first() {
+        let cause = with_causes(error);
+        session.screen.print(&format!("The previous release is not completely restored: {cause}\n{next}."));
+        return;
+    }
+
+    session.clean(Some(failed.release)).await;
+    let outcome = if !plan.left.is_empty() {
+        format!("is undone except for {}. {next}", english_list(plan.left.keys()))
+    } else if has_earlier_release {
+        "the previous release is restored".to_owned()
+    } else {
+        "its containers are removed. Its volumes are kept".to_owned()
+    };
+    session.screen.print(&format!("The deployment has failed, and {outcome}."));
+}
+
+/// Restores as much as it can, and returns the errors.
+async fn run(session: &Session<'_>, plan: &Restore, world: &World, timing: Timing) -> Vec<anyhow::Error> {
+    let merged = async { Merges::new(&plan.release, None, world)?.apply(session).await };
+    let mut errors = Vec::from_iter(merged.await.err());
+
+    let mut rollout = Rollout::new(session, &plan.release, Some(&plan.release), world, timing);
+    let mut failed = BTreeSet::new();
+    for stage in &plan.stages {
+        // The new replicas of a service are better than none, but the other services can still be restored.
+        if stage.iter().all(|step| failed.contains(&step.service)) {
+            continue;
+        }
+        if let Err(error) = rollout.run_stage(stage).await {
+            failed.extend(stage.iter().map(|step| &step.service));
+            errors.push(error);
+        }
+    }
+
+    errors.extend(session.end_drains().await.err());
+    errors
+}
+
+/// Records what runs now. The deployment stays unfinished while a service is left, so a rollback can still undo it.
+async fn record(session: &mut Session<'_>, plan: &Restore, failed: Failed<'_>) -> Result<()> {
+    let world = session.survey(&BTreeSet::new(), &BTreeSet::new()).await?;
+    let mut running = plan.release.clone();
+    for name in plan.left.keys() {
+        running
+            .services
+            .extend(failed.release.services.get(name).map(|service| (name.clone(), service.clone())));
+    }
+
+    session.settle(&plan.left.keys().cloned().collect());
+    session.history.is_unfinished = !plan.left.is_empty();
+    session.save_history().await?;
+    session.save_record(&running, &world, Vec::new()).await?;
+    session.activate_instances(&running, &world).await
+}

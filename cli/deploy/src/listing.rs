@@ -1,0 +1,245 @@
+//! Decides which of the operator's changes may be applied to files that containers can write to. This module
+//! performs no I/O.
+//!
+//! It is a three-way merge. The *base* is what the host last received from an operator. A difference between the
+//! base and the operator's files is a change to deploy, and a difference between the base and the host's files is
+//! data. Changed contents are applied completely or not at all, because a mixture of two databases is worthless.
+
+use std::{collections::BTreeMap, path::PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+/// The entries of a tree, by their paths below its root. The root itself has the empty path.
+pub type Listing = BTreeMap<PathBuf, Entry>;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    pub content: Content,
+    pub attributes: Attributes,
+    /// The identity of the operator's directory that the entry is from. It is empty if there was none.
+    pub origin: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Content {
+    Directory,
+    File {
+        size: u64,
+        hash: String,
+    },
+    Link(PathBuf),
+    /// The contents have not been read, so they are equal to no others.
+    Unknown,
+    /// The host has begun to write the file, and may not have finished.
+    Incomplete,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attributes {
+    pub uid: u32,
+    pub gid: u32,
+    pub mode: u32,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Change {
+    Remove,
+    /// Gives the path the operator's contents.
+    Write(Attributes),
+    SetAttributes(Attributes),
+}
+
+/// The effect of a merge, as a plan reports it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Summary {
+    pub written: usize,
+    pub removed: usize,
+    pub new_attributes: usize,
+    /// The reason why the operator's contents are not applied.
+    pub conflict: Option<Conflict>,
+    /// Whether the host keeps an owner or a mode although the operator's has changed.
+    pub keeps_attributes: bool,
+    /// Whether the directory has, or once had, files on the operator's machine.
+    pub has_contents: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Conflict {
+    BothChanged,
+    /// The files differ, and the host has no record of which side has changed them.
+    NoBase,
+}
+
+impl Summary {
+    pub fn has_changes(&self) -> bool {
+        self.written + self.removed + self.new_attributes > 0
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Merged {
+    pub changes: BTreeMap<PathBuf, Change>,
+    /// The base of the next merge.
+    pub base: Listing,
+    pub summary: Summary,
+}
+
+pub struct Sides<'a> {
+    pub base: &'a Listing,
+    pub operator: &'a Listing,
+    /// The host's entries at the [`differences`], and their parent directories.
+    pub host: &'a Listing,
+    /// Whether containers have created files of their own in the tree.
+    pub has_additions: bool,
+}
+
+/// Returns the paths at which a merge must know the host's entries.
+pub fn differences<'a>(base: &'a Listing, operator: &'a Listing) -> impl Iterator<Item = &'a PathBuf> {
+    let changed = operator.iter().filter(|(path, entry)| base.get(*path) != Some(entry));
+    let removed = base.iter().filter(|(path, _)| !operator.contains_key(*path));
+    changed.chain(removed).map(|(path, _)| path)
+}
+
+fn content<'a>(listing: &'a Listing, path: &PathBuf) -> Option<&'a Content> {
+    listing.get(path).map(|entry| &entry.content)
+}
+
+fn is_same(one: Option<&Content>, other: Option<&Content>) -> bool {
+    one == other && one != Some(&Content::Unknown)
+}
+
+impl Sides<'_> {
+    /// Merges only the owners and modes.
+    pub fn merge_attributes(&self) -> Merged {
+        let mut merged = Merged { base: self.base.clone(), ..Merged::default() };
+        merged.summary.has_contents = self.base.len() > 1 || self.operator.len() > 1;
+
+        for (path, theirs) in self.operator {
+            let Some(host) = self.host.get(path) else { continue };
+            let base = self.base.get(path);
+            let content = base.map_or(Content::Unknown, |base| base.content.clone());
+            merged.base.insert(path.clone(), Entry { content, ..theirs.clone() });
+
+            let is_unchanged = base.is_some_and(|base| base.attributes == theirs.attributes);
+            let has_link = [host, theirs].iter().any(|entry| matches!(entry.content, Content::Link(_)));
+            let is_other_kind =
+                (host.content == Content::Directory) != (theirs.content == Content::Directory);
+            if is_unchanged || has_link || is_other_kind || host.attributes == theirs.attributes {
+                continue;
+            }
+
+            if let Some(attributes) = base.and_then(|base| changed_attributes(base, theirs, host.attributes))
+            {
+                merged.changes.insert(path.clone(), Change::SetAttributes(attributes));
+                merged.summary.new_attributes += 1;
+            } else {
+                merged.summary.keeps_attributes = true;
+            }
+        }
+        merged
+    }
+
+    /// Merges the contents too.
+    pub fn merge(&self) -> Merged {
+        let mut merged = self.merge_attributes();
+        let mut pending = Vec::new();
+        for path in differences(self.base, self.operator) {
+            let [base, theirs, host] = [self.base, self.operator, self.host].map(|side| content(side, path));
+
+            // An empty file only stands in for what the container has written.
+            let is_placeholder = matches!(theirs, Some(Content::File { size: 0, .. }))
+                && host.is_some()
+                && base.is_none_or(|base| *base == Content::Unknown);
+            if is_same(host, theirs) || is_placeholder {
+                self.advance_base(path, &mut merged);
+            } else if !is_same(base, theirs) {
+                pending.push(path);
+            }
+        }
+
+        let has_operators_files =
+            merged.base.values().any(|entry| matches!(entry.content, Content::File { size: 1.., .. }));
+        merged.summary.conflict = pending.iter().find_map(|path| self.conflict(path, has_operators_files));
+        if merged.summary.conflict.is_some() {
+            return merged;
+        }
+
+        for path in pending {
+            self.add_change(path, &mut merged);
+            self.advance_base(path, &mut merged);
+        }
+        merged
+    }
+
+    fn conflict(&self, path: &PathBuf, has_operators_files: bool) -> Option<Conflict> {
+        let [base, theirs, host] = [self.base, self.operator, self.host].map(|side| content(side, path));
+        if base == Some(&Content::Incomplete) {
+            return None;
+        }
+        if host.is_some() && !is_same(base, host) {
+            let is_known = !self.base.is_empty() && base != Some(&Content::Unknown);
+            return Some(if is_known { Conflict::BothChanged } else { Conflict::NoBase });
+        }
+
+        // A directory in which containers keep files of their own may be a store of uploads, or a database.
+        let removes = theirs.is_none() || host == Some(&Content::Directory);
+        let disturbs_data = self.has_additions && (removes || host.is_none() && !has_operators_files);
+
+        let is_directory = |side, path: &PathBuf| content(side, path) == Some(&Content::Directory);
+        let parent = path.parent().map(PathBuf::from);
+        let has_lost_parent = parent
+            .is_some_and(|parent| is_directory(self.base, &parent) && !is_directory(self.host, &parent));
+
+        if disturbs_data || has_lost_parent { Some(Conflict::BothChanged) } else { None }
+    }
+
+    fn add_change(&self, path: &PathBuf, merged: &mut Merged) {
+        let Some(theirs) = self.operator.get(path) else {
+            merged.changes.insert(path.clone(), Change::Remove);
+            merged.summary.removed += 1;
+            return;
+        };
+
+        let is_file = |entry: &Entry| matches!(entry.content, Content::File { .. });
+        let attributes = match (merged.changes.get(path), self.host.get(path)) {
+            (Some(Change::SetAttributes(attributes)), _) => *attributes,
+            (_, Some(host)) if is_file(host) && is_file(theirs) => host.attributes,
+            _ => theirs.attributes,
+        };
+        merged.changes.insert(path.clone(), Change::Write(attributes));
+        merged.summary.written += 1;
+    }
+
+    fn advance_base(&self, path: &PathBuf, merged: &mut Merged) {
+        match self.operator.get(path) {
+            Some(theirs) => merged.base.insert(path.clone(), theirs.clone()),
+            None => merged.base.remove(path),
+        };
+    }
+}
+
+/// Returns the host's attributes after the operator's `chown` or `chmod`, or `None` if they must stay.
+fn changed_attributes(base: &Entry, theirs: &Entry, host: Attributes) -> Option<Attributes> {
+    // Another checkout has other owners although nobody has changed them, and a service may depend on the old ones.
+    if !base.origin.is_empty() && base.origin != theirs.origin {
+        return None;
+    }
+
+    let (base, theirs) = (base.attributes, theirs.attributes);
+    let field = |base: u32, theirs: u32, host: u32| {
+        if base == theirs {
+            Some(host)
+        } else if host == base || host == theirs {
+            Some(theirs)
+        } else {
+            None
+        }
+    };
+    Some(Attributes {
+        uid: field(base.uid, theirs.uid, host.uid)?,
+        gid: field(base.gid, theirs.gid, host.gid)?,
+        mode: field(base.mode, theirs.mode, host.mode)?,
+    })
+}

@@ -1,0 +1,62 @@
+//! Tells the project's loader what the hosts have of the project.
+
+use std::path::Path;
+
+use super::{World, adoption::started_by_hand};
+use crate::{
+    project::{
+        Existing,
+        paths::{from_data_path, relative},
+    },
+    protocol::is_copy,
+    release::Data,
+};
+
+impl World {
+    pub(crate) fn existing(&self) -> Existing {
+        let mut existing = Existing::default();
+        for (key, record) in &self.ledger.data {
+            if record.is_replaced {
+                existing.replaced.insert(key.clone());
+            } else if is_copy(key) {
+                existing.written.insert(key.clone(), record.source.clone());
+            } else {
+                existing.data.extend(key.strip_prefix(&self.project_dir).and_then(from_data_path));
+            }
+        }
+
+        for state in self.hosts.values() {
+            let survey = &state.survey;
+            existing.files.extend(survey.files.iter().cloned());
+            existing
+                .copies
+                .extend(survey.copies.iter().map(|(path, copy)| (path.clone(), copy.attributes.clone())));
+
+            let links = survey.links.keys().filter_map(|link| link.strip_prefix(&self.project_dir));
+            existing.data.extend(links.filter_map(from_data_path));
+
+            for container in started_by_hand(state) {
+                for mount in &container.mounts {
+                    let Data::Path(source) = &mount.data else { continue };
+                    let path = relative(Path::new(&container.directory), Path::new(source));
+                    if mount.is_writable && !survey.files.contains(source) {
+                        existing.data.insert(path.clone());
+                    }
+                    existing.adopted.insert(path);
+                }
+            }
+        }
+
+        for (host, container) in self.containers() {
+            let service = existing.services.entry(container.service.clone()).or_default();
+            service.hosts.insert(host.clone());
+            service.binds.extend(container.binds.clone());
+        }
+        for (name, current) in self.current.iter().flat_map(|release| &release.services) {
+            let service = existing.services.entry(name.clone()).or_default();
+            service.hosts = current.replicas.keys().cloned().collect();
+            service.image.clone_from(&current.image.name);
+        }
+        existing
+    }
+}

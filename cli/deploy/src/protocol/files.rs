@@ -1,0 +1,95 @@
+//! The parts of requests and responses that describe a project's files and data on a host.
+
+use std::{
+    collections::BTreeSet,
+    fs::Metadata,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    time::UNIX_EPOCH,
+};
+
+use serde::{Deserialize, Serialize};
+
+use super::ROOT;
+use crate::listing::Listing;
+
+/// The directory in which a project keeps the copies whose paths contain their hashes.
+pub const FILES: &str = "files";
+/// The directory in which a project keeps the inputs of its builds, while a command needs them.
+pub const BUILDS: &str = "builds";
+
+/// Returns whether a path of a host is a copy whose path contains its hash.
+pub fn is_copy(path: impl AsRef<Path>) -> bool {
+    path.as_ref().strip_prefix(ROOT).is_ok_and(|rest| rest.iter().nth(1).is_some_and(|top| top == FILES))
+}
+
+/// The kernel's facts that tell a directory from another one at the same path. They are only ever compared for
+/// equality, so no clock needs to be right.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    pub inode: u64,
+    /// The inode's birth time, which tells the uses of its number apart. It is empty on some file systems.
+    pub birth: String,
+    /// The inode's change time, which every way of restoring a directory or file updates.
+    pub change: String,
+}
+
+impl Identity {
+    pub fn of(metadata: &Metadata) -> Self {
+        let birth = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        Self {
+            inode: metadata.ino(),
+            birth: birth.map(|time| time.as_nanos().to_string()).unwrap_or_default(),
+            change: format!("{}.{}", metadata.ctime(), metadata.ctime_nsec()),
+        }
+    }
+}
+
+/// A copy in [`FILES`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct CopyState {
+    /// Whether this is a file whose contents a container has changed.
+    pub is_written: bool,
+    /// The file's path as the Compose file has it. Release 0.5.0 has not recorded it.
+    pub source: Option<String>,
+    /// The hash of the owners and modes, for a copy of release 0.5.0, whose path does not contain it.
+    pub attributes: Option<String>,
+}
+
+/// The place on the operator's machine that an archive is from.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Provenance {
+    /// The path as the Compose file has it.
+    pub shown: String,
+    /// The value of [`crate::listing::Entry::origin`].
+    pub origin: String,
+}
+
+/// A path on a host that containers can write to, and that an operator's changes are merged into.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LivePath {
+    pub path: String,
+    /// The outermost data that contains the path. A symbolic link below it may be a container's, and is not followed.
+    pub root: String,
+    /// The relative paths that are left out.
+    pub holes: BTreeSet<PathBuf>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Merge {
+    pub target: LivePath,
+    pub input: MergeInput,
+    /// Whether the host only reports what the merge would do.
+    pub is_dry_run: bool,
+    /// The directory or file of an adopted container, to which the target's root is going to be linked.
+    pub link: Option<String>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MergeInput {
+    /// Only the owners and modes of these entries are merged.
+    Attributes(Listing),
+    /// A copy in [`FILES`] is merged. With its entries, a dry run works before the host has the copy.
+    Contents { copy: String, listing: Option<Listing> },
+}

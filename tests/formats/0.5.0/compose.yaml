@@ -1,0 +1,26 @@
+x-idle: &idle
+  init: true
+  restart: always
+  command: [sleep, "9999"]
+services:
+  db:
+    <<: *idle
+    image: busybox
+    x-hosts: ${DB_HOST:-web1}
+    secrets: [key]
+    volumes:
+      - data:/volume
+      - /anonymous
+      - ./uploads:/uploads
+      - ./app.db:/app.db
+      - ./acme.json:/acme.json
+      - ./conf:/conf:ro
+  web:
+    <<: *idle
+    build: image
+    x-hosts: [web1, web2]
+    volumes: [./conf:/conf:ro]
+secrets:
+  key: {file: ./key}
+volumes:
+  data:

@@ -1,0 +1,49 @@
+//! Upgrades a cluster on which the previous release has deployed a project with every kind of data, and rolls it back.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use weft_tests::compose_hosts::ComposeHosts;
+use weft_tests::fabric::{Fabric, HOSTS};
+
+use super::{UP, expect_success_with, old_binaries};
+
+const PROJECT: &str = include_str!("../../formats/0.5.0/compose.yaml");
+const FILES: &str = "
+    mkdir -p shop/conf shop/uploads shop/image; cd shop
+    echo settings >conf/site.conf; echo seed >uploads/seed; echo sample >app.db; echo key >key; : >acme.json
+    printf 'FROM busybox\\nCOPY Dockerfile /\\n' >image/Dockerfile";
+const WRITTEN: &str = "/volume/rows /anonymous/rows /uploads/rows /app.db /acme.json";
+
+#[test]
+#[ignore = "needs the binaries of the previous release in WEFT_OLD_BIN_DIR"]
+fn deployed_project_keeps_its_containers_and_its_data() -> Result<()> {
+    let old = old_binaries()?;
+    let fabric = Fabric::new(&HOSTS)?;
+    let hosts = ComposeHosts::new(&fabric)?;
+    let run = |script: &str| hosts.run(&format!("old={old}\n{script}"));
+    let expect = |script: &str, text: &str| expect_success_with(&run(script)?, text);
+    let expect_data =
+        || expect(&format!("cli exec db.shop busybox cat {WRITTEN} | xargs"), "row row row sample row row");
+
+    run(&format!("$old/cli {UP}\n{FILES}"))?.ok()?;
+    fs::write(hosts.directory().join("shop/compose.yaml"), PROJECT)?;
+    expect("$old/cli deploy shop --yes", "shop is deployed")?;
+    run(&format!("cli exec db.shop sh -c 'for file in {WRITTEN}; do echo row >>$file; done'"))?.ok()?;
+
+    let refused = run("cli deploy shop --yes")?;
+    ensure!(refused.exits(3)?.contains("run `cli cluster upgrade`"), "{refused}");
+    run("cli cluster upgrade --yes")?.ok()?;
+    for cli in ["cli", "$old/cli", "cli"] {
+        expect(&format!("{cli} deploy shop --yes"), "shop is up to date")?;
+    }
+
+    let moved = run("DB_HOST=web3 cli deploy shop --yes")?;
+    ensure!(moved.exits(3)?.contains("its data is on web1"), "{moved}");
+    expect("cli undeploy shop --yes; cli deploy shop --yes", "shop is deployed")?;
+    expect_data()?;
+
+    run("$old/cli cluster upgrade --yes --ignore version")?.ok()?;
+    expect("$old/cli deploy shop --yes --recreate db", "shop is deployed")?;
+    expect_data()
+}
