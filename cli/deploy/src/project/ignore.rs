@@ -1,17 +1,33 @@
-//! Applies a `.dockerignore` file, so that the files that it excludes never leave the operator's machine. This module
-//! performs no I/O.
+//! Applies a `.dockerignore` file, so that the files that it excludes never leave the operator's machine.
+//! This module performs no I/O.
+//!
+//! The rules are those of Docker's `moby/patternmatcher`, also where they differ from Docker's manual.
+//! `tests/machines/deploy/dockerignore.rs` compares them with a real Docker.
 
-use std::path::Path;
+mod pattern;
+mod syntax;
+#[cfg(test)]
+mod tests;
 
-use anyhow::{Context as _, Result};
-use globset::{GlobBuilder, GlobMatcher};
+use std::path::{Path, PathBuf};
 
+use anyhow::{Context as _, Result, ensure};
+
+use self::pattern::Pattern;
 use super::paths::normalize;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Ignore {
-    /// The patterns in their order. The flag says whether a match is an exception, which is included again.
-    patterns: Vec<(GlobMatcher, bool)>,
+    rules: Vec<Rule>,
+    /// The files that are included whatever the rules say.
+    kept: Vec<PathBuf>,
+}
+
+#[derive(Debug, Clone)]
+struct Rule {
+    pattern: Pattern,
+    /// Whether a match is included again.
+    is_exception: bool,
 }
 
 impl Ignore {
@@ -19,83 +35,77 @@ impl Ignore {
         let mut ignore = Self::default();
         for line in text.trim_start_matches('\u{feff}').lines().filter(|line| !line.starts_with('#')) {
             let line = line.trim();
-            match line.strip_prefix('!') {
-                Some(pattern) => ignore.add(pattern.trim(), true)?,
-                None => ignore.add(line, false)?,
-            }
+            ignore.add(line).with_context(|| format!("the pattern {line} is invalid"))?;
         }
         Ok(ignore)
     }
 
     /// Includes a file whatever the patterns say.
     pub(super) fn keep(&mut self, path: &str) -> Result<()> {
-        self.add(&globset::escape(path), true)
-    }
-
-    fn add(&mut self, pattern: &str, is_exception: bool) -> Result<()> {
-        let normal = normalize(Path::new(pattern.trim_start_matches('/')));
-        // Braces are ordinary characters for Docker.
-        let mut normal = normal.to_string_lossy().replace('{', r"\{").replace('}', r"\}");
-        if normal.is_empty() {
-            return Ok(());
-        }
-        // For Docker, `**.log` also matches in subdirectories.
-        if normal.starts_with("**") && !normal.starts_with("**/") && normal != "**" {
-            normal = format!("**/*{}", &normal[2..]);
-        }
-
-        let glob = GlobBuilder::new(&normal).literal_separator(true).build();
-        let glob = glob.with_context(|| format!("the pattern {pattern} is invalid"))?;
-        self.patterns.push((glob.compile_matcher(), is_exception));
+        let normal = normalize(Path::new(path));
+        ensure!(normal.is_relative(), "{path} is not relative to the build context");
+        self.kept.push(normal);
         Ok(())
     }
 
-    /// Returns whether a path in the build context is excluded. The last pattern that matches it, or one of its
-    /// parent directories, decides.
-    pub(super) fn excludes(&self, path: &Path) -> bool {
-        let matches = |glob: &GlobMatcher| {
-            path.ancestors().any(|ancestor| !ancestor.as_os_str().is_empty() && glob.is_match(ancestor))
+    fn add(&mut self, line: &str) -> Result<()> {
+        // Docker looks for the mark before and after it cleans the path, so `/!a` is an exception too.
+        let cleaned = match line.strip_prefix('!') {
+            Some(rest) => format!("!{}", clean(rest.trim())),
+            None => clean(line),
         };
-        self.patterns.iter().rfind(|(glob, _)| matches(glob)).is_some_and(|(_, is_exception)| !is_exception)
+        let cleaned = cleaned.trim();
+        let is_exception = cleaned.starts_with('!');
+
+        let text = cleaned.strip_prefix('!').unwrap_or(cleaned);
+        if !text.is_empty() {
+            self.rules.push(Rule { pattern: syntax::parse(text)?, is_exception });
+        }
+        Ok(())
+    }
+
+    /// Returns whether a path in the build context is excluded. The last rule that applies decides.
+    ///
+    /// Docker walks down from the context's root, and tries a rule only where a match would change the
+    /// result. From there on, the rule applies to everything below. After `**/*.log`, the exception `!src`
+    /// therefore does not include `src/a.log`, because `src` itself was not excluded.
+    pub(super) fn excludes(&self, path: &Path) -> bool {
+        if self.kept.iter().any(|kept| kept == path) {
+            return false;
+        }
+
+        let mut applying = vec![false; self.rules.len()];
+        let mut is_excluded = false;
+        let mut walked = Vec::new();
+        for component in path {
+            walked.extend(component.to_string_lossy().chars());
+
+            is_excluded = false;
+            for (rule, applies) in self.rules.iter().zip(&mut applying) {
+                if !*applies && rule.is_exception == is_excluded {
+                    *applies = rule.pattern.matches(&walked);
+                }
+                if *applies {
+                    is_excluded = !rule.is_exception;
+                }
+            }
+            walked.push('/');
+        }
+        is_excluded
     }
 
     /// Returns whether an exception may include something in this excluded directory.
     pub(super) fn may_include_below(&self, directory: &Path) -> bool {
-        let mut exceptions = self.patterns.iter().filter(|(_, is_exception)| *is_exception);
-        exceptions.any(|(glob, _)| {
-            let pattern = glob.glob().glob();
-            let literal = pattern.split(['*', '?', '[', '\\']).next().unwrap_or_default();
-            let directory = directory.to_string_lossy();
-            literal.starts_with(&*directory) || pattern != literal && directory.starts_with(literal)
-        })
+        if self.kept.iter().any(|kept| kept.starts_with(directory)) {
+            return true;
+        }
+
+        let prefix: Vec<char> = directory.to_string_lossy().chars().chain(['/']).collect();
+        self.rules.iter().any(|rule| rule.is_exception && rule.pattern.may_begin_with(&prefix))
     }
 }
 
-#[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "tests")]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn patterns_follow_dockers_rules() {
-        let ignore =
-            Ignore::parse("# comment\r\n/.git\n./logs/\n*.md\n!README.md\n**/*.key\n**.tmp\n!logs/keep\n")
-                .unwrap();
-        for (path, is_excluded) in [
-            (".git/config", true),
-            ("logs/a", true),
-            ("logs/keep", false),
-            ("a.md", true),
-            ("docs/a.md", false),
-            ("README.md", false),
-            ("a.key", true),
-            ("a/b/c.key", true),
-            ("a/b.tmp", true),
-            ("src/main.rs", false),
-        ] {
-            assert_eq!(ignore.excludes(Path::new(path)), is_excluded, "{path}");
-        }
-        assert!(ignore.may_include_below(Path::new("logs")));
-        assert!(!ignore.may_include_below(Path::new(".git")));
-    }
+/// Resolves `.` and `..` in a pattern, and removes its leading and trailing slashes.
+fn clean(pattern: &str) -> String {
+    normalize(Path::new(pattern)).to_string_lossy().trim_start_matches('/').to_owned()
 }
