@@ -1,14 +1,19 @@
-//! Identifies container images across hosts. This module performs no I/O.
+//! Identifies container images across hosts. Only [`find_origins`] performs I/O.
 //!
 //! A tag such as `my-shop` can mean another image on each host, and changes its meaning with every pull. Containers
 //! therefore use a *pinned tag*, which contains the image's fingerprint and never moves.
 
+mod origin;
+mod reference;
+
 use std::collections::BTreeSet;
 
+use cli_common::json::items;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
+pub use self::{origin::find_origins, reference::check_reference};
 use crate::hash;
 
 /// The registry in pinned tags. The top-level domain is reserved, so nothing is ever pulled from it.
@@ -28,6 +33,9 @@ pub struct Image {
     pub volumes: BTreeSet<String>,
     /// The references under which registries have the image. It is empty for an image that was built locally.
     pub digests: Vec<String>,
+    /// Whether the image may be a local build although it has digests. See [`find_origins`].
+    #[serde(default)]
+    pub is_origin_unknown: bool,
 }
 
 impl Image {
@@ -41,10 +49,16 @@ impl Image {
         let is_unset = |value: &Value| [json!(null), json!(""), json!([]), json!({})].contains(value);
         let settings: Vec<_> =
             SETTINGS.iter().map(|key| (key, &config[key])).filter(|(_, value)| !is_unset(value)).collect();
-        let digests = inspected["RepoDigests"].as_array().into_iter().flatten();
 
-        Some(Self {
-            id: inspected["Id"].as_str()?.to_owned(),
+        // The containerd image store makes up a digest for each tag, from the image's ID.
+        let id = inspected["Id"].as_str()?;
+        let digests = items(&inspected["RepoDigests"]).filter_map(Value::as_str);
+        let digests: Vec<String> =
+            digests.filter(|digest| !digest.starts_with(REGISTRY)).map(str::to_owned).collect();
+        let is_origin_unknown = digests.iter().any(|digest| digest.ends_with(id));
+
+        let mut image = Self {
+            id: id.to_owned(),
             fingerprint: hash::of_json(&json!([inspected["RootFS"]["Layers"], created, settings])),
             created,
             architecture: inspected["Architecture"].as_str()?.to_owned(),
@@ -54,9 +68,37 @@ impl Image {
                 .flatten()
                 .map(|(path, _)| path.clone())
                 .collect(),
-            digests: digests.filter_map(Value::as_str).map(str::to_owned).collect(),
-        })
+            digests,
+            is_origin_unknown,
+        };
+        if let Some(is_in_registry) = is_in_registry(inspected) {
+            image.set_origin(is_in_registry);
+        }
+        Some(image)
     }
+
+    fn set_origin(&mut self, is_in_registry: bool) {
+        self.is_origin_unknown = false;
+        if !is_in_registry {
+            self.digests.clear();
+        }
+    }
+}
+
+/// Returns whether an image in the containerd store was pulled or pushed, if its inspection shows that.
+fn is_in_registry(inspected: &Value) -> Option<bool> {
+    // Docker 28 does not report an identity yet.
+    let has_identity = |kind: &str| items(&inspected["Identity"][kind]).next().is_some();
+    if has_identity("Pull") {
+        return Some(true);
+    }
+    if has_identity("Build") {
+        return Some(false);
+    }
+
+    // A pull omits the other platforms of an image, whereas a build has all that it lists.
+    let is_missing = |manifest: &Value| manifest["Kind"] == "image" && manifest["Available"] == false;
+    if items(&inspected["Manifests"]).any(is_missing) { Some(true) } else { None }
 }
 
 /// Returns a tag of the project for the contents with this hash. `name` only makes `docker ps` readable.
@@ -96,6 +138,27 @@ mod tests {
         let classic = fingerprint("sha256:1", json!({"Cmd": ["a"], "User": "", "Labels": null}));
         assert_eq!(classic, fingerprint("sha256:2", json!({"Cmd": ["a"]})));
         assert_ne!(classic, fingerprint("sha256:1", json!({"Cmd": ["b"]})));
+    }
+
+    #[test]
+    fn digests_of_the_containerd_store_do_not_prove_a_pull() {
+        let platform = |is_available| json!({"Manifests": [{"Kind": "image", "Available": is_available}]});
+        for (digest, mut inspected, digests, is_unknown) in [
+            ("app@sha256:2", json!({}), 1, false),
+            ("app@sha256:1", json!({}), 1, true),
+            ("app@sha256:1", platform(true), 1, true),
+            ("app@sha256:1", platform(false), 1, false),
+            ("app@sha256:1", json!({"Identity": {"Build": [{}]}}), 0, false),
+            ("app@sha256:1", json!({"Identity": {"Build": [{}], "Pull": [{}]}}), 1, false),
+            ("weft.invalid/app@sha256:1", json!({}), 0, false),
+        ] {
+            inspected["Id"] = "sha256:1".into();
+            inspected["Architecture"] = "amd64".into();
+            inspected["RepoDigests"] = json!([digest]);
+
+            let image = Image::parse(&inspected).unwrap();
+            assert_eq!((image.digests.len(), image.is_origin_unknown), (digests, is_unknown), "{inspected}");
+        }
     }
 
     #[test]

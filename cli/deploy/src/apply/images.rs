@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::uploads::upload_missing;
 use crate::{
     cluster::Host,
-    image::Image,
+    image::{Image, find_origins},
     planning::{
         Plan, World,
         images::{Fetch, Fetched, ImagePlan, holder},
@@ -23,6 +23,9 @@ use crate::{
     session::Session,
 };
 
+/// The length of an image's ID in the output of `docker images`.
+const SHORT_ID_LENGTH: usize = 12;
+
 /// Returns those of the project's images that the operator's Docker has. There need not be a Docker.
 pub(crate) async fn find_own(project: &Project) -> BTreeMap<String, Image> {
     let names: BTreeSet<&String> =
@@ -31,7 +34,11 @@ pub(crate) async fn find_own(project: &Project) -> BTreeMap<String, Image> {
         let json = try_stdout(&["docker", "image", "inspect", "--", name]).await?;
         Some((name.clone(), Image::parse(&serde_json::from_str::<Value>(&json).ok()?[0])?))
     };
-    join_all(names.into_iter().map(inspect)).await.into_iter().flatten().collect()
+
+    let mut found: BTreeMap<_, _> =
+        join_all(names.into_iter().map(inspect)).await.into_iter().flatten().collect();
+    find_origins(&mut found).await;
+    found
 }
 
 /// Gets each image that no host has yet onto one host.
@@ -103,8 +110,13 @@ async fn fetch(
 }
 
 async fn copy_own(host: &Host, name: &str) -> Result<()> {
+    // Without a tag, Docker would save all tags of the repository, and they would replace those on the host.
+    let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
+    let is_id = name.len() >= SHORT_ID_LENGTH && name.chars().all(|digit| digit.is_ascii_hexdigit());
+    let name = if has_tag || is_id { name.to_owned() } else { format!("{name}:latest") };
+
     let mut save = Command::new("docker");
-    save.args(["save", "--", name]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    save.args(["save", "--", &name]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut save = save.spawn().context("docker save")?;
 
     let uploaded = host.upload(save.stdout.take().context("docker save has no output")?).await;

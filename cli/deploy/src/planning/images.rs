@@ -9,6 +9,7 @@
 //! | 5 | The one that a host pulls or builds, or else the operator's |
 //!
 //! A stale tag on a host therefore never downgrades a service, and a pull elsewhere never upgrades it.
+//! An image of unknown origin counts as pulled, and the plan has a note if it is not chosen.
 
 use std::collections::BTreeSet;
 
@@ -31,6 +32,8 @@ pub(crate) struct ImagePlan {
     pub(crate) fetch: Option<Fetch>,
     /// The first of the service's hosts.
     pub(crate) host: String,
+    /// A warning that the chosen image may be outdated.
+    pub(crate) note: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,7 +69,8 @@ pub(super) fn choose(
         let was_copied =
             was_copied || current.is_some_and(|current| current.was_copied && current.tag == tag);
         let pinned = PinnedImage { name: name.clone(), tag, was_copied };
-        Ok(ImagePlan { pinned, image: image.cloned(), fetch, host: host.clone() })
+        let note = note_on_unknown_origin(name, image, world);
+        Ok(ImagePlan { pinned, image: image.cloned(), fetch, host: host.clone(), note })
     };
 
     if let Some(fetched) = options.fetched.get(name) {
@@ -75,7 +79,7 @@ pub(super) fn choose(
 
     let fits = |image: &&Image| draft.wishes.platform.is_some() || image.architecture == state.architecture;
     let own = world.own_images.get(name).filter(fits);
-    // Docker's newer image store gives local builds a digest too. The earlier copy then shows where the image is from.
+    // An image that was copied once keeps following the operator's, because the hosts may lack its registry.
     let own_build =
         own.filter(|image| image.digests.is_empty() || current.is_some_and(|current| current.was_copied));
 
@@ -118,6 +122,24 @@ pub(super) fn choose(
             Err(format!("no host has the image {name}, and its pull_policy is never: build or load it first"))
         }
     }
+}
+
+/// Returns a warning if another image might have been chosen, had its origin been known.
+fn note_on_unknown_origin(name: &str, chosen: Option<&Image>, world: &World) -> Option<String> {
+    let own = world.own_images.get(name).map(|image| ("this machine", image));
+    let newer_on_hosts = world
+        .hosts
+        .iter()
+        .filter_map(|(host, state)| Some((host.as_str(), state.survey.images.get(name)?)))
+        .filter(|(_, image)| chosen.is_some_and(|chosen| image.created > chosen.created));
+
+    let (place, _) = own.into_iter().chain(newer_on_hosts).find(|(_, image)| {
+        image.is_origin_unknown && chosen.is_none_or(|chosen| chosen.fingerprint != image.fingerprint)
+    })?;
+    Some(format!(
+        "the image {name} on {place} is not used, because Docker did not report whether it was built or \
+         pulled. To deploy it, give it a new tag, and put that in the Compose file"
+    ))
 }
 
 /// Returns a host that has the image with this fingerprint, and the image's ID there.

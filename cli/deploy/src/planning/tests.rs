@@ -325,6 +325,7 @@ fn adopted_database_stays_with_its_active_instance() {
 #[test]
 fn image_changes_only_for_a_newer_tag_nearby_or_a_local_build() {
     let built = |fingerprint, created| Image { digests: Vec::new(), ..image(fingerprint, created) };
+    let unknown = |fingerprint, created| Image { is_origin_unknown: true, ..image(fingerprint, created) };
     let services = json!({"web": {"image": "app", "x-hosts": ["web1", "web2"]}});
 
     for (place, candidate, fingerprint, fetch) in [
@@ -335,7 +336,13 @@ fn image_changes_only_for_a_newer_tag_nearby_or_a_local_build() {
         ("operator", image("pulled-on-a-laptop", 2), "a", None),
         ("operator", built("reverted", 0), "reverted", Some(Fetch::Copy)),
         ("operator", Image { architecture: "arm64".to_owned(), ..built("foreign", 2) }, "a", None),
+        ("web2", unknown("newer", 2), "newer", None),
+        ("web3", unknown("stale", 0), "a", None),
+        ("web3", unknown("noted", 2), "a", None),
+        ("operator", unknown("a", 1), "a", None),
+        ("operator", unknown("noted", 0), "a", None),
     ] {
+        let needs_note = candidate.fingerprint == "noted";
         let mut model = Model::new();
         model.deploy(services.clone(), &Options::default());
         let images = model
@@ -349,5 +356,6 @@ fn image_changes_only_for_a_newer_tag_nearby_or_a_local_build() {
         let chosen = &planned.images["web"];
         assert_eq!((chosen.image.as_ref().unwrap().fingerprint.as_str(), chosen.fetch), (fingerprint, fetch));
         assert_eq!(planned.stages.is_empty(), fingerprint == "a");
+        assert_eq!(chosen.note.is_some(), needs_note);
     }
 }

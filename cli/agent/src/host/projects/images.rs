@@ -5,9 +5,9 @@ use std::{
     fs::File,
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use cli_common::json::items;
-use cli_deploy::image::{Image, is_pinned_tag};
+use cli_deploy::image::{Image, check_reference, find_origins, is_pinned_tag};
 use overlay_api::containers::Name;
 use serde_json::Value;
 
@@ -15,12 +15,11 @@ use super::compose::{docker, finish, output};
 use crate::runtime_api::docker::Docker;
 
 async fn inspect(api: &Docker<'_>, name: &str) -> Result<Option<Image>> {
-    let is_valid = name.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && name.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-/:@".contains(letter));
-    ensure!(is_valid, "{name:?} is not the name of an image");
+    // A valid reference needs no escaping in the path.
+    check_reference(name)?;
 
     let inspected: Option<Value> = api
-        .get_if_exists(&format!("images/{name}/json"))
+        .get_if_exists(&format!("images/{name}/json?manifests=1"))
         .await
         .with_context(|| format!("cannot look up the image {name}"))?;
     Ok(inspected.as_ref().and_then(Image::parse))
@@ -47,6 +46,8 @@ pub(super) async fn find(
             found.insert(name, image);
         }
     }
+
+    find_origins(&mut found).await;
     Ok(found)
 }
 
