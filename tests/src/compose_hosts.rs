@@ -29,8 +29,16 @@ impl<'f> ComposeHosts<'f> {
     /// # Errors
     /// Fails if a machine does not come up.
     pub fn new(fabric: &'f Fabric) -> Result<Self> {
+        Self::from_recipes(fabric, &vec!["debian-docker"; fabric.hosts.len()])
+    }
+
+    /// Boots each of the fabric's hosts from its own recipe of `tests/tools/prepare`.
+    ///
+    /// # Errors
+    /// Fails if a machine does not come up.
+    pub fn from_recipes(fabric: &'f Fabric, recipes: &[&str]) -> Result<Self> {
         let operator = Operator::new(fabric)?;
-        let disks = host_disks(&operator, &vec!["debian-docker"; fabric.hosts.len()])?;
+        let disks = host_disks(&operator, recipes)?;
         disks.iter().try_for_each(install_compose)?;
         let machines = boot(fabric, &disks)?.into_iter().map(Some).collect();
         let hosts = Self { fabric, operator, machines, disks };

@@ -3,6 +3,8 @@
 
 mod behind_nat;
 mod data;
+mod dockerignore;
+mod image_stores;
 mod operator;
 mod projects;
 mod restores;
