@@ -198,6 +198,16 @@ fn roster_and_protections_of_release_0_4_0_load_completely() {
     assert_eq!(serde_json::to_string(&record).unwrap(), text);
 }
 
+#[test]
+fn cluster_that_release_0_5_0_has_remembered_is_still_selected() {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/formats/0.5.0");
+    let known = cli_common::hosts::KnownClusters::new(Some(&directory));
+    assert_eq!(known.selected().as_deref(), Some("web1"));
+
+    let inventory = std::fs::read_to_string(known.inventory("web1").unwrap()).unwrap();
+    assert_eq!(cli_common::hosts::parse(&inventory).unwrap().len(), 3);
+}
+
 /// Checks the generic methods. `record-items` skips them, because they cannot be named without type
 /// arguments.
 const _: fn(&Path) = |path| {

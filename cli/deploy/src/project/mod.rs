@@ -25,6 +25,9 @@ mod references;
 mod resolve;
 mod settings;
 mod source;
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests;
 pub mod tree;
 
 use std::{
@@ -33,7 +36,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow};
-use cli_common::{json::fields, output};
+use cli_common::{json::fields, output, section::english_list};
 use overlay_api::{containers::Name, dns::ZONE};
 use serde_json::json;
 
@@ -52,7 +55,7 @@ pub(crate) use self::{
     source::{Source, name},
 };
 use crate::{
-    hash,
+    hash, image::check_reference,
     protocol::{Definition, IMAGE_LABEL, REVISION_LABEL},
     release::Service,
 };
@@ -189,6 +192,13 @@ fn draft(source: &Source, existing: &Existing, layout: &Layout, name: &str) -> R
     let mut own = document::extract(document, name);
     let files = Rewriter::new(Copies { source, existing }, layout, name).rewrite(&mut own)?;
     let shown_image = settings["image"].as_str().map_or_else(|| format!("{project}-{name}"), str::to_owned);
+
+    if let Some(Err(why)) = settings["image"].as_str().map(check_reference) {
+        if source.unset_variables.is_empty() {
+            return Err(why);
+        }
+        return Err(anyhow!("{why}. If it has a variable, set {} in .env or in your shell", english_list(&source.unset_variables)));
+    }
 
     let mut image = shown_image.clone();
     let mut build = None;

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fs::{self, Permissions},
     os::unix::fs::{PermissionsExt as _, symlink},
-    path::{Path, PathBuf},
+    path::{Path, PathBuf}, time::{Duration, UNIX_EPOCH},
 };
 
 use cli_deploy::{
@@ -187,6 +187,25 @@ fn copy_is_data_if_its_contents_have_changed_whatever_its_time() {
     fs::write(&copy, "seed").unwrap();
     assert!(!is_written());
     fs::write(&copy, "data").unwrap();
-    fs::File::open(&copy).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    fs::File::open(&copy).unwrap().set_modified(UNIX_EPOCH).unwrap();
     assert!(is_written());
+}
+
+#[test]
+fn cleaning_keeps_the_written_file_of_release_0_5_0() {
+    let root = tempfile::tempdir().unwrap();
+    let archive = include_bytes!("../../../../../tests/formats/0.5.0/host.tar");
+    tar::Archive::new(&archive[..]).unpack(root.path()).unwrap();
+
+    // Unpacking does not restore the times of directories.
+    for entry in tar::Archive::new(&archive[..]).entries().unwrap().map(Result::unwrap) {
+        let time = UNIX_EPOCH + Duration::from_secs(entry.header().mtime().unwrap());
+        fs::File::open(root.path().join(entry.path().unwrap())).unwrap().set_modified(time).unwrap();
+    }
+
+    let directory = Directory::at(root.path().join("shop"));
+    assert_eq!(directory.revisions().len(), 2);
+    directory.clean(&[].into(), &[].into()).unwrap();
+    let kept: Vec<String> = directory.copies().map(|copy| fs::read_to_string(copy).unwrap()).collect();
+    assert_eq!(kept, ["sample\nrow\n"]);
 }

@@ -1,0 +1,146 @@
+//! Tests where a project's files go on the hosts, with real files on the operator's side.
+
+use std::{
+    fs::{self, Permissions},
+    os::unix::fs::{PermissionsExt as _, symlink},
+    path::{Path, PathBuf},
+};
+
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::{Existing, Project, Source, load, paths::{Mirror, join}, tree::Tree};
+use crate::{planning::{World, ledger}, protocol::is_copy, release::History};
+
+struct Checkout(TempDir);
+
+impl Checkout {
+    fn new(files: &[(&str, &str)]) -> Self {
+        let checkout = Self(tempfile::tempdir().unwrap());
+        for (name, text) in files {
+            let path = checkout.path(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(&path, text).unwrap();
+            fs::set_permissions(path.parent().unwrap(), Permissions::from_mode(0o755)).unwrap();
+            fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
+        }
+        checkout
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        join(self.0.path(), Path::new(name))
+    }
+
+    fn mirrored(&self, name: &str) -> String {
+        Mirror::new(self.path("")).to_mirror(&self.path(name))
+    }
+
+    /// Returns a service that mounts one path at `/mount`.
+    fn service(&self, name: &str, is_writable: bool) -> Value {
+        let mount = json!({"type": "bind", "source": self.mirrored(name), "target": "/mount", "read_only": !is_writable, "bind": {}});
+        json!({"image": "app", "volumes": [mount]})
+    }
+
+    fn load(&self, document: Value, inactive: Value, existing: &Existing) -> Project {
+        load(&Source::resolved(self.path(""), document, inactive), existing).unwrap()
+    }
+}
+
+/// Returns the path of the host that a service reaches at a path below `/mount`.
+fn resolve(project: &Project, service: &str, inner: &Path) -> PathBuf {
+    let path = Path::new("/mount").join(inner);
+    let service = &project.services[service].service;
+    let mounts = service.mounts.iter().chain(&service.copies).filter(|mount| path.starts_with(&mount.target));
+    let mount = mounts.max_by_key(|mount| mount.target.len()).unwrap();
+    join(Path::new(mount.data.local_name().unwrap()), path.strip_prefix(&mount.target).unwrap())
+}
+
+#[test]
+fn every_mount_reaches_the_same_file_as_its_writer_whatever_the_profiles() {
+    const MOUNTED: [&str; 9] = ["", "a", "a/b", "a/b/file", "a/empty", "a/missing", "c/missing", "c", "file"];
+    let checkout = Checkout::new(&[("a/b/file", "text"), ("a/empty", ""), ("file", "text")]);
+
+    let mut compared = 0;
+    for seed in 0..200 {
+        let random = &mut StdRng::seed_from_u64(seed);
+        let mounts = ["one", "two", "three"].map(|name| (name, MOUNTED[random.random_range(0..MOUNTED.len())], random.random_bool(0.5)));
+        let document = |mounts: &[(&str, &str, bool)]| {
+            let services = mounts.iter().map(|(name, path, is_writable)| (*name, checkout.service(path, *is_writable)));
+            json!({"services": services.collect::<Value>()})
+        };
+        let whole = checkout.load(document(&mounts), json!({}), &Existing::default());
+        let partial = checkout.load(document(&mounts[..2]), document(&mounts[2..]), &Existing::default());
+
+        for (writer, written, _) in mounts.iter().filter(|(_, _, is_writable)| *is_writable) {
+            for (reader, read, _) in mounts[..2].iter().filter(|(name, ..)| name != writer) {
+                let deeper = Path::new(written.max(read));
+                let (Ok(for_writer), Ok(for_reader)) = (deeper.strip_prefix(written), deeper.strip_prefix(read)) else { continue };
+
+                compared += 1;
+                for project in [&whole, &partial] {
+                    assert_eq!(resolve(project, reader, for_reader), resolve(&whole, writer, for_writer), "{mounts:?}");
+                }
+            }
+        }
+    }
+    assert!(compared > 100, "only {compared} mounts have overlapped");
+}
+
+#[test]
+fn reader_finds_data_through_a_link_and_after_its_writer_is_gone() {
+    let checkout = Checkout::new(&[("volumes/db/rows", "sample")]);
+    symlink("volumes", checkout.path("current")).unwrap();
+    let document = json!({"services": {"backup": checkout.service("current", false)}});
+
+    let existing = Existing { data: ["volumes/db".into()].into(), ..Existing::default() };
+    let project = checkout.load(document, json!({}), &existing);
+    assert_eq!(resolve(&project, "backup", Path::new("db")), Path::new("/srv/weft/shop/data/volumes/db"));
+    assert!(is_copy(resolve(&project, "backup", Path::new("other"))));
+}
+
+#[test]
+fn project_of_release_0_5_0_keeps_its_data_and_its_revision_until_a_mode_changes() {
+    let host = tempfile::tempdir().unwrap();
+    let archive = include_bytes!("../../../../tests/formats/0.5.0/host.tar");
+    tar::Archive::new(&archive[..]).unpack(host.path()).unwrap();
+    let read = |path: &str| fs::read_to_string(host.path().join("shop").join(path)).unwrap();
+
+    let history: History = serde_json::from_str(&read("history.json")).unwrap();
+    let mut world = World {
+        project_dir: "/srv/weft/shop/".to_owned(),
+        record: serde_json::from_str(include_str!("../../../../tests/formats/0.5.0/record.json")).unwrap(),
+        current: history.current,
+        ..World::default()
+    };
+    world.ledger = ledger::observe(&world);
+    assert_eq!(world.ledger.data.len(), 5);
+    assert!(world.ledger.data.values().all(|record| record.current.keys().eq(["web1"])));
+
+    let checkout = Checkout::new(&[
+        ("conf/site.conf", "settings\n"), ("uploads/seed", "seed\n"), ("app.db", "sample\n"), ("key", "key\n"), ("acme.json", ""),
+        ("image/Dockerfile", "FROM busybox\nCOPY Dockerfile /\n"),
+    ]);
+
+    // The saved definition is turned back into the resolved project that it was made from.
+    let database = world.current_service("db").unwrap();
+    let mut text = read(&format!("revisions/db@{}/compose.json", database.revision));
+    let mut existing = world.existing();
+    for (name, hash) in [("conf", "bd4d67435bafc905"), ("app.db", "66cd55a2fd2370fd"), ("key", "3ac7ec33015b9723")] {
+        let copy = format!("/srv/weft/shop/files/{hash}/content");
+        text = text.replace(&copy, &checkout.mirrored(name));
+        existing.copies.insert(copy, Tree::new(checkout.path(name)).hash_attributes().ok());
+    }
+    let mut document: Value = serde_json::from_str(&text.replace("/srv/weft/shop/data", &checkout.mirrored(""))).unwrap();
+    let labels = document["services"]["db"]["labels"].as_object_mut().unwrap();
+    labels.retain(|name, _| name != "weft.image" && name != "weft.revision");
+    document["services"]["web"] = json!({"build": {"context": checkout.mirrored("image"), "dockerfile": "Dockerfile"}});
+
+    let project = || checkout.load(document.clone(), json!({}), &existing);
+    let revision = || project().services["db"].define("db", &database.image.tag).0;
+    assert_eq!(revision(), database.revision);
+    assert_eq!(project().services["web"].image, world.current_service("web").unwrap().image.name);
+
+    fs::set_permissions(checkout.path("key"), Permissions::from_mode(0o664)).unwrap();
+    assert_ne!(revision(), database.revision);
+}
