@@ -11,7 +11,7 @@ use cli_common::section::{count, english_list};
 use super::uploads::upload_missing;
 use crate::{
     listing::{Conflict, Summary},
-    planning::{Problems, World},
+    planning::{Problems, World, describe::kept_attributes, ledger},
     project::{Project, Uploads},
     protocol::{LivePath, Merge, MergeInput, Request},
     release::{ADOPTED, Release},
@@ -27,6 +27,8 @@ struct Item {
     target: LivePath,
     input: MergeInput,
     uploads: Uploads,
+    /// The host from which the operator has copied the data for this deployment.
+    former_host: Option<String>,
 }
 
 /// The parts of a plan that describe the merges.
@@ -54,6 +56,7 @@ impl Merges {
                             target: target.clone(),
                             input: input.clone(),
                             uploads: uploads.clone(),
+                            former_host: ledger::former_host(&target.path, host, world).cloned(),
                         });
                     item.services.insert(name.clone());
                 }
@@ -123,15 +126,21 @@ impl Merges {
     }
 
     /// Merges the files. A container may have written to them since the preview, so there can be further notes.
-    pub(crate) async fn apply(&self, session: &Session<'_>) -> Result<()> {
+    ///
+    /// Returns notes on the changes that a restore would not undo.
+    pub(crate) async fn apply(&self, session: &Session<'_>) -> Result<Vec<String>> {
+        let mut lasting = Vec::new();
         for ((host, _), item) in &self.0 {
             let summary = item.request(session, host, false, None).await?;
             session.print_notes(&item.notes(host, &summary));
             if summary.has_changes() {
                 session.screen.step(&format!("{host}: {} is updated", item.shown));
             }
+            if summary.has_changes() && matches!(item.input, MergeInput::Attributes(_)) {
+                lasting.push(kept_attributes(&item.shown, host));
+            }
         }
-        Ok(())
+        Ok(lasting)
     }
 }
 
@@ -143,8 +152,22 @@ impl Item {
         is_dry_run: bool,
         link: Option<&String>,
     ) -> Result<Summary> {
-        let merge =
-            Merge { target: self.target.clone(), input: self.input.clone(), is_dry_run, link: link.cloned() };
+        let mut base = None;
+        if let Some(former) = &self.former_host {
+            base = session
+                .cluster
+                .host(former)?
+                .request(Request::Base { path: self.target.path.clone() })
+                .await?;
+        }
+
+        let merge = Merge {
+            target: self.target.clone(),
+            input: self.input.clone(),
+            is_dry_run,
+            link: link.cloned(),
+            base,
+        };
         let summary = session.cluster.host(host)?.request(Request::Merge(merge)).await;
         summary.with_context(|| format!("cannot update {}", self.shown))
     }

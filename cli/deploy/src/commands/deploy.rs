@@ -223,7 +223,7 @@ async fn roll_out(
     let model = if args.rollback { Some(&plan.release) } else { session.history.current.as_ref() };
     let mut rollout = Rollout::new(&session, &plan.release, model, world, timing);
     let result = match merges.apply(&session).await {
-        Ok(()) => rollout.run(&plan.stages).await,
+        Ok(lasting) => rollout.run(&plan.stages).await.inspect_err(|_| session.print_notes(&lasting)),
         Err(error) => Err(error),
     };
     let Rollout { touched, completed, .. } = rollout;

@@ -89,6 +89,8 @@ pub(super) fn check(
 
         problems.extend(names.into_iter().find_map(|name| {
             let check = Check { name, service: &services[name], group: &group, release, world, is_rollback };
+            // Consent to one service's move does not cover the anonymous volumes of another.
+            let is_accepted = is_accepted && (accepted.contains(name) || !check.loses_volumes(name));
             let why = if is_accepted { check.outdated_move() } else { check.any_problem() };
             Some(format!("{name}: {}", why?))
         }));
@@ -176,17 +178,26 @@ impl Check<'_> {
             ));
         }
 
-        let mut written = self.services().flat_map(Service::written_data);
-        let remains = if written.any(|data| *data == Data::Anonymous) {
-            ", and so do the anonymous volumes, which start empty"
-        } else {
-            ""
-        };
+        let losers: BTreeSet<&str> =
+            self.group.iter().copied().filter(|name| self.loses_volumes(name)).collect();
+        let mut remains = String::new();
+        if !losers.is_empty() {
+            remains =
+                format!(". So do the anonymous volumes of {}, which start empty", english_list(&losers));
+        }
+
+        let flag = format!("--accept-data {}", Vec::from_iter(&losers | &[self.name].into()).join(","));
         Some(format!(
             "its data is on {source}, so it cannot simply start on {target}. To move the data, run this in \
              bash:{}Then repeat this command with {flag}. The old copy stays on {source}{remains}",
             self.moving_script(source_state, state)
         ))
+    }
+
+    fn loses_volumes(&self, name: &str) -> bool {
+        let service = &self.release.services[name];
+        self.wanted_hosts()
+            .any(|(host, _)| !ledger::abandoned_volumes(name, service, host, self.world).is_empty())
     }
 
     /// An outdated copy is acceptable only if the current one is out of reach.

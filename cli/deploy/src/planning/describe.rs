@@ -11,7 +11,7 @@ use super::{
     steps::{self, Action, Step},
 };
 use crate::{
-    project::Project,
+    project::{Project, paths},
     protocol::Launch,
     release::{ADOPTED, Service},
 };
@@ -162,13 +162,13 @@ pub(crate) fn notes(project: &Project, plan: &Plan, world: &World) -> Vec<String
     notes.extend(project.services.values().flat_map(|draft| draft.files.notes.iter().cloned()));
     notes.extend(new_data(project, plan, world));
     notes.extend(separate_copies(project, plan));
-    notes.extend(returning_volumes(plan, world));
+    notes.extend(anonymous_volumes(plan, world));
     notes
 }
 
 /// Returns what the operator should know before a rollback.
 pub(crate) fn rollback_notes(plan: &Plan, world: &World) -> Vec<String> {
-    let mut notes = returning_volumes(plan, world);
+    let mut notes = anonymous_volumes(plan, world);
     for (name, service) in &plan.release.services {
         let has_other_image = world.ledger.upgraded.contains(name)
             || world.current_service(name).is_some_and(|current| current.image.tag != service.image.tag);
@@ -178,7 +178,22 @@ pub(crate) fn rollback_notes(plan: &Plan, world: &World) -> Vec<String> {
             ));
         }
     }
+
+    for (key, record) in &world.ledger.data {
+        let path = key.strip_prefix(&world.project_dir).and_then(paths::from_data_path);
+        if let Some(shown) = path.map(|path| paths::display(&path)).or(record.source.clone())
+            && !record.is_replaced
+        {
+            notes.extend(record.current.keys().map(|host| kept_attributes(&shown, host)));
+        }
+    }
     notes
+}
+
+pub(crate) fn kept_attributes(shown: &str, host: &str) -> String {
+    format!(
+        "{shown} keeps its owners and modes on {host}, because data does not return to an earlier release"
+    )
 }
 
 /// Names the writable paths that a host does not have yet. The operator may expect data there.
@@ -226,9 +241,13 @@ fn separate_copies(project: &Project, plan: &Plan) -> Vec<String> {
     notes
 }
 
-fn returning_volumes(plan: &Plan, world: &World) -> Vec<String> {
+fn anonymous_volumes(plan: &Plan, world: &World) -> Vec<String> {
     let mut notes = Vec::new();
     for (name, host) in steps::starts(&plan.stages) {
+        for target in ledger::abandoned_volumes(name, &plan.release.services[name], host, world) {
+            notes.push(format!("{name} gets an empty anonymous volume at {target} on {host}"));
+        }
+
         let replicas = ledger::recorded_volumes(name, &plan.release.services[name], host, world);
         for (target, volume) in replicas.iter().flatten() {
             if world.hosts[host]

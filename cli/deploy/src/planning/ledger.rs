@@ -81,6 +81,29 @@ pub(super) fn written_by(name: &str, host: &str, world: &World) -> Vec<Mount> {
     mounts
 }
 
+/// Returns the reachable host with the current data at `path`, if `host` has only a copy of it.
+pub(crate) fn former_host<'a>(path: &str, host: &str, world: &'a World) -> Option<&'a String> {
+    let (key, record) = world.ledger.data.iter().rfind(|(key, _)| is_within(path, key))?;
+    if record.current.contains_key(host) || !world.hosts[host].survey.data.contains(key) {
+        return None;
+    }
+    record.current.keys().find(|former| world.hosts.contains_key(*former))
+}
+
+/// Returns the targets of a service's anonymous volumes whose data is on other hosts than `host`.
+pub(super) fn abandoned_volumes<'a>(
+    name: &str,
+    service: &'a Service,
+    host: &str,
+    world: &World,
+) -> Vec<&'a str> {
+    let is_elsewhere = |mount: &&Mount| {
+        let record = key(name, mount).and_then(|key| world.ledger.data.get(&key));
+        mount.data == Data::Anonymous && record.is_some_and(|record| !record.current.contains_key(host))
+    };
+    service.mounts.iter().filter(is_elsewhere).map(|mount| mount.target.as_str()).collect()
+}
+
 /// The state of a current copy on its host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Presence {

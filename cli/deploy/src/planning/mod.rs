@@ -171,7 +171,7 @@ impl Plan {
         }
 
         let image = images::choose(project.name.as_str(), draft, hosts, current, world, options)?;
-self.notes.extend(image.note.clone());
+        self.notes.extend(image.note.clone());
         let (revision, definition) = draft.define(name, &image.pinned.tag);
         let mut service =
             Service { revision, image: image.pinned.clone(), replicas, ..draft.service.clone() };

@@ -55,7 +55,8 @@ pub(crate) use self::{
     source::{Source, name},
 };
 use crate::{
-    hash, image::check_reference,
+    hash,
+    image::check_reference,
     protocol::{Definition, IMAGE_LABEL, REVISION_LABEL},
     release::Service,
 };
@@ -197,7 +198,10 @@ fn draft(source: &Source, existing: &Existing, layout: &Layout, name: &str) -> R
         if source.unset_variables.is_empty() {
             return Err(why);
         }
-        return Err(anyhow!("{why}. If it has a variable, set {} in .env or in your shell", english_list(&source.unset_variables)));
+        return Err(anyhow!(
+            "{why}. If it has a variable, set {} in .env or in your shell",
+            english_list(&source.unset_variables)
+        ));
     }
 
     let mut image = shown_image.clone();

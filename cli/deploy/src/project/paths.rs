@@ -37,6 +37,11 @@ pub(crate) fn relative(base: &Path, path: &Path) -> PathBuf {
     upwards.chain(path.components().skip(common)).collect()
 }
 
+/// Formats a path from the project's directory as the Compose file would have it.
+pub(crate) fn display(path: &Path) -> String {
+    if path.starts_with("..") { path.display().to_string() } else { format!("./{}", path.display()) }
+}
+
 /// Joins two paths. Unlike [`Path::join`], it adds no slash for an empty `rest`, so `base` may be a file.
 pub fn join(base: &Path, rest: &Path) -> PathBuf {
     base.components().chain(rest.components()).collect()
@@ -96,8 +101,7 @@ impl Mirror {
 
     /// Formats a local path as the Compose file would have it.
     pub(super) fn display(&self, local: &Path) -> String {
-        let path = relative(&self.local, local);
-        if path.starts_with("..") { path.display().to_string() } else { format!("./{}", path.display()) }
+        display(&relative(&self.local, local))
     }
 
     /// Returns the place of a writable path below the project's directory on a host.

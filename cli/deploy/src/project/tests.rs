@@ -10,8 +10,16 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{Existing, Project, Source, load, paths::{Mirror, join}, tree::Tree};
-use crate::{planning::{World, ledger}, protocol::is_copy, release::History};
+use super::{
+    Existing, Project, Source, load,
+    paths::{Mirror, join},
+    tree::Tree,
+};
+use crate::{
+    planning::{World, ledger},
+    protocol::is_copy,
+    release::History,
+};
 
 struct Checkout(TempDir);
 
@@ -64,9 +72,11 @@ fn every_mount_reaches_the_same_file_as_its_writer_whatever_the_profiles() {
     let mut compared = 0;
     for seed in 0..200 {
         let random = &mut StdRng::seed_from_u64(seed);
-        let mounts = ["one", "two", "three"].map(|name| (name, MOUNTED[random.random_range(0..MOUNTED.len())], random.random_bool(0.5)));
+        let mounts = ["one", "two", "three"]
+            .map(|name| (name, MOUNTED[random.random_range(0..MOUNTED.len())], random.random_bool(0.5)));
         let document = |mounts: &[(&str, &str, bool)]| {
-            let services = mounts.iter().map(|(name, path, is_writable)| (*name, checkout.service(path, *is_writable)));
+            let services =
+                mounts.iter().map(|(name, path, is_writable)| (*name, checkout.service(path, *is_writable)));
             json!({"services": services.collect::<Value>()})
         };
         let whole = checkout.load(document(&mounts), json!({}), &Existing::default());
@@ -75,11 +85,19 @@ fn every_mount_reaches_the_same_file_as_its_writer_whatever_the_profiles() {
         for (writer, written, _) in mounts.iter().filter(|(_, _, is_writable)| *is_writable) {
             for (reader, read, _) in mounts[..2].iter().filter(|(name, ..)| name != writer) {
                 let deeper = Path::new(written.max(read));
-                let (Ok(for_writer), Ok(for_reader)) = (deeper.strip_prefix(written), deeper.strip_prefix(read)) else { continue };
+                let (Ok(for_writer), Ok(for_reader)) =
+                    (deeper.strip_prefix(written), deeper.strip_prefix(read))
+                else {
+                    continue;
+                };
 
                 compared += 1;
                 for project in [&whole, &partial] {
-                    assert_eq!(resolve(project, reader, for_reader), resolve(&whole, writer, for_writer), "{mounts:?}");
+                    assert_eq!(
+                        resolve(project, reader, for_reader),
+                        resolve(&whole, writer, for_writer),
+                        "{mounts:?}"
+                    );
                 }
             }
         }
@@ -118,7 +136,11 @@ fn project_of_release_0_5_0_keeps_its_data_and_its_revision_until_a_mode_changes
     assert!(world.ledger.data.values().all(|record| record.current.keys().eq(["web1"])));
 
     let checkout = Checkout::new(&[
-        ("conf/site.conf", "settings\n"), ("uploads/seed", "seed\n"), ("app.db", "sample\n"), ("key", "key\n"), ("acme.json", ""),
+        ("conf/site.conf", "settings\n"),
+        ("uploads/seed", "seed\n"),
+        ("app.db", "sample\n"),
+        ("key", "key\n"),
+        ("acme.json", ""),
         ("image/Dockerfile", "FROM busybox\nCOPY Dockerfile /\n"),
     ]);
 
@@ -126,15 +148,19 @@ fn project_of_release_0_5_0_keeps_its_data_and_its_revision_until_a_mode_changes
     let database = world.current_service("db").unwrap();
     let mut text = read(&format!("revisions/db@{}/compose.json", database.revision));
     let mut existing = world.existing();
-    for (name, hash) in [("conf", "bd4d67435bafc905"), ("app.db", "66cd55a2fd2370fd"), ("key", "3ac7ec33015b9723")] {
+    for (name, hash) in
+        [("conf", "bd4d67435bafc905"), ("app.db", "66cd55a2fd2370fd"), ("key", "3ac7ec33015b9723")]
+    {
         let copy = format!("/srv/weft/shop/files/{hash}/content");
         text = text.replace(&copy, &checkout.mirrored(name));
         existing.copies.insert(copy, Tree::new(checkout.path(name)).hash_attributes().ok());
     }
-    let mut document: Value = serde_json::from_str(&text.replace("/srv/weft/shop/data", &checkout.mirrored(""))).unwrap();
+    let mut document: Value =
+        serde_json::from_str(&text.replace("/srv/weft/shop/data", &checkout.mirrored(""))).unwrap();
     let labels = document["services"]["db"]["labels"].as_object_mut().unwrap();
     labels.retain(|name, _| name != "weft.image" && name != "weft.revision");
-    document["services"]["web"] = json!({"build": {"context": checkout.mirrored("image"), "dockerfile": "Dockerfile"}});
+    document["services"]["web"] =
+        json!({"build": {"context": checkout.mirrored("image"), "dockerfile": "Dockerfile"}});
 
     let project = || checkout.load(document.clone(), json!({}), &existing);
     let revision = || project().services["db"].define("db", &database.image.tag).0;

@@ -83,6 +83,8 @@ pub struct Merge {
     pub is_dry_run: bool,
     /// The directory or file of an adopted container, to which the target's root is going to be linked.
     pub link: Option<String>,
+    /// The base of the merge, if the data has just moved here from the host that has received the files.
+    pub base: Option<Listing>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -108,6 +108,10 @@ pub enum Request {
     },
     /// Merges the operator's changes into data ([`crate::listing::Summary`]).
     Merge(Merge),
+    /// Reads the base of the next merge into a path ([`crate::listing::Listing`]).
+    Base {
+        path: String,
+    },
     /// Makes `path` a symbolic link to a directory that an adopted container uses.
     Link {
         path: String,

@@ -4,7 +4,8 @@ use std::{
     collections::BTreeMap,
     fs::{self, Permissions},
     os::unix::fs::{PermissionsExt as _, symlink},
-    path::{Path, PathBuf}, time::{Duration, UNIX_EPOCH},
+    path::{Path, PathBuf},
+    time::{Duration, UNIX_EPOCH},
 };
 
 use cli_deploy::{
@@ -50,7 +51,7 @@ impl Fixture {
         let target = LivePath { root: path.clone(), path, ..LivePath::default() };
         let listing = Some(Tree::new(self.operator.clone()).list().unwrap());
         let input = MergeInput::Contents { copy: self.operator.to_string_lossy().into_owned(), listing };
-        merge::run(&self.directory, &Merge { target, input, is_dry_run, link: None }).unwrap()
+        merge::run(&self.directory, &Merge { target, input, is_dry_run, link: None, base: None }).unwrap()
     }
 }
 

@@ -34,6 +34,9 @@ pub(super) fn run(directory: &Directory, request: &Merge) -> Result<Summary> {
     };
 
     let mut received = Received::load(directory)?;
+    if let Some(base) = &request.base {
+        received.replace(path, &received.below(path), base);
+    }
     let mut base = received.below(path);
     base.retain(|path, _| !target.is_hole(path));
 
@@ -53,7 +56,8 @@ pub(super) fn run(directory: &Directory, request: &Merge) -> Result<Summary> {
             target.merge(&base, &list_copy(copy, listing.as_ref().unwrap_or(&base))?)?
         }
     };
-    if request.is_dry_run || merged.base == base && merged.changes.is_empty() {
+    let is_unchanged = request.base.is_none() && merged.base == base && merged.changes.is_empty();
+    if request.is_dry_run || is_unchanged {
         return Ok(merged.summary);
     }
 

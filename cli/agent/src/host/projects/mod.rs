@@ -47,7 +47,7 @@ use cli_deploy::protocol::{CHUNK, Request};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _};
 
-use self::{compose::Compose, directory::Directory, drains::Drains, replicas::Replicas};
+use self::{compose::Compose, directory::Directory, drains::Drains, received::Received, replicas::Replicas};
 use super::{Input, greet, json, respond};
 use crate::runtime_api::docker::{Docker, SOCKET};
 
@@ -182,6 +182,7 @@ impl Agent {
                 json(unpack::unpack(self.directory()?, archive, Path::new(&path), &provenance, fills)?)
             }
             Request::Merge(request) => json(merge::run(self.directory()?, &request)?),
+            Request::Base { path } => json(Received::load(self.directory()?)?.below(Path::new(&path))),
             Request::Link { path, target } => {
                 json(unpack::link(self.directory()?, Path::new(&path), Path::new(&target))?)
             }
