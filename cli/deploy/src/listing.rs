@@ -5,7 +5,10 @@
 //! base and the operator's files is a change to deploy, and a difference between the base and the host's files is
 //! data. Changed contents are applied completely or not at all, because a mixture of two databases is worthless.
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -16,8 +19,20 @@ pub type Listing = BTreeMap<PathBuf, Entry>;
 pub struct Entry {
     pub content: Content,
     pub attributes: Attributes,
-    /// The identity of the operator's directory that the entry is from. It is empty if there was none.
-    pub origin: String,
+    pub origin: Origin,
+    /// Whether the host had these contents before the operator sent them, so that they may be a container's. Only
+    /// an edit replaces such an entry, and nothing removes it.
+    pub is_hosts: bool,
+}
+
+/// The identities of the operator's directories that an entry is from. Another checkout has other owners, and lacks
+/// untracked files, although nobody has changed or removed them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// It is `None` if the operator did not have the entry.
+    pub parent: Option<String>,
+    /// It is `None` for a file, because editors replace files.
+    pub own: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +75,8 @@ pub struct Summary {
     pub conflict: Option<Conflict>,
     /// Whether the host keeps an owner or a mode although the operator's has changed.
     pub keeps_attributes: bool,
+    /// The number of entries that the operator lacks, but that stay because they did not come from this checkout.
+    pub kept: usize,
     /// Whether the directory has, or once had, files on the operator's machine.
     pub has_contents: bool,
 }
@@ -93,16 +110,22 @@ pub struct Sides<'a> {
     pub host: &'a Listing,
     /// Whether containers have created files of their own in the tree.
     pub has_additions: bool,
+    /// Whether the operator's side is an earlier release.
+    pub is_rollback: bool,
 }
 
 /// Returns the paths at which a merge must know the host's entries.
 pub fn differences<'a>(base: &'a Listing, operator: &'a Listing) -> impl Iterator<Item = &'a PathBuf> {
-    let changed = operator.iter().filter(|(path, entry)| base.get(*path) != Some(entry));
+    let is_unchanged = |old: &Entry, new: &Entry| {
+        (&old.content, old.attributes, &old.origin) == (&new.content, new.attributes, &new.origin)
+    };
+    let changed =
+        operator.iter().filter(move |(path, new)| !base.get(*path).is_some_and(|old| is_unchanged(old, new)));
     let removed = base.iter().filter(|(path, _)| !operator.contains_key(*path));
     changed.chain(removed).map(|(path, _)| path)
 }
 
-fn content<'a>(listing: &'a Listing, path: &PathBuf) -> Option<&'a Content> {
+fn content<'a>(listing: &'a Listing, path: &Path) -> Option<&'a Content> {
     listing.get(path).map(|entry| &entry.content)
 }
 
@@ -120,7 +143,9 @@ impl Sides<'_> {
             let Some(host) = self.host.get(path) else { continue };
             let base = self.base.get(path);
             let content = base.map_or(Content::Unknown, |base| base.content.clone());
-            merged.base.insert(path.clone(), Entry { content, ..theirs.clone() });
+            merged
+                .base
+                .insert(path.clone(), Entry { content, is_hosts: self.is_hosts(path), ..theirs.clone() });
 
             let is_unchanged = base.is_some_and(|base| base.attributes == theirs.attributes);
             let has_link = [host, theirs].iter().any(|entry| matches!(entry.content, Content::Link(_)));
@@ -154,6 +179,13 @@ impl Sides<'_> {
                 && base.is_none_or(|base| *base == Content::Unknown);
             if is_same(host, theirs) || is_placeholder {
                 self.advance_base(path, &mut merged);
+                let was_sent = is_same(base, theirs) || base == Some(&Content::Incomplete);
+                merged
+                    .base
+                    .entry(path.clone())
+                    .and_modify(|entry| entry.is_hosts = self.is_hosts(path) || !was_sent);
+            } else if theirs.is_none() && !self.may_remove(path) {
+                merged.summary.kept += 1;
             } else if !is_same(base, theirs) {
                 pending.push(path);
             }
@@ -163,6 +195,10 @@ impl Sides<'_> {
             merged.base.values().any(|entry| matches!(entry.content, Content::File { size: 1.., .. }));
         merged.summary.conflict = pending.iter().find_map(|path| self.conflict(path, has_operators_files));
         if merged.summary.conflict.is_some() {
+            // The entries that happen to be equal must not pass for a complete base in the next merge.
+            if !self.has_base() {
+                merged.base.entry(PathBuf::new()).and_modify(|root| root.content = Content::Unknown);
+            }
             return merged;
         }
 
@@ -173,31 +209,67 @@ impl Sides<'_> {
         merged
     }
 
-    fn conflict(&self, path: &PathBuf, has_operators_files: bool) -> Option<Conflict> {
+    fn has_base(&self) -> bool {
+        content(self.base, Path::new("")).is_some_and(|root| *root != Content::Unknown)
+    }
+
+    fn is_hosts(&self, path: &Path) -> bool {
+        self.base.get(path).is_some_and(|entry| entry.is_hosts)
+    }
+
+    fn may_remove(&self, path: &Path) -> bool {
+        let mut inside = self.base.range(path.to_owned()..).take_while(|(inner, _)| inner.starts_with(path));
+        inside.all(|(_, entry)| !entry.is_hosts) && self.is_removed_by_operator(path)
+    }
+
+    /// Returns whether an entry has vanished from the very directory that it came from.
+    fn is_removed_by_operator(&self, path: &Path) -> bool {
+        for (removed, parent) in path.ancestors().zip(path.ancestors().skip(1)) {
+            let Some(parent) =
+                self.operator.get(parent).filter(|parent| parent.content == Content::Directory)
+            else {
+                continue;
+            };
+            let former_parent = self.base.get(removed).and_then(|entry| entry.origin.parent.as_ref());
+            return former_parent.is_none() || former_parent == parent.origin.own.as_ref();
+        }
+        true
+    }
+
+    fn conflict(&self, path: &Path, has_operators_files: bool) -> Option<Conflict> {
         let [base, theirs, host] = [self.base, self.operator, self.host].map(|side| content(side, path));
         if base == Some(&Content::Incomplete) {
             return None;
         }
-        if host.is_some() && !is_same(base, host) {
-            let is_known = !self.base.is_empty() && base != Some(&Content::Unknown);
-            return Some(if is_known { Conflict::BothChanged } else { Conflict::NoBase });
+        // Without a base, a file that the host lacks may be one that a container has deleted.
+        if !self.has_base() || base == Some(&Content::Unknown) {
+            return Some(Conflict::NoBase);
+        }
+        if host.is_some() && !is_same(base, host)
+            || host == Some(&Content::Directory) && !self.may_remove(path)
+        {
+            return Some(Conflict::BothChanged);
+        }
+
+        if self.is_rollback && self.is_hosts(path) {
+            return Some(Conflict::BothChanged);
         }
 
         // A directory in which containers keep files of their own may be a store of uploads, or a database.
         let removes = theirs.is_none() || host == Some(&Content::Directory);
         let disturbs_data = self.has_additions && (removes || host.is_none() && !has_operators_files);
 
-        let is_directory = |side, path: &PathBuf| content(side, path) == Some(&Content::Directory);
-        let parent = path.parent().map(PathBuf::from);
-        let has_lost_parent = parent
-            .is_some_and(|parent| is_directory(self.base, &parent) && !is_directory(self.host, &parent));
+        let is_directory = |side, path: &Path| content(side, path) == Some(&Content::Directory);
+        let parent = path.parent();
+        let has_lost_parent =
+            parent.is_some_and(|parent| is_directory(self.base, parent) && !is_directory(self.host, parent));
 
         if disturbs_data || has_lost_parent { Some(Conflict::BothChanged) } else { None }
     }
 
-    fn add_change(&self, path: &PathBuf, merged: &mut Merged) {
+    fn add_change(&self, path: &Path, merged: &mut Merged) {
         let Some(theirs) = self.operator.get(path) else {
-            merged.changes.insert(path.clone(), Change::Remove);
+            merged.changes.insert(path.to_owned(), Change::Remove);
             merged.summary.removed += 1;
             return;
         };
@@ -208,13 +280,13 @@ impl Sides<'_> {
             (_, Some(host)) if is_file(host) && is_file(theirs) => host.attributes,
             _ => theirs.attributes,
         };
-        merged.changes.insert(path.clone(), Change::Write(attributes));
+        merged.changes.insert(path.to_owned(), Change::Write(attributes));
         merged.summary.written += 1;
     }
 
-    fn advance_base(&self, path: &PathBuf, merged: &mut Merged) {
+    fn advance_base(&self, path: &Path, merged: &mut Merged) {
         match self.operator.get(path) {
-            Some(theirs) => merged.base.insert(path.clone(), theirs.clone()),
+            Some(theirs) => merged.base.insert(path.to_owned(), theirs.clone()),
             None => merged.base.remove(path),
         };
     }
@@ -222,8 +294,7 @@ impl Sides<'_> {
 
 /// Returns the host's attributes after the operator's `chown` or `chmod`, or `None` if they must stay.
 fn changed_attributes(base: &Entry, theirs: &Entry, host: Attributes) -> Option<Attributes> {
-    // Another checkout has other owners although nobody has changed them, and a service may depend on the old ones.
-    if !base.origin.is_empty() && base.origin != theirs.origin {
+    if base.origin.parent.is_some() && base.origin != theirs.origin {
         return None;
     }
 

@@ -23,6 +23,8 @@ pub struct History {
     pub(crate) is_unfinished: bool,
     /// A copy of the store's ledger, in case the store is lost and returns from an older backup.
     pub(crate) ledger: Ledger,
+    /// Whether the current release lists its followed files, which one that release 0.5.0 has written does not.
+    pub(crate) has_followed_files: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,7 +84,9 @@ pub(crate) struct Followed {
     pub(crate) shown: String,
     /// The copy with the operator's version.
     pub(crate) copy: String,
-    pub(crate) is_empty: bool,
+    pub(crate) is_file: bool,
+    /// Whether the revision covers the copy. Release 0.5.0 has left it out, which holds until the copy changes.
+    pub(crate) is_hashed: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -180,6 +184,10 @@ impl Release {
         self.summary().eq(other.summary())
     }
 
+    pub(crate) fn followed(&self) -> impl Iterator<Item = &Followed> {
+        self.services.values().flat_map(|service| &service.followed)
+    }
+
     fn summary(&self) -> impl Iterator<Item = (&String, &String, &BTreeMap<String, u32>)> {
         self.services.iter().map(|(name, service)| (name, &service.revision, &service.replicas))
     }
@@ -214,6 +222,7 @@ impl History {
         }
         self.current = Some(release);
         self.is_unfinished = false;
+        self.has_followed_files = true;
     }
 
     /// Returns the release that `--rollback` restores.

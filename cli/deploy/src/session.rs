@@ -169,6 +169,7 @@ impl<'a> Session<'a> {
             record,
             ledger,
             current: self.history.current.clone(),
+            is_from_0_5_0: !self.history.has_followed_files,
             ..World::default()
         };
         self.add_single_instances(&mut world);
@@ -241,7 +242,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Records that these services of a release run, or are about to, and saves the ledger if it has changed.
+    /// Records that these services of a release run, or are about to.
     pub(crate) async fn claim(
         &self,
         names: impl Iterator<Item = &String> + Clone,
@@ -264,6 +265,11 @@ impl<'a> Session<'a> {
         }
 
         self.ledger.replace(ledger);
+        self.save_ledger().await
+    }
+
+    /// Writes the ledger to the store, if it has changed.
+    pub(crate) async fn save_ledger(&self) -> Result<()> {
         if *self.ledger.borrow() == self.record.borrow().ledger {
             return Ok(());
         }

@@ -187,6 +187,13 @@ impl Item {
                  copy the files that differ to {path} there"
             ));
         }
+        if summary.kept > 0 {
+            notes.push(format!(
+                "{shown} belongs to its host, and keeps {} that this checkout lacks. To remove files, delete \
+                 them in {path} on {host}",
+                count(summary.kept, "path")
+            ));
+        }
         if summary.keeps_attributes {
             notes.push(format!(
                 "{shown} keeps its owners and modes on {host}, which differ from this machine's. To change them, \

@@ -108,6 +108,11 @@ async fn deploy(mut session: Session<'_>, source: &Source, args: &DeployArgs) ->
         return Err(anyhow!("{host} has no Docker: install it, and run `cli cluster up`").into());
     }
 
+    // Even a command that refuses has seen that a copy is outdated, which the next one may not.
+    if world.ledger.data.values().any(|record| !record.outdated.is_empty()) && world.current.is_some() {
+        session.save_ledger().await?;
+    }
+
     let mut plan = planning::plan(project, &world, &options).map_err(Refusal)?;
     let merges = Merges::new(&plan.release, Some(project), &world)?;
     if !confirm(&session, &plan, &merges, &world, Some(project), args).await? {
@@ -272,7 +277,10 @@ async fn finish_without_steps(
         return Exit::Failure;
     }
 
-    let is_current = session.history.current.as_ref().is_some_and(|current| current.is_equivalent(&release));
+    let is_current =
+        session.history.current.as_ref().is_some_and(|current| {
+            current.is_equivalent(&release) && current.followed().eq(release.followed())
+        });
     let recorded = async {
         claim_all(session, &release, world).await?;
         if !is_current || session.history.is_unfinished || session.is_store_outdated(&release, world) {

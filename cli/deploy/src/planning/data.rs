@@ -61,9 +61,9 @@ fn unrecorded_homes(name: &str, service: &Service, world: &World) -> BTreeSet<St
             return false;
         };
         // A path outside the project's directory may exist on any host, for other reasons.
-        let is_projects = !data.starts_with('/') || data.starts_with(&world.project_dir);
+        let is_projects = !data.starts_with('/') || mount.is_writable && data.starts_with(&world.project_dir);
         let is_linked = host.links.keys().chain(host.survey.links.keys()).any(|link| is_within(data, link));
-        mount.is_writable && is_projects || is_linked && world.replicas(name).next().is_none()
+        is_projects || is_linked && world.replicas(name).next().is_none()
     };
     let with_data =
         world.hosts.iter().filter(|(_, host)| service.mounts.iter().any(|mount| has_data(host, mount)));
@@ -346,18 +346,23 @@ impl Check<'_> {
         if host.is_same_data(&old.mount.data, &new.data) {
             return old.is_own || new.data != Data::Anonymous;
         }
-        let Some(name) = new.data.local_name() else { return new.data != Data::Anonymous };
+        let Some(name) = new.data.local_name() else {
+            // After the change to an anonymous volume was accepted, Compose has kept handing on the former mount.
+            let mut recorded =
+                self.world.current_service(self.name).into_iter().flat_map(|current| &current.mounts);
+            return new.data != Data::Anonymous || old.is_own && recorded.any(|mount| mount == new);
+        };
 
         // An operator who names other data that exists has copied it. In these cases, nobody has named it.
         let is_unintended = self.is_rollback
             || old.mount.data.local_name().is_some_and(is_copy)
             || old.is_adopted && name.starts_with(&self.world.project_dir);
-        host.survey.data.contains(name) && !(is_unintended && old.is_own)
+        host.has_contents(name) && !(is_unintended && old.is_own)
     }
 
     fn describe_replaced(&self, old: &Mount, new: &Mount, host: &str, state: &HostState) -> String {
         let name = new.data.local_name().unwrap_or("anonymous volume of a new container");
-        let adjective = if state.survey.data.contains(name) { "possibly outdated" } else { "empty" };
+        let adjective = if state.has_contents(name) { "possibly outdated" } else { "empty" };
         format!(
             "{} would be the {adjective} {name} instead of {} on {host}, which has its data. Copy the data, or \
              undo the change, or add {} to start without it",

@@ -250,10 +250,7 @@ fn anonymous_volumes(plan: &Plan, world: &World) -> Vec<String> {
 
         let replicas = ledger::recorded_volumes(name, &plan.release.services[name], host, world);
         for (target, volume) in replicas.iter().flatten() {
-            if world.hosts[host]
-                .replicas(name)
-                .any(|container| container.anonymous_volumes.contains_key(target))
-            {
+            if world.hosts[host].replicas(name).any(|container| container.volume_at(target).is_some()) {
                 continue;
             }
 

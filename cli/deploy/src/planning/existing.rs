@@ -56,6 +56,14 @@ impl World {
             let service = existing.services.entry(name.clone()).or_default();
             service.hosts = current.replicas.keys().cloned().collect();
             service.image.clone_from(&current.image.name);
+
+            let unhashed = current.followed.iter().filter(|followed| !followed.is_hashed);
+            service.unhashed.extend(unhashed.map(|followed| followed.copy.clone()));
+            if self.is_from_0_5_0 && current.followed.is_empty() {
+                service.unhashed.extend(
+                    current.mounts.iter().filter_map(|mount| mount.data.local_name()).map(str::to_owned),
+                );
+            }
         }
         existing
     }

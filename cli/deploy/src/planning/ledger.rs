@@ -7,7 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_api::services::deployment::{DataRecord, Ledger};
 
-use super::{HostState, World, groups::is_within};
+use super::{
+    HostState, World,
+    groups::{is_within, uses_data_of},
+};
 use crate::{
     protocol::{Container, State, is_copy},
     release::{ADOPTED, Data, Mount, Service},
@@ -138,8 +141,8 @@ fn identity_on(host: &HostState, key: &str) -> Option<String> {
         let mut replicas: Vec<&Container> = host.replicas(service).collect();
         replicas.sort_by_key(|container| (container.name.len(), &container.name));
 
-        let volumes = replicas.iter().filter_map(|container| container.anonymous_volumes.get(target));
-        let volumes: Vec<&str> = volumes.map(String::as_str).collect();
+        let volumes: Vec<&str> =
+            replicas.iter().filter_map(|container| container.volume_at(target)).collect();
         return if volumes.is_empty() { None } else { Some(volumes.join(" ")) };
     }
 
@@ -204,9 +207,17 @@ pub(crate) fn claim(name: &str, service: &Service, world: &World, ledger: &mut L
         written.insert(key);
     }
 
-    let seen = seen_by(name, service, world);
+    let mut seen: BTreeSet<&str> = seen_by(name, service, world).into_keys().collect();
+    // Something other than a deployed service may fill a volume, such as a one-off container.
+    for mount in &service.mounts {
+        if let Data::Volume(volume) = &mount.data {
+            ledger.data.entry(volume.clone()).or_default();
+            seen.insert(volume);
+        }
+    }
+
     for (key, record) in &mut ledger.data {
-        if !written.contains(key) && !seen.contains_key(key.as_str()) {
+        if !written.contains(key) && !seen.contains(key.as_str()) {
             continue;
         }
 
@@ -222,7 +233,9 @@ pub(crate) fn claim(name: &str, service: &Service, world: &World, ledger: &mut L
                 recorded.filter(|identity| presence(key, identity, state, &world.ledger) == Presence::Intact);
             record.current.insert(host.clone(), identity_on(state, key).or(detached));
         }
-        mark_outdated(key, record, world);
+        if !record.writers.is_empty() || !record.outdated.is_empty() {
+            mark_outdated(key, record, world);
+        }
     }
 
     // A path of the host is the project's only for as long as a service writes to it.
@@ -332,8 +345,18 @@ fn add_written_copies(world: &World, ledger: &mut Ledger) {
 /// Records the data that no claim has announced: a file that has been written to, or an adopted volume.
 fn add_container(host: &str, container: &Container, world: &World, ledger: &mut Ledger) {
     let name = &container.service;
-    if container.has_opened_data() && world.has_other_image(host, container) {
-        ledger.upgraded.insert(name.clone());
+    for (owner, current) in world.current.iter().flat_map(|release| &release.services) {
+        let is_renamed = || {
+            world.current_service(name).is_none()
+                && world.replicas(owner).next().is_none()
+                && uses_data_of(container, current)
+        };
+        if container.has_opened_data()
+            && (owner == name || is_renamed())
+            && world.hosts[host].has_other_image(container, current)
+        {
+            ledger.upgraded.insert(owner.clone());
+        }
     }
 
     for mount in container.mounts.iter().filter(|mount| mount.is_writable) {
@@ -342,7 +365,9 @@ fn add_container(host: &str, container: &Container, world: &World, ledger: &mut 
             if is_copy(&key) && record.current.contains_key(host) {
                 add_writer(record, name, mount);
             }
-        } else if container.revision == ADOPTED && !matches!(mount.data, Data::Path(_) | Data::Remote(_)) {
+        } else if mount.data == Data::Anonymous
+            || container.revision == ADOPTED && matches!(mount.data, Data::Volume(_))
+        {
             let current = world.hosts_with_containers(name).into_iter().map(|host| (host, None)).collect();
             add_writer(
                 ledger.data.entry(key).or_insert(DataRecord { current, ..DataRecord::default() }),

@@ -104,9 +104,10 @@ pub(crate) fn plan(project: &Project, world: &World, options: &Options) -> Resul
         return Err(problems);
     }
 
+    let remounted = plan.release.services.iter().filter(|(_, service)| changes_kind(service, world));
+    let recreate = &remounted.map(|(name, _)| name).chain(&options.recreate).cloned().collect();
     let untouched = &project.disabled;
-    plan.stages =
-        steps::compute(&plan.release, world, Purpose::Deploy { recreate: &options.recreate, untouched });
+    plan.stages = steps::compute(&plan.release, world, Purpose::Deploy { recreate, untouched });
     for name in untouched {
         // Its version of a followed file must not replace the newer one of another service.
         let service =
@@ -180,6 +181,10 @@ impl Plan {
         }
 
         add_implicit_data(&mut service, name, draft, &image, world);
+        // A job's anonymous volumes are scratch space, unless another service uses them with `volumes_from`.
+        if service.is_job && !project.services.values().any(|other| other.service.joins.contains(name)) {
+            service.mounts.retain(|mount| mount.data != Data::Anonymous);
+        }
         apply_rules_for_data(&mut service, name, draft, world);
         check_count(&service, draft)?;
 
@@ -207,10 +212,18 @@ fn add_implicit_data(service: &mut Service, name: &str, draft: &Draft, plan: &Im
         }
     }
     add_written_copies(service, world, draft.wishes.starts_first);
+}
 
-    if service.is_job {
-        service.mounts.retain(|mount| mount.data != Data::Anonymous);
-    }
+/// Returns whether a file replaces the empty directory that was made while it was missing. A running container would
+/// keep the directory.
+fn changes_kind(service: &Service, world: &World) -> bool {
+    let mut files = service.followed.iter().filter(|followed| followed.is_file);
+    files.any(|file| {
+        let mut hosts = service.replicas.keys().filter_map(|host| world.hosts.get(host));
+        hosts.any(|host| {
+            host.survey.data.contains(&file.target.path) && !host.survey.files.contains(&file.target.path)
+        })
+    })
 }
 
 /// A copied file becomes data when a container writes to it.

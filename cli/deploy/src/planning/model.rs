@@ -31,6 +31,7 @@ pub(super) struct Model {
     pub(super) world: World,
     history: History,
     next_id: u64,
+    next_inode: u64,
     /// The number of writes in each host's copy of the database.
     writes: BTreeMap<String, u32>,
     /// The revision of the last migration that has completed.
@@ -60,7 +61,14 @@ impl Model {
             host.survey.images.insert("app".to_owned(), image("a", 1));
             world.hosts.insert(name.to_owned(), host);
         }
-        Self { world, history: History::default(), next_id: 0, writes: BTreeMap::new(), migrated: None }
+        Self {
+            world,
+            history: History::default(),
+            next_id: 0,
+            next_inode: 0,
+            writes: BTreeMap::new(),
+            migrated: None,
+        }
     }
 
     /// Runs a whole deployment that must succeed.
@@ -89,11 +97,11 @@ impl Model {
 
     /// Creates a volume on a host, or replaces it.
     pub(super) fn create_volume(&mut self, host: &str, name: &str) {
-        self.next_id += 1;
+        self.next_inode += 1;
         let identity = Identity {
-            inode: self.next_id,
-            birth: self.next_id.to_string(),
-            change: self.next_id.to_string(),
+            inode: self.next_inode,
+            birth: self.next_inode.to_string(),
+            change: self.next_inode.to_string(),
         };
         let survey = &mut self.world.hosts.get_mut(host).unwrap().survey;
         survey.data.insert(name.to_owned());

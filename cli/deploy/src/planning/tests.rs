@@ -13,7 +13,7 @@ use super::{
 use crate::{
     image::Image,
     project::resolved_project,
-    protocol::Container,
+    protocol::{Container, State},
     release::{ADOPTED, Data, Mount, Release},
 };
 
@@ -134,6 +134,10 @@ fn every_way_to_lose_sight_of_the_data_needs_consent() {
     let unchanged: Event = |_| {};
     let pruned: Event = |model| model.world.hosts.get_mut("web1").unwrap().survey.data.clear();
     let recreated: Event = |model| model.create_volume("web1", "shop_data");
+    let prepared: Event = |model| {
+        model.create_volume("web1", "shop_renamed");
+        model.world.hosts.get_mut("web1").unwrap().survey.empty.insert("shop_renamed".to_owned());
+    };
     let replaced: Event = |model| drop(model.world.hosts.remove("web1"));
     let skipped: Event =
         |model| model.world.skipped.extend(model.world.hosts.remove_entry("web1").map(|(name, _)| name));
@@ -151,6 +155,7 @@ fn every_way_to_lose_sight_of_the_data_needs_consent() {
         (pruned, "data", Value::Null, "web1 no longer has shop_data"),
         (recreated, "data", Value::Null, "shop_data on web1 has been created anew"),
         (undeployed, "renamed", Value::Null, "would be the empty shop_renamed"),
+        (prepared, "renamed", Value::Null, "would be the empty shop_renamed"),
         (replaced, "data", json!(["web2"]), "web1, which has left the cluster"),
         (skipped, "data", json!(["web2"]), "web1, which is skipped"),
         (stale_copy, "data", json!(["web2"]), "ssh root@web2 mv --backup=numbered"),
@@ -291,6 +296,38 @@ fn restore_leaves_a_database_only_if_undoing_it_could_harm_its_data() {
             assert_eq!(changed, ["db", "web"]);
         }
     }
+}
+
+#[test]
+fn restore_does_not_put_the_old_image_on_the_data_of_a_renamed_service() {
+    let mut model = with_database();
+    model.world.hosts.get_mut("web1").unwrap().survey.images.insert("app".to_owned(), image("b", 2));
+    let release = &model.start(json!({"pg": database("data", Value::Null)["db"]}), &Options::default());
+    model.world.hosts.get_mut("web1").unwrap().survey.containers[0].state = State::Exited;
+
+    let touched = &["db", "pg"].map(str::to_owned).into();
+    let restore = restore::plan(Failed { release, touched, accepted: &[].into() }, &model.world);
+    assert!(restore.left["db"].contains("new image"));
+}
+
+#[test]
+fn data_counts_even_if_no_long_running_service_mounts_it_writable() {
+    let reader = |host: &str| {
+        let mut services = database("data", json!(host));
+        services["db"]["volumes"][0]["read_only"] = true.into();
+        services
+    };
+    let mut model = Model::new();
+    model.create_volume("web1", "shop_data");
+    model.deploy(reader("web1"), &Options::default());
+    assert_refused(&model, reader("web2"), "its data is on web1");
+
+    let lent = json!({
+        "init": {"image": "app", "volumes": [{"type": "volume", "source": "", "target": "/data"}]},
+        "app": {"image": "app", "volumes_from": ["init"], "depends_on": {"init": {"condition": "service_completed_successfully"}}},
+    });
+    let release = model.start(lent, &on("web1"));
+    assert_eq!(ledger::recorded_volumes("init", &release.services["init"], "web1", &model.world).len(), 1);
 }
 
 #[test]

@@ -22,6 +22,8 @@ pub(crate) struct World {
     pub(crate) record: Deployment,
     pub(crate) ledger: Ledger,
     pub(crate) current: Option<Release>,
+    /// Whether release 0.5.0 has written the history.
+    pub(crate) is_from_0_5_0: bool,
     /// The single-instance services by their lower-case names, each with the host of its active instance.
     pub(crate) single: BTreeMap<String, Option<String>>,
     /// The services of the profiles that are not enabled.
@@ -44,6 +46,15 @@ pub(crate) struct HostState {
 }
 
 impl HostState {
+    pub(super) fn has_contents(&self, name: &str) -> bool {
+        self.survey.data.contains(name) && !self.survey.empty.contains(name)
+    }
+
+    pub(super) fn has_other_image(&self, container: &Container, service: &Service) -> bool {
+        let image = self.survey.images.get(&service.image.tag);
+        container.revision != service.revision && image.is_none_or(|image| image.id != container.image_id)
+    }
+
     /// Returns the number and the birth time of the inode of a volume or path.
     pub(super) fn inode(&self, name: &str) -> Option<(u64, &str)> {
         self.survey.identities.get(name).map(|identity| (identity.inode, identity.birth.as_str()))
@@ -73,17 +84,6 @@ impl World {
 
     pub(crate) fn current_service(&self, name: &str) -> Option<&Service> {
         self.current.as_ref()?.services.get(name)
-    }
-
-    /// Returns whether a container has another image than its service has in the current release.
-    pub(super) fn has_other_image(&self, host: &str, container: &Container) -> bool {
-        let Some(current) = self.current_service(&container.service) else { return false };
-        if current.revision == container.revision {
-            return false;
-        }
-
-        let image = self.hosts[host].survey.images.get(&current.image.tag);
-        image.is_none_or(|image| image.id != container.image_id)
     }
 
     /// Removes the directories that exist only as the parents of other paths from the surveys' data.

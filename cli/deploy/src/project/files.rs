@@ -25,7 +25,7 @@ use super::{
     tree::Tree,
 };
 use crate::{
-    protocol::{LivePath, is_copy},
+    protocol::{LivePath, ROOT, is_copy},
     release::Followed,
 };
 
@@ -147,6 +147,12 @@ impl<'a> Rewriter<'a> {
         if local.is_file() && present.is_some_and(|path| !is_copy(path)) {
             self.files.adopted_hashes.insert(target.to_owned(), super::tree::hash_file(local)?);
         }
+        let shown = self.source.mirror.display(local);
+        if let Some(old) = present.filter(|path| !path.starts_with(ROOT)) {
+            self.files.notes.insert(format!(
+                "{shown} starts as a copy of this machine's on each host, in place of {old}"
+            ));
+        }
         if local.exists() || !view.nested.is_empty() {
             return Ok(());
         }
@@ -158,7 +164,6 @@ impl<'a> Rewriter<'a> {
             self.source.require(local)?;
         }
 
-        let shown = self.source.mirror.display(local);
         self.files
             .notes
             .insert(format!("{shown} does not exist on this machine, so it is an empty directory"));
@@ -262,10 +267,15 @@ impl<'a> Rewriter<'a> {
 
     fn follow(&mut self, target: LivePath, Upload { tree, shown }: Upload) {
         let tree = tree.without(target.holes.clone());
-        let is_empty = tree.is_empty();
+        let (is_empty, is_file) = (tree.is_empty(), tree.root().is_file());
         match self.copy(tree) {
             Ok(copy) => {
-                self.files.followed.insert(target.path.clone(), Followed { target, shown, copy, is_empty });
+                let existing = self.copies.existing.services.get(self.service);
+                let was_unhashed = |path| existing.is_some_and(|service| service.unhashed.contains(path));
+                let is_hashed = !is_empty && !was_unhashed(&copy) && !was_unhashed(&target.path);
+                self.files
+                    .followed
+                    .insert(target.path.clone(), Followed { target, shown, copy, is_file, is_hashed });
             }
             // Containers on this machine may have left files there that the operator cannot read.
             Err(error) => {

@@ -19,6 +19,7 @@ use super::{
     existing::Existing,
     paths::{join, relative},
     source::Source,
+    tree::Tree,
 };
 use crate::protocol::project_dir;
 
@@ -91,16 +92,26 @@ impl Source {
 
 impl Layout {
     pub(super) fn new(source: &Source, existing: &Existing) -> Result<Self> {
-        let declared = declared_writers(source)?;
+        let mut declared = declared_writers(source)?;
         let reported = |paths: &BTreeSet<PathBuf>| -> BTreeSet<PathBuf> {
             paths.iter().filter_map(|path| source.reported_path(path)).collect()
         };
 
         let mut recorded = reported(&existing.data);
-        // Something on the host, such as a cron job, has filled a directory that the operator does not have.
-        recorded.extend(reported(&existing.adopted).into_iter().filter(|local| !local.exists()));
+        // Something on the host, such as a cron job, may have filled a path for which the operator has no contents.
+        recorded.extend(
+            reported(&existing.adopted)
+                .into_iter()
+                .filter(|local| Tree::new(local.clone()).has_only_placeholders()),
+        );
         let sources = existing.written.values().flatten().map(PathBuf::from).collect();
         let written = reported(&sources);
+
+        // A profile with development tools often mounts the whole project. Until it has run, that must not turn all
+        // settings and secrets into data.
+        declared.retain(|local, enabled| {
+            !enabled.is_empty() || recorded.contains(local) || !source.mirror.local.starts_with(local)
+        });
 
         let all: BTreeSet<&PathBuf> = declared.keys().chain(&recorded).chain(&written).collect();
         let mut all: Vec<(PathBuf, &PathBuf)> =

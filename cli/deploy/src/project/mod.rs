@@ -124,7 +124,7 @@ impl Draft {
 
         // The paths of followed files never change, so the hashes of their copies are added.
         let mut hashed = json!(hashed);
-        for followed in self.service.followed.iter().filter(|followed| !followed.is_empty) {
+        for followed in self.service.followed.iter().filter(|followed| followed.is_hashed) {
             hashed["followed"][&followed.target.path] = followed.copy.as_str().into();
         }
         let revision = hash::of_json(&hashed);

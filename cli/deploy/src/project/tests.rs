@@ -80,7 +80,13 @@ fn every_mount_reaches_the_same_file_as_its_writer_whatever_the_profiles() {
             json!({"services": services.collect::<Value>()})
         };
         let whole = checkout.load(document(&mounts), json!({}), &Existing::default());
-        let partial = checkout.load(document(&mounts[..2]), document(&mounts[2..]), &Existing::default());
+
+        // A profile that mounts the whole project counts only once it has run.
+        let mut existing = Existing::default();
+        if matches!(mounts[2], (_, "", true)) {
+            existing.data.insert(PathBuf::new());
+        }
+        let partial = checkout.load(document(&mounts[..2]), document(&mounts[2..]), &existing);
 
         for (writer, written, _) in mounts.iter().filter(|(_, _, is_writable)| *is_writable) {
             for (reader, read, _) in mounts[..2].iter().filter(|(name, ..)| name != writer) {

@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result};
 use super::{ignore::Ignore, paths::join};
 use crate::{
     hash::Hasher,
-    listing::{Attributes, Content, Entry, Listing},
+    listing::{Attributes, Content, Entry, Listing, Origin},
     protocol::{ARCHIVE_ENTRY, Identity},
 };
 
@@ -53,14 +53,16 @@ pub fn entry(path: &Path, metadata: &Metadata) -> io::Result<Entry> {
     } else {
         Content::Unknown
     };
-    Ok(Entry { content, attributes: attributes(metadata), origin: String::new() })
+    Ok(Entry { content, attributes: attributes(metadata), origin: Origin::default(), is_hosts: false })
 }
 
-fn origin_of(path: &Path, uses_parent: bool) -> String {
-    let directory = if uses_parent { path.parent().unwrap_or(path) } else { path };
-    let Ok(metadata) = fs::metadata(directory) else { return String::new() };
-    let Identity { inode, birth, .. } = Identity::of(&metadata);
-    format!("{inode}@{birth}")
+fn origin_of(path: &Path) -> Origin {
+    let identify = |directory: &Path| {
+        let Identity { inode, birth, .. } =
+            Identity::of(&fs::metadata(directory).ok().filter(Metadata::is_dir)?);
+        Some(format!("{inode}@{birth}"))
+    };
+    Origin { parent: path.parent().and_then(identify), own: identify(path) }
 }
 
 fn attributes(metadata: &Metadata) -> Attributes {
@@ -96,6 +98,14 @@ impl Tree {
         &self.root
     }
 
+    /// Returns whether the tree has nothing but empty files, such as `.gitkeep`.
+    pub(super) fn has_only_placeholders(&self) -> bool {
+        let mut stop_at_contents = |_: &Path, _: &Path, metadata: &Metadata| {
+            if metadata.is_dir() || metadata.len() == 0 { Ok(()) } else { Err(io::ErrorKind::Other.into()) }
+        };
+        self.visit(&mut stop_at_contents).is_ok()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         match fs::metadata(&self.root) {
             Ok(metadata) if metadata.is_dir() => {
@@ -106,9 +116,8 @@ impl Tree {
         }
     }
 
-    /// Returns the [`Entry::origin`] of the root. That of a file is its directory, because editors replace files.
-    pub(crate) fn origin(&self) -> String {
-        origin_of(&self.root, self.root.is_file())
+    pub(crate) fn origin(&self) -> Origin {
+        self.root.canonicalize().map(|root| origin_of(&root)).unwrap_or_default()
     }
 
     /// Lists all entries with their contents.
@@ -135,7 +144,7 @@ impl Tree {
             }
 
             let mut entry = entry(path, metadata)?;
-            entry.origin = origin_of(path, !metadata.is_dir());
+            entry.origin = origin_of(path);
             if reads_files && metadata.is_file() {
                 entry.content = Content::File { size: metadata.len(), hash: hash_file(path)? };
             }

@@ -11,7 +11,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::ROOT;
-use crate::listing::Listing;
+use crate::listing::{Listing, Origin};
 
 /// The directory in which a project keeps the copies whose paths contain their hashes.
 pub const FILES: &str = "files";
@@ -61,8 +61,7 @@ pub struct CopyState {
 pub struct Provenance {
     /// The path as the Compose file has it.
     pub shown: String,
-    /// The value of [`crate::listing::Entry::origin`].
-    pub origin: String,
+    pub origin: Origin,
 }
 
 /// A path on a host that containers can write to, and that an operator's changes are merged into.
@@ -93,5 +92,6 @@ pub enum MergeInput {
     /// Only the owners and modes of these entries are merged.
     Attributes(Listing),
     /// A copy in [`FILES`] is merged. With its entries, a dry run works before the host has the copy.
+    /// A rollback does not have them.
     Contents { copy: String, listing: Option<Listing> },
 }

@@ -251,6 +251,8 @@ pub struct Survey {
     pub data: BTreeSet<String>,
     /// Those of the paths that are not directories.
     pub files: BTreeSet<String>,
+    /// Those of the volumes and directories that are known to be empty.
+    pub empty: BTreeSet<String>,
     /// Those of the paths that contain nothing but the way to other ones, and so may have been created only for them.
     pub parents: BTreeSet<String>,
     /// Those of the project's paths that are links to an adopted directory or file, each with its target.
@@ -335,6 +337,14 @@ impl Container {
     pub(crate) fn keeps_crashing(&self) -> bool {
         let uptime = Duration::from_millis(self.uptime_ms);
         crashes::remaining_probation(self.restarts, uptime).is_some()
+    }
+
+    /// Returns the name of the volume at a target. Compose lets an anonymous volume continue a named one.
+    pub(crate) fn volume_at(&self, target: &str) -> Option<&str> {
+        match &self.mounts.iter().find(|mount| mount.target == target)?.data {
+            Data::Volume(name) => Some(name),
+            _ => self.anonymous_volumes.get(target).map(String::as_str),
+        }
     }
 
     pub(crate) fn binds_path(&self, path: &str) -> bool {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use cli_deploy::{
-    listing::{Conflict, Content, Summary},
+    listing::{Conflict, Content, Listing, Summary},
     protocol::{LivePath, Merge, MergeInput, Provenance},
     tree::Tree,
 };
@@ -47,9 +47,13 @@ impl Fixture {
     }
 
     fn merge(&self, is_dry_run: bool) -> Summary {
+        let listing = Some(Tree::new(self.operator.clone()).list().unwrap());
+        self.merge_listed(listing, is_dry_run)
+    }
+
+    fn merge_listed(&self, listing: Option<Listing>, is_dry_run: bool) -> Summary {
         let path = self.live.to_string_lossy().into_owned();
         let target = LivePath { root: path.clone(), path, ..LivePath::default() };
-        let listing = Some(Tree::new(self.operator.clone()).list().unwrap());
         let input = MergeInput::Contents { copy: self.operator.to_string_lossy().into_owned(), listing };
         merge::run(&self.directory, &Merge { target, input, is_dry_run, link: None, base: None }).unwrap()
     }
@@ -165,6 +169,45 @@ fn chmod_is_deployed_but_the_modes_of_another_checkout_are_not() {
     fs::set_permissions(&host.operator, Permissions::from_mode(0o755)).unwrap();
     assert!(host.merge(false).keeps_attributes);
     assert_eq!(mode(&host.live), 0o777);
+}
+
+#[test]
+fn fresh_checkout_deploys_its_files_but_removes_none() {
+    let mut host = Fixture::new(&["photo", "album/photo"]);
+    host.operator = host.root.path().join("clone");
+    write(&host.operator.join("new"), "text");
+
+    for _ in 0..2 {
+        assert_eq!(host.merge(false).kept, 3);
+        assert_eq!(contents(&host.live).len(), 5);
+    }
+}
+
+#[test]
+fn deleted_file_does_not_return_to_adopted_data() {
+    let host = Fixture::new(&["index", "installer"]);
+    remove(&host.live.join("installer"));
+    Received::default().save(&host.directory).unwrap();
+
+    for _ in 0..2 {
+        assert_eq!(host.merge(false).conflict, Some(Conflict::NoBase));
+        assert!(!host.live.join("installer").exists());
+    }
+}
+
+#[test]
+fn rollback_keeps_data_that_the_operator_had_downloaded() {
+    for name in ["rows", "upload"] {
+        let host = Fixture::new(&["rows"]);
+        write(&host.live.join(name), "production");
+        write(&host.operator.join(name), "production");
+        host.merge(false);
+
+        remove(&host.operator.join("upload"));
+        write(&host.operator.join("rows"), "seed");
+        host.merge_listed(None, false);
+        assert_eq!(fs::read_to_string(host.live.join(name)).unwrap(), "production");
+    }
 }
 
 #[test]

@@ -43,17 +43,18 @@ pub(super) fn run(directory: &Directory, request: &Merge) -> Result<Summary> {
     let merged = match &request.input {
         MergeInput::Attributes(operator) => {
             let host = target.read(&base, operator, false)?;
-            Sides { base: &base, operator, host: &host, has_additions: false }.merge_attributes()
+            Sides { base: &base, operator, host: &host, has_additions: false, is_rollback: false }
+                .merge_attributes()
         }
         // A missing path is seeded instead.
         MergeInput::Contents { .. } if target.entry(Path::new(""), &[])?.is_none() => {
             return Ok(Summary::default());
         }
         MergeInput::Contents { listing: Some(operator), .. } if request.is_dry_run => {
-            target.merge(&base, operator)?
+            target.merge(&base, operator, false)?
         }
         MergeInput::Contents { copy, listing } => {
-            target.merge(&base, &list_copy(copy, listing.as_ref().unwrap_or(&base))?)?
+            target.merge(&base, &list_copy(copy, listing.as_ref().unwrap_or(&base))?, listing.is_none())?
         }
     };
     let is_unchanged = request.base.is_none() && merged.base == base && merged.changes.is_empty();
@@ -103,11 +104,11 @@ impl Target<'_> {
         self.holes.iter().any(|hole| path.starts_with(hole))
     }
 
-    fn merge(&self, base: &Listing, operator: &Listing) -> Result<Merged> {
+    fn merge(&self, base: &Listing, operator: &Listing, is_rollback: bool) -> Result<Merged> {
         let host = self.read(base, operator, true)?;
         let is_known = |path: &Path| base.contains_key(path) || operator.contains_key(path);
         let has_additions = !host.is_empty() && self.has_other_entries(Path::new(""), &is_known)?;
-        Ok(Sides { base, operator, host: &host, has_additions }.merge())
+        Ok(Sides { base, operator, host: &host, has_additions, is_rollback }.merge())
     }
 
     /// Reads the entries that a merge needs.

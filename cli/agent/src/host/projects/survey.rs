@@ -79,13 +79,21 @@ pub(super) async fn run(
     }
     wanted.extend(survey.copies.iter().filter(|(_, copy)| copy.is_written).map(|(path, _)| path.clone()));
 
+    // The link to an adopted directory matters even if only something inside it is mounted.
+    let outer = wanted.iter().flat_map(|name| Path::new(name).ancestors());
+    let links = outer.filter(|path| {
+        path.parent().is_some_and(|parent| parent.starts_with(directory.path())) && path.is_symlink()
+    });
+    let links: Vec<String> = links.map(|path| path.to_string_lossy().into_owned()).collect();
+    wanted.extend(links);
+
     for volume in volumes.iter().filter(|volume| wanted.contains(&volume.name)) {
         survey.data.insert(volume.name.clone());
         survey.volumes.extend(volume.data().map(|data| (volume.name.clone(), data)));
         if volume.is_plain_directory()
             && let Ok(metadata) = fs::metadata(&volume.mountpoint)
         {
-            survey.identities.insert(volume.name.clone(), Identity::of(&metadata));
+            describe(&mut survey, &volume.name, Path::new(&volume.mountpoint), &metadata);
         }
     }
     add_paths(&mut survey, &wanted, directory, &received);
@@ -144,7 +152,7 @@ fn add_paths(survey: &mut Survey, wanted: &BTreeSet<String>, directory: &Directo
         let path = Path::new(name);
         let Ok(metadata) = path.metadata() else { continue };
         survey.data.insert(name.clone());
-        survey.identities.insert(name.clone(), Identity::of(&metadata));
+        describe(survey, name, path, &metadata);
         if !metadata.is_dir() {
             survey.files.insert(name.clone());
         }
@@ -163,6 +171,13 @@ fn add_paths(survey: &mut Survey, wanted: &BTreeSet<String>, directory: &Directo
         } else if !received.entries.contains_key(path) && is_only_parent(path, &is_known) {
             survey.parents.insert(name.clone());
         }
+    }
+}
+
+fn describe(survey: &mut Survey, name: &str, path: &Path, metadata: &fs::Metadata) {
+    survey.identities.insert(name.to_owned(), Identity::of(metadata));
+    if fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none()) {
+        survey.empty.insert(name.to_owned());
     }
 }
 

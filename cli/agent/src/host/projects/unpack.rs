@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use cli_deploy::{
     join,
-    listing::Listing,
+    listing::{Listing, Origin},
     protocol::{ARCHIVE_ENTRY, BUILDS, FILES, Provenance},
     tree::{self, Tree},
 };
@@ -58,7 +58,8 @@ pub(super) fn unpack(
     let mut listing = Tree::new(staged.clone()).outline(true);
     for (inner, entry) in &mut listing {
         // The next merge supplies the origins of the other entries.
-        entry.origin = if inner.as_os_str().is_empty() { provenance.origin.clone() } else { String::new() };
+        entry.origin =
+            if inner.as_os_str().is_empty() { provenance.origin.clone() } else { Origin::default() };
     }
     if is_copy && !provenance.shown.is_empty() {
         received.sources.insert(path.to_owned(), provenance.shown.clone());
