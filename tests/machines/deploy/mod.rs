@@ -2,6 +2,7 @@
 //! file share one cluster, because booting and installing it takes longer than most of them.
 
 mod behind_nat;
+mod compared;
 mod data;
 mod dockerignore;
 mod image_stores;
