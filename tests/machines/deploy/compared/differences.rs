@@ -9,12 +9,13 @@ use super::view::{Container, Entry};
 
 const BELONGS_TO_HOST: &str = "belongs to its host";
 const ALSO_CHANGED: &str = "has also changed on";
+const KEEPS_OWNERS: &str = "keeps its owners and modes on";
+pub(super) const SEPARATE_COPY: &str = "is a separate copy for";
 pub(super) const STARTS_EMPTY: &str = "starts empty on";
 pub(super) const STARTS_AS_COPY: &str = "starts as a copy of this machine's on";
 pub(super) const VOLUME_RETURNS: &str = "gets its anonymous volume back";
 pub(super) const LEFT: &str = "is left as it is, because";
-pub(super) const PHRASES: [&str; 6] =
-    [BELONGS_TO_HOST, ALSO_CHANGED, STARTS_EMPTY, STARTS_AS_COPY, VOLUME_RETURNS, LEFT];
+pub(super) const PHRASES: [&str; 8] = [BELONGS_TO_HOST, ALSO_CHANGED, KEEPS_OWNERS, SEPARATE_COPY, STARTS_EMPTY, STARTS_AS_COPY, VOLUME_RETURNS, LEFT];
 
 /// Returns the paths or services about which the output says `phrase`.
 pub(super) fn named<'o>(output: &'o str, phrase: &str) -> Vec<&'o str> {
@@ -44,7 +45,7 @@ impl Edits {
     }
 
     pub(super) fn add_notes(&mut self, output: &str) {
-        for phrase in [BELONGS_TO_HOST, ALSO_CHANGED] {
+        for phrase in [BELONGS_TO_HOST, ALSO_CHANGED, KEEPS_OWNERS] {
             for subject in named(output, phrase) {
                 for (_, edit) in self.0.iter_mut().filter(|(path, _)| contains(subject, path)) {
                     edit.notes.insert((phrase, subject.to_owned()));
@@ -140,20 +141,20 @@ impl Comparison<'_> {
     /// Returns the phrase of a note which says that the operator's change to a path is not deployed.
     fn excuse(&self, path: &str, entries: [Option<&Entry>; 2]) -> Option<&'static str> {
         let edit = self.edits.0.get(path)?;
-        let mut only_contents_differ = edit.changes_contents;
-        if let [Some(expected), Some(seen)] = entries {
-            if (expected.is_directory, expected.is_writable) != (seen.is_directory, seen.is_writable) {
-                return None;
-            }
-            if expected.permissions != seen.permissions {
-                only_contents_differ = false;
-            }
-        }
+        let (mut contents_differ, mut permissions_differ) = (true, false);
+if let [Some(expected), Some(seen)] = entries {
+if (expected.is_directory, expected.is_writable) != (seen.is_directory, seen.is_writable) { return None; }
+contents_differ = expected.lines != seen.lines;
+permissions_differ = expected.permissions != seen.permissions;
+}
+if contents_differ && !edit.changes_contents { return None; }
 
-        let note = edit.notes.iter().find(|(phrase, subject)| {
-            *phrase == ALSO_CHANGED || (only_contents_differ && !self.follows_operator(path, subject))
-        });
-        note.map(|(phrase, _)| *phrase)
+let subjects = |wanted| edit.notes.iter().filter(move |note| note.0 == wanted).map(|note| &note.1);
+if subjects(ALSO_CHANGED).next().is_some() { return Some(ALSO_CHANGED); }
+if permissions_differ && subjects(KEEPS_OWNERS).next().is_none() { return None; }
+if !contents_differ { return Some(KEEPS_OWNERS); }
+if subjects(BELONGS_TO_HOST).all(|directory| self.follows_operator(path, directory)) { return None; }
+Some(BELONGS_TO_HOST)
     }
 
     /// Returns whether the innermost mount of a path is strictly inside `directory`, and is a file or read-only.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context as _, Result, ensure};
 
 use super::counts::Counts;
-use super::differences::{Comparison, Edits, VOLUME_RETURNS, named};
+use super::differences::{Comparison, Edits, SEPARATE_COPY, VOLUME_RETURNS, named};
 use super::generate::Generator;
 use super::hosts::{self, CLUSTER, REFERENCE};
 use super::project::Project;
@@ -32,7 +32,9 @@ pub(super) struct Sides<'s> {
     /// The containers of the two sides at the last comparison.
     pub(super) actual: Vec<Container>,
     reference: Vec<Container>,
-    operator_files: Tree,
+    /// The files of which the command has announced separate copies. Containers no longer write to them.
+separate_files: BTreeSet<String>,
+operator_files: Tree,
     host_files: [Tree; 3],
     /// The latest anonymous volume of each service and target on the reference host.
     former_volumes: BTreeMap<(String, String), String>,
@@ -52,7 +54,7 @@ impl<'s> Sides<'s> {
             written: BTreeSet::new(),
             actual: Vec::new(),
             reference: Vec::new(),
-            operator_files: Tree::new(),
+            separate_files: BTreeSet::new(),operator_files: Tree::new(),
             host_files: Default::default(),
             former_volumes: BTreeMap::new(),
             anonymous_volumes: BTreeSet::new(),
@@ -124,7 +126,7 @@ impl<'s> Sides<'s> {
             self.counts.add_refusal(&output.stdout);
             self.expect_unchanged(&before).context("the command has refused")?;
         } else {
-            self.edits.add_notes(&output.stdout);
+            self.edits.add_notes(&output.stdout);self.separate_files.extend(named(&output.stdout, SEPARATE_COPY).into_iter().map(str::to_owned));
         }
         Ok((code, output.stdout))
     }
@@ -203,7 +205,11 @@ impl<'s> Sides<'s> {
 
             let mut commands = Vec::new();
             for write in writes::choose(&mut self.writes, reference, actual) {
-                commands.push(write.command);
+                if write.project_path.as_ref().is_some_and(|path| self.separate_files.contains(path)) {
+self.counts.add(&format!("named difference: {SEPARATE_COPY}"));
+continue;
+}
+commands.push(write.command);
                 self.written.extend(write.project_path);
             }
             if commands.is_empty() {
