@@ -14,8 +14,19 @@ pub(super) const SEPARATE_COPY: &str = "is a separate copy for";
 pub(super) const STARTS_EMPTY: &str = "starts empty on";
 pub(super) const STARTS_AS_COPY: &str = "starts as a copy of this machine's on";
 pub(super) const VOLUME_RETURNS: &str = "gets its anonymous volume back";
+pub(super) const VOLUME_IS_EMPTY: &str = "gets an empty anonymous volume at";
 pub(super) const LEFT: &str = "is left as it is, because";
-pub(super) const PHRASES: [&str; 8] = [BELONGS_TO_HOST, ALSO_CHANGED, KEEPS_OWNERS, SEPARATE_COPY, STARTS_EMPTY, STARTS_AS_COPY, VOLUME_RETURNS, LEFT];
+pub(super) const PHRASES: [&str; 9] = [
+    BELONGS_TO_HOST,
+    ALSO_CHANGED,
+    KEEPS_OWNERS,
+    SEPARATE_COPY,
+    STARTS_EMPTY,
+    STARTS_AS_COPY,
+    VOLUME_RETURNS,
+    VOLUME_IS_EMPTY,
+    LEFT,
+];
 
 /// Returns the paths or services about which the output says `phrase`.
 pub(super) fn named<'o>(output: &'o str, phrase: &str) -> Vec<&'o str> {
@@ -142,22 +153,34 @@ impl Comparison<'_> {
     fn excuse(&self, path: &str, entries: [Option<&Entry>; 2]) -> Option<&'static str> {
         let edit = self.edits.0.get(path)?;
         let (mut contents_differ, mut permissions_differ) = (true, false);
-if let [Some(expected), Some(seen)] = entries {
-if (expected.is_directory, expected.is_writable) != (seen.is_directory, seen.is_writable) { return None; }
-contents_differ = expected.lines != seen.lines;
-permissions_differ = expected.permissions != seen.permissions;
-}
-if contents_differ && !edit.changes_contents { return None; }
+        if let [Some(expected), Some(seen)] = entries {
+            if (expected.is_directory, expected.is_writable) != (seen.is_directory, seen.is_writable) {
+                return None;
+            }
+            contents_differ = expected.lines != seen.lines;
+            permissions_differ = expected.permissions != seen.permissions;
+        }
+        if contents_differ && !edit.changes_contents {
+            return None;
+        }
 
-let subjects = |wanted| edit.notes.iter().filter(move |note| note.0 == wanted).map(|note| &note.1);
-if subjects(ALSO_CHANGED).next().is_some() { return Some(ALSO_CHANGED); }
-if permissions_differ && subjects(KEEPS_OWNERS).next().is_none() { return None; }
-if !contents_differ { return Some(KEEPS_OWNERS); }
-if subjects(BELONGS_TO_HOST).all(|directory| self.follows_operator(path, directory)) { return None; }
-Some(BELONGS_TO_HOST)
+        let subjects = |wanted| edit.notes.iter().filter(move |note| note.0 == wanted).map(|note| &note.1);
+        if subjects(ALSO_CHANGED).next().is_some() {
+            return Some(ALSO_CHANGED);
+        }
+        if permissions_differ && subjects(KEEPS_OWNERS).next().is_none() {
+            return None;
+        }
+        if !contents_differ {
+            return Some(KEEPS_OWNERS);
+        }
+        if subjects(BELONGS_TO_HOST).all(|directory| self.follows_operator(path, directory)) {
+            return None;
+        }
+        Some(BELONGS_TO_HOST)
     }
 
-    /// Returns whether the innermost mount of a path is strictly inside `directory`, and is a file or read-only.
+    /// Returns whether a path's innermost mount is a file or read-only, and strictly inside `directory`.
     fn follows_operator(&self, path: &str, directory: &str) -> bool {
         let mut mounts = Vec::new();
         for service in self.project.services.values() {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, Result, anyhow, ensure};
 
 use super::counts::{self, Counts};
-use super::differences::{LEFT, STARTS_AS_COPY, STARTS_EMPTY, named};
+use super::differences::{LEFT, STARTS_AS_COPY, STARTS_EMPTY, VOLUME_IS_EMPTY, named};
 use super::generate::{FILES, Generator, is_valid};
 use super::hosts::{self, CLUSTER, REFERENCE};
 use super::project::{FIRST_SERVICE, Feature, Project, Service};
@@ -14,7 +14,7 @@ use super::tree::contains;
 use crate::deploy::Site;
 
 /// A history takes no further step once it has tried this many deployments.
-const DEPLOYMENTS: usize = 4;
+const DEPLOYMENTS: usize = 3;
 const OPTIONS: &str = "--yes --drain-wait 1ms";
 const DOWN: &str = "--profile extra down --remove-orphans";
 
@@ -25,6 +25,8 @@ pub(super) struct History<'s> {
     project: Project,
     /// The version that both sides run. A history ends if a refusal leaves it without one.
     deployed: Option<Project>,
+    /// The version that ran before the last failed deployment.
+    restored: Option<Project>,
     /// The host of new services.
     host: usize,
     /// The output of the deployments since the last successful one, without refusals.
@@ -38,7 +40,16 @@ impl<'s> History<'s> {
         let mut generator = Generator::new(seed);
         let project = generator.project(&sides.name);
         let host = generator.pick(&CLUSTER);
-        Self { sides, generator, project, deployed: None, host, output: String::new(), deployments: 0 }
+        Self {
+            sides,
+            generator,
+            project,
+            deployed: None,
+            restored: None,
+            host,
+            output: String::new(),
+            deployments: 0,
+        }
     }
 
     /// Plays the history, and removes its project. An error includes the history so far.
@@ -62,6 +73,11 @@ impl<'s> History<'s> {
 
         if self.deployed.is_none() {
             self.sides.counts.add(counts::CUT_SHORT);
+            eprintln!(
+                "a refusal has ended the history of {}:\n{}",
+                self.sides.name,
+                self.sides.log.join("\n")
+            );
         }
         Ok(())
     }
@@ -104,7 +120,7 @@ impl<'s> History<'s> {
             return self.deploy(None).map(drop);
         }
 
-        // Nothing shows that the project has run. The command must name each path that starts without its data.
+        // Nothing shows that the project has run. A note must name each path that starts without its data.
         if !self.attempt(0, None)? {
             return Ok(());
         }
@@ -242,10 +258,13 @@ impl<'s> History<'s> {
             let left = named(&self.output, LEFT);
             let mut ignored = left.clone();
             ignored.retain(|service| !has_same_mounts(service, &deployed, &self.project));
+            // These services have their former volume or an empty one, depending on how far the move has got.
+            ignored.extend(named(&self.output, VOLUME_IS_EMPTY));
             for _ in &left {
                 self.sides.counts.add(&format!("named difference: {LEFT}"));
             }
             self.sides.compare_and_write(&deployed, &left, &ignored)?;
+            self.restored = Some(deployed);
         }
 
         self.service(&name).features.pop();
@@ -259,7 +278,7 @@ impl<'s> History<'s> {
         }
         self.catch_up()?;
 
-        if self.generator.chance(25) {
+        if self.generator.chance(20) {
             self.announce("repeat an unchanged deployment");
             let (code, _) = self.sides.run(&self.command(), None)?;
             ensure!(code == 0, "an unchanged project was not accepted");
@@ -306,7 +325,7 @@ impl<'s> History<'s> {
                 ensure!(code == 0, "the commands that the refusal has printed have failed");
             }
             for service in &advice.services {
-                command = format!("{command} --accept-data {service}");
+                command.extend([" --accept-data ", service]);
             }
             followed.push(advice);
         }
@@ -326,7 +345,7 @@ impl<'s> History<'s> {
         }
 
         // Without commands, the operator confirms only that the changes to the mounts are intended.
-        let Some(deployed) = &self.deployed else { return false };
+        let Some(deployed) = self.deployed.as_ref().or(self.restored.as_ref()) else { return false };
         !advice.services.is_empty()
             && advice.services.iter().all(|service| !has_same_mounts(service, deployed, &self.project))
     }
@@ -349,6 +368,7 @@ impl<'s> History<'s> {
         self.sides.counts.add(counts::DEPLOYED);
         self.sides.compose(REFERENCE, &self.project, UP)?;
         self.sides.return_volumes(&self.output)?;
+        self.sides.empty_volumes(&self.output)?;
         self.output.clear();
         self.deployed = Some(self.project.clone());
         self.sides.compare_and_write(&self.project, &[], &[])

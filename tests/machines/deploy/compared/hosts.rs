@@ -13,11 +13,9 @@ pub(super) const CLUSTER: [usize; 2] = [0, 1];
 /// The host that has only Docker and Compose.
 pub(super) const REFERENCE: usize = 2;
 
-/// Running the plugin directly saves two processes.
-pub(super) const COMPOSE: &str = "/usr/libexec/docker/cli-plugins/docker-compose";
-
-/// Saves CPU time in the many logins and short-lived Go programs.
+/// Saves CPU time in the many logins and short-lived Go programs. As a plugin, Compose takes three processes.
 const TUNING: &str = r"
+    mv /usr/libexec/docker/cli-plugins/docker-compose /usr/bin
     sed -i '/pam_systemd/d; /pam_motd/d' /etc/pam.d/common-session /etc/pam.d/sshd
     printf 'GOGC=400\nGOMAXPROCS=1\n' >>/etc/environment
     systemctl set-environment GOGC=400 GOMAXPROCS=1

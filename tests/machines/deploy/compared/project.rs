@@ -226,7 +226,8 @@ impl Project {
             "external" => json!({"name": format!("{project}_external"), "external": true}),
             "memory" => json!({"driver_opts": {"type": "tmpfs", "device": "tmpfs"}}),
             "bound" => {
-                json!({"driver_opts": {"type": "none", "o": "bind", "device": format!("/mnt/{project}/bound")}})
+                let device = format!("/mnt/{project}/bound");
+                json!({"driver_opts": {"type": "none", "o": "bind", "device": device}})
             }
             _ => json!({}),
         }

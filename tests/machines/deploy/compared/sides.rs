@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context as _, Result, ensure};
 
 use super::counts::Counts;
-use super::differences::{Comparison, Edits, SEPARATE_COPY, VOLUME_RETURNS, named};
+use super::differences::{Comparison, Edits, SEPARATE_COPY, VOLUME_IS_EMPTY, VOLUME_RETURNS, named};
 use super::generate::Generator;
 use super::hosts::{self, CLUSTER, REFERENCE};
 use super::project::Project;
@@ -33,8 +33,8 @@ pub(super) struct Sides<'s> {
     pub(super) actual: Vec<Container>,
     reference: Vec<Container>,
     /// The files of which the command has announced separate copies. Containers no longer write to them.
-separate_files: BTreeSet<String>,
-operator_files: Tree,
+    separate_files: BTreeSet<String>,
+    operator_files: Tree,
     host_files: [Tree; 3],
     /// The latest anonymous volume of each service and target on the reference host.
     former_volumes: BTreeMap<(String, String), String>,
@@ -54,7 +54,8 @@ impl<'s> Sides<'s> {
             written: BTreeSet::new(),
             actual: Vec::new(),
             reference: Vec::new(),
-            separate_files: BTreeSet::new(),operator_files: Tree::new(),
+            separate_files: BTreeSet::new(),
+            operator_files: Tree::new(),
             host_files: Default::default(),
             former_volumes: BTreeMap::new(),
             anonymous_volumes: BTreeSet::new(),
@@ -88,7 +89,7 @@ impl<'s> Sides<'s> {
         let update = update_script(&hosts::directory(&self.name), &self.host_files[host], &files);
         self.host_files[host] = files;
 
-        let command = format!("{} {arguments}", project.command(hosts::COMPOSE));
+        let command = format!("{} {arguments}", project.command("docker-compose"));
         self.log.push(format!("web{}$ {command}", host + 1));
         let output = self.site.machine(host)?.run(&format!("{update}\n{command}"))?;
         ensure!(output.code == Some(0), "plain Compose has failed: {}", output.stderr);
@@ -126,7 +127,8 @@ impl<'s> Sides<'s> {
             self.counts.add_refusal(&output.stdout);
             self.expect_unchanged(&before).context("the command has refused")?;
         } else {
-            self.edits.add_notes(&output.stdout);self.separate_files.extend(named(&output.stdout, SEPARATE_COPY).into_iter().map(str::to_owned));
+            self.edits.add_notes(&output.stdout);
+            self.separate_files.extend(named(&output.stdout, SEPARATE_COPY).into_iter().map(str::to_owned));
         }
         Ok((code, output.stdout))
     }
@@ -168,7 +170,23 @@ impl<'s> Sides<'s> {
         Ok(())
     }
 
-    /// Compares the two sides, writes to both, and compares them again to see that all readers get the writes.
+    /// Empties the reference's anonymous volumes that stay behind in a move, according to the output.
+    pub(super) fn empty_volumes(&self, output: &str) -> Result<()> {
+        if !output.contains(VOLUME_IS_EMPTY) {
+            return Ok(());
+        }
+
+        for ((service, target), volume) in anonymous_volumes(&observe(self.site, &[REFERENCE], &self.name)?) {
+            if output.contains(&format!("Note: {service} {VOLUME_IS_EMPTY} {target} ")) {
+                let data = format!("/var/lib/docker/volumes/{volume}/_data");
+                self.site.on(REFERENCE, &format!("find {data} -mindepth 1 -delete; chown 0:0 {data}"))?;
+                self.counts.add(&format!("named difference: {VOLUME_IS_EMPTY}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares the two sides, writes to both, and then checks that all readers get the writes.
     /// The services in `left` are compared only for their data, and those in `ignored` not at all.
     pub(super) fn compare_and_write(
         &mut self,
@@ -206,10 +224,10 @@ impl<'s> Sides<'s> {
             let mut commands = Vec::new();
             for write in writes::choose(&mut self.writes, reference, actual) {
                 if write.project_path.as_ref().is_some_and(|path| self.separate_files.contains(path)) {
-self.counts.add(&format!("named difference: {SEPARATE_COPY}"));
-continue;
-}
-commands.push(write.command);
+                    self.counts.add(&format!("named difference: {SEPARATE_COPY}"));
+                    continue;
+                }
+                commands.push(write.command);
                 self.written.extend(write.project_path);
             }
             if commands.is_empty() {

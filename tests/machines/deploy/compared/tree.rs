@@ -47,21 +47,18 @@ pub(super) fn update_script(directory: &str, old: &Tree, new: &Tree) -> String {
 
     for (path, node) in new {
         let before = old.get(path);
-        let created = match &node.text {
-            Some(text) => {
-                if before.is_none_or(|before| before.text != node.text) {
-                    script.push(format!("edit {path} '{text}'"));
-                }
-                Node::file(String::new())
+        if let Some(text) = &node.text {
+            if before.is_none_or(|before| before.text != node.text) {
+                script.push(format!("edit {path} '{text}'"));
             }
-            None => {
-                script.push(format!("[ -d {path} ] || mkdir {path}"));
-                Node::DIRECTORY
-            }
-        };
+        } else {
+            script.push(format!("[ -d {path} ] || mkdir {path}"));
+        }
+
+        let created = if node.text.is_some() { Node::file(String::new()) } else { Node::DIRECTORY };
+        let before = before.unwrap_or(&created);
 
         // A container may have deleted the file.
-        let before = before.unwrap_or(&created);
         if before.owner != node.owner {
             script.push(format!("[ ! -e {path} ] || chown {0}:{0} {path}", node.owner));
         }

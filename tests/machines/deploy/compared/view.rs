@@ -73,7 +73,8 @@ pub(super) fn observe(site: &Site<'_>, hosts: &[usize], project: &str) -> Result
             printf '%s\n' "$config"
             pid=${{config#*'"Pid":'}}
             cd "/proc/${{pid%%,*}}/root" && [ -d m ] || continue
-            find m -mindepth 1 -printf '/%p %y ' \( -writable -printf rw -o -printf ro \) -printf ' %U:%G %m\n'
+            find m -mindepth 1 -printf '/%p %y ' \( -writable -printf rw -o -printf ro \) \
+                -printf ' %U:%G %m\n'
             grep -ra '' m || [ $? = 1 ]
         done"#
     );
