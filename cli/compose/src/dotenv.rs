@@ -42,7 +42,7 @@ fn value_length(text: &str) -> Option<usize> {
 }
 
 /// Returns the variable's value. Fails if Compose would have to expand it.
-pub(super) fn get(text: &str, variable: &str) -> Result<Option<String>> {
+pub fn get(text: &str, variable: &str) -> Result<Option<String>> {
     let Some(position) = locate(text, variable)? else { return Ok(None) };
     let value = &text[position];
     ensure!(

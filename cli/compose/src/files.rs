@@ -6,7 +6,7 @@ use std::{env, fs, io};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{HEADER, OUTPUT, dotenv};
+use super::{HEADER, OUTPUT, decode, dotenv};
 
 /// The default file names, in Compose's order of precedence.
 const MAIN_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
@@ -45,7 +45,7 @@ impl File {
         let text = match &path {
             path if path == Path::new("-") => io::read_to_string(io::stdin())?,
             path if path.ends_with(OUTPUT) => read_optional(path)?,
-            path => fs::read_to_string(path).with_context(|| path.display().to_string())?,
+            path => decode(&fs::read(path).with_context(|| path.display().to_string())?),
         };
         Ok(Self { path, text })
     }
@@ -64,7 +64,7 @@ impl Files {
     }
 
     /// Returns the files that Compose reads when it runs in `directory` without `--file`.
-    pub fn discover(directory: &Path) -> Result<Self> {
+    pub(super) fn discover(directory: &Path) -> Result<Self> {
         ensure!(directory.is_dir(), "{} is not a directory: to name a file, use --file", directory.display());
         for variable in ENV_FILE_VARIABLES {
             ensure!(
@@ -72,12 +72,22 @@ impl Files {
                 "{variable} is set, so the project's files are not known: name them with --file"
             );
         }
-        let env_file = read_optional(&directory.join(".env"))?;
+        let env_file = decode(&read_optional_bytes(&directory.join(".env"))?);
         if let Some(list) = setting(&env_file, COMPOSE_FILE)? {
             let paths = list.split(&separator(&env_file)?).map(|path| directory.join(path)).collect();
             return Self::read(directory, Origin::Variable, paths)
                 .context("a file in COMPOSE_FILE cannot be read");
         }
+        Self::with_default_names(directory)
+    }
+
+    /// Returns whether a directory has a Compose file with one of the default names.
+    pub fn has_default(directory: &Path) -> bool {
+        first_existing(directory, MAIN_FILES).is_some()
+    }
+
+    /// Reads the directory's Compose file and its override file.
+    pub fn with_default_names(directory: &Path) -> Result<Self> {
         let main = first_existing(directory, MAIN_FILES).with_context(|| {
             format!(
                 "there is no {}: specify the project's file with --file",
@@ -138,13 +148,19 @@ fn first_existing(directory: &Path, names: [&str; 4]) -> Option<PathBuf> {
 
 /// Reads a file, and treats a missing one as empty. A Python virtual environment is often a directory named
 /// `.env`, which Compose ignores.
-pub(super) fn read_optional(path: &Path) -> Result<String> {
-    match fs::read_to_string(path) {
+fn read_optional_bytes(path: &Path) -> Result<Vec<u8>> {
+    match fs::read(path) {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::IsADirectory) => {
-            Ok(String::new())
+            Ok(Vec::new())
         }
         read => read.with_context(|| path.display().to_string()),
     }
+}
+
+/// Reads an optional file that may be written back, and must therefore be decoded without loss.
+pub(super) fn read_optional(path: &Path) -> Result<String> {
+    let text = String::from_utf8(read_optional_bytes(path)?).ok();
+    text.with_context(|| format!("cannot read {}: save it as UTF-8", path.display()))
 }
 
 pub(super) fn environment(variable: &str) -> Option<String> {

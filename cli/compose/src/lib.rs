@@ -6,6 +6,7 @@
 //! | [`dotenv`] | reads and sets a variable in `.env` | yes |
 //! | [`resolve`] | lets Compose resolve the project | |
 //! | [`yaml`] | reads the files that need no Compose | yes |
+//! | `syntax` | parses all YAML that Compose reads and prints, for `cli deploy` | yes |
 //! | [`project`] | models the project's network settings | yes |
 //! | [`convert`] | computes the override file | yes |
 //! | `deployed` | chooses the options for `cli deploy` | yes |
@@ -23,6 +24,7 @@ mod files;
 mod install;
 mod project;
 mod resolve;
+mod syntax;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests;
@@ -35,7 +37,12 @@ use anyhow::Result;
 use clap::Args;
 use cli_common::output::print_stderr;
 
-pub use self::{deployed::isolate, files::Files, yaml::parse_documents};
+pub use self::{
+    deployed::isolate,
+    dotenv::get as literal_variable,
+    files::Files,
+    syntax::{decode, parse_documents},
+};
 
 /// The name of the file that `--write` creates.
 const OUTPUT: &str = "compose.weft.yaml";

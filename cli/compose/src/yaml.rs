@@ -24,7 +24,7 @@ const UNRELATED_SETTINGS: [&str; 10] = [
 ];
 
 /// Returns the file's documents, with their anchors and merge keys resolved. Tags are ignored.
-pub fn parse_documents(text: &str) -> Result<Vec<Value>> {
+fn parse_documents(text: &str) -> Result<Vec<Value>> {
     let documents = YamlLoader::load_from_str(text.trim_start_matches('\u{feff}'));
     Ok(documents.context("it is not strictly valid YAML")?.iter().map(to_json).collect())
 }

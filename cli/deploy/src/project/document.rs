@@ -2,12 +2,17 @@
 //!
 //! In memory, all strings are literal. In a file, Compose expects every `$` to be doubled.
 
+mod versions;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result};
 use cli_common::json::{fields, items};
 use cli_compose::parse_documents;
 use serde_json::{Map, Value, json};
+
+pub(crate) use self::versions::remove_marks;
+use crate::protocol::Resolved;
 
 /// The top-level sections that a service refers to by name.
 const SECTIONS: [&str; 4] = ["networks", "volumes", "secrets", "configs"];
@@ -20,13 +25,28 @@ pub(crate) fn parse(output: &str) -> Result<Value> {
     let document = parse_documents(output).ok().and_then(|mut documents| documents.pop());
     let document =
         document.filter(Value::is_object).context("the output of `compose config` is not valid")?;
-    Ok(map_strings(&document, &|text| text.replace("$$", "$"), true))
+    let mut document = map_strings(&document, &|text| text.replace("$$", "$"), true);
+
+    versions::repair(&mut document);
+    if output.starts_with(Resolved::COMPOSE_2) {
+        versions::mark_omitted(&mut document);
+    }
+    Ok(document)
 }
 
-/// Returns the document as it must be written to a file.
+/// Returns the document as it must be written to a file, for any supported version of Compose.
 pub(crate) fn escape(document: &Value) -> Value {
+    let mut escaped = escape_for_resolver(document);
+    versions::use_oldest_syntax(&mut escaped);
+    escaped
+}
+
+/// Returns the document as it must be written for the Compose that has printed it.
+pub(super) fn escape_for_resolver(document: &Value) -> Value {
     // Compose doubles the `$` in keys when it prints them, but does not interpolate keys.
-    map_strings(document, &|text| text.replace('$', "$$"), false)
+    let mut escaped = map_strings(document, &|text| text.replace('$', "$$"), false);
+    versions::restore_omitted(&mut escaped);
+    escaped
 }
 
 fn map_strings(value: &Value, change: &dyn Fn(&str) -> String, includes_keys: bool) -> Value {
@@ -185,6 +205,20 @@ pub(super) fn select_variables(
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn omitted_option_is_written_out_but_not_hashed() {
+        for (header, creates) in [("", true), (Resolved::COMPOSE_2, false)] {
+            let mut document = parse(&[header, "services: {web: {volumes: [{bind: {}}]}}"].concat()).unwrap();
+            assert_eq!(
+                escape(&document)["services"]["web"]["volumes"][0]["bind"]["create_host_path"],
+                creates
+            );
+
+            remove_marks(&mut document);
+            assert_eq!(document, json!({"services": {"web": {"volumes": [{"bind": {}}]}}}));
+        }
+    }
 
     #[test]
     fn dollar_signs_survive_a_round_trip() {

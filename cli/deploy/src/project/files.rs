@@ -159,7 +159,8 @@ impl<'a> Rewriter<'a> {
 
         // Compose would create an empty directory. That must not replace files which only this checkout lacks.
         let replaces_files = present.is_some_and(|path| is_copy(path) && *path != view.path);
-        let creates_path = mount["bind"].is_object() && mount["bind"]["create_host_path"] != false;
+        let creates_path = mount["bind"].is_object()
+            && mount["bind"].get("create_host_path").is_none_or(|value| value == true);
         if replaces_files || !creates_path {
             self.source.require(local)?;
         }

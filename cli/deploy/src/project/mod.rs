@@ -118,6 +118,7 @@ impl Draft {
         // The generated links name all services of the project, so a new service would replace all others. They matter
         // only to a client that asks Docker's DNS server for the new name, and whose settings change for that anyway.
         let mut hashed = definition.clone();
+        document::remove_marks(&mut hashed.document);
         if let Some(links) = hashed.document["services"][name]["external_links"].as_array_mut() {
             links.retain(|link| link.as_str().and_then(|link| link.split(':').next()) != Some(ZONE));
         }

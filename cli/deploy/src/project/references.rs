@@ -3,65 +3,89 @@
 
 use std::collections::BTreeSet;
 
+use cli_common::json::{fields, items};
 use serde_json::Value;
 
-/// The environment variables that describe the operator's machine, and would mislead Compose on a host.
-const LOCAL_VARIABLES: [&str; 6] = ["PATH", "HOME", "PWD", "TMPDIR", "SSH_AUTH_SOCK", "XDG_RUNTIME_DIR"];
-const LOCAL_PREFIXES: [&str; 6] =
-    ["DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_CONFIG", "DOCKER_TLS", "COMPOSE_", "LD_"];
-/// The variables of Compose that are passed on although no file names them.
-const COMPOSE_VARIABLES: [&str; 2] = ["COMPOSE_PROFILES", "COMPOSE_PROJECT_NAME"];
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
-    /// A Compose file, which can refer to further files.
-    Compose,
-    /// A file with variables or labels.
-    Plain,
+/// The paths in an entry of `include`, as they are written.
+pub(super) struct Include {
+    pub(super) paths: Vec<String>,
+    /// At most one path.
+    pub(super) project_directory: Vec<String>,
+    pub(super) env_files: Vec<String>,
 }
 
-/// Returns the paths in a Compose document that Compose reads, as they are written.
-pub(super) fn files(document: &Value) -> Vec<(Kind, String)> {
-    let mut found = Vec::new();
-    for included in document["include"].as_array().into_iter().flatten() {
-        add_paths(&mut found, Kind::Compose, included);
-        add_paths(&mut found, Kind::Plain, &included["env_file"]);
-        if let Some(directory) = included["project_directory"].as_str() {
-            found.push((Kind::Plain, format!("{directory}/.env")));
-        }
-    }
-
-    for service in document["services"].as_object().into_iter().flat_map(|services| services.values()) {
-        add_paths(&mut found, Kind::Compose, &service["extends"]["file"]);
-        add_paths(&mut found, Kind::Plain, &service["env_file"]);
-        add_paths(&mut found, Kind::Plain, &service["label_file"]);
-    }
-    found
+pub(super) fn includes(document: &Value) -> Vec<Include> {
+    let include = |entry| Include {
+        paths: paths(entry),
+        project_directory: paths(&entry["project_directory"]),
+        env_files: paths(&entry["env_file"]),
+    };
+    items(&document["include"]).map(include).collect()
 }
 
-/// Adds the paths of a setting that is a path, a mapping with a `path`, or a list of either.
-fn add_paths(found: &mut Vec<(Kind, String)>, kind: Kind, setting: &Value) {
+/// Returns the files whose services a document extends.
+pub(super) fn extended_files(document: &Value) -> Vec<String> {
+    fields(&document["services"]).flat_map(|(_, service)| paths(&service["extends"]["file"])).collect()
+}
+
+/// Returns the files with the variables and labels of these services.
+pub(super) fn plain_files(services: &[&Value]) -> Vec<String> {
+    services
+        .iter()
+        .flat_map(|service| [&service["env_file"], &service["label_file"]])
+        .flat_map(paths)
+        .collect()
+}
+
+/// Returns the paths of a setting that is a path, a mapping with a `path`, or a list of either.
+fn paths(setting: &Value) -> Vec<String> {
     match setting {
-        Value::String(path) => found.push((kind, path.clone())),
-        Value::Array(items) => items.iter().for_each(|item| add_paths(found, kind, item)),
-        Value::Object(_) => add_paths(found, kind, &setting["path"]),
-        _ => {}
+        Value::String(path) => vec![path.clone()],
+        Value::Array(items) => items.iter().flat_map(paths).collect(),
+        Value::Object(_) => paths(&setting["path"]),
+        _ => Vec::new(),
     }
+}
+
+/// Returns whether a path names a Git repository or an OCI artifact.
+pub(super) fn is_remote(path: &str) -> bool {
+    path.contains("://") || path.starts_with("git@") || path.starts_with("github.com/")
+}
+
+fn is_in_name(letter: char) -> bool {
+    letter.is_ascii_alphanumeric() || letter == '_'
 }
 
 /// Returns the words of a file that could be the names of variables.
 pub(super) fn words(text: &str) -> BTreeSet<&str> {
-    text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_').collect()
+    let all = text.split(|letter| !is_in_name(letter));
+    all.filter(|word| word.starts_with(|first: char| !first.is_ascii_digit())).collect()
 }
 
-/// Returns whether a variable of the operator's environment is sent to the host that resolves the project.
-pub(super) fn is_passed_on(variable: &str, words: &BTreeSet<&str>) -> bool {
-    if COMPOSE_VARIABLES.contains(&variable) {
-        return true;
-    }
-    let is_local = LOCAL_VARIABLES.contains(&variable)
-        || LOCAL_PREFIXES.iter().any(|prefix| variable.starts_with(prefix));
-    !is_local && words.contains(variable)
+/// Returns the words of a file, including names such as `node.name`. Compose cannot interpolate such a
+/// variable, but passes it on to a container.
+pub(super) fn dotted_words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|letter| !is_in_name(letter) && !".-".contains(letter)).filter(|word| !word.is_empty())
+}
+
+/// Returns whether a file may use the value of a variable, as opposed to only setting it.
+pub(super) fn may_read(text: &str, name: &str) -> bool {
+    text.match_indices(name).any(|(start, _)| {
+        let (before, after) = (&text[..start], &text[start + name.len()..]);
+        if before.ends_with(is_in_name) || after.starts_with(is_in_name) {
+            return false;
+        }
+
+        let before = before.strip_suffix('{').unwrap_or(before);
+        let dollars = before.len() - before.trim_end_matches('$').len();
+        if dollars > 0 {
+            return dollars % 2 == 1;
+        }
+
+        // A name without a value passes the variable on.
+        let rest = after.lines().next().unwrap_or_default().trim_start_matches(['"', '\'', ':', ' ', '\t']);
+        rest.is_empty() || rest.starts_with([',', ']', '}', '#', '~']) || rest.starts_with("null")
+    })
 }
 
 /// Returns the paths in a file that lead out of its directory. A path with a variable is cut before that component.
@@ -96,22 +120,24 @@ mod tests {
                 "db": {"extends": "web", "volumes": ["./data:/data"]},
             },
         });
-        let paths: Vec<String> = files(&document).into_iter().map(|(_, path)| path).collect();
-        assert_eq!(paths, ["a.yaml", "b.yaml", "b.env", "b/.env", "c.yaml", "c.env", "d.env", "e"]);
+        let included = includes(&document);
+        assert_eq!(included[0].paths, ["a.yaml"]);
+        assert_eq!(included[1].paths, ["b.yaml"]);
+        assert_eq!(included[1].env_files, ["b.env"]);
+        assert_eq!(included[1].project_directory, ["b"]);
+        assert_eq!(extended_files(&document), ["c.yaml"]);
+        assert_eq!(plain_files(&[&document["services"]["web"]]), ["c.env", "d.env", "e"]);
     }
 
     #[test]
-    fn only_variables_that_the_files_name_leave_the_machine() {
-        let words = words("image: app:${TAG:-1}\nenvironment: [TOKEN, PATH=/bin, DOCKER_HOST]");
-        for (variable, is_sent) in [
-            ("TAG", true),
-            ("TOKEN", true),
-            ("COMPOSE_PROFILES", true),
-            ("AWS_KEY", false),
-            ("PATH", false),
-            ("DOCKER_HOST", false),
-        ] {
-            assert_eq!(is_passed_on(variable, &words), is_sent, "{variable}");
+    fn reading_a_variable_differs_from_setting_it() {
+        for text in
+            ["a: $PATH", "a: ${PATH:-b}", "$$$PATH", "[PATH]", "- 'PATH'\r\n", "PATH:\n", "{PATH: null}"]
+        {
+            assert!(may_read(text, "PATH"), "{text}");
+        }
+        for text in ["PATH=/bin", "PATH: /bin", "$$PATH", "$${PATH}", "$GOPATH", "$PATHS", "# PATH is set"] {
+            assert!(!may_read(text, "PATH"), "{text}");
         }
     }
 

@@ -1,176 +1,119 @@
-//! Lets a host's Compose resolve the project, so that the operator needs no Compose. The host gets temporary copies
-//! of the files that Compose reads for that, and of no others.
+//! Lets a host's Compose resolve the project, so that the operator needs no Compose. The host gets temporary
+//! copies of the files that Compose reads for that, and of no others.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `selection` | Selects the top-level Compose files and environment files |
+//! | `inputs` | Reads those files, and the files that they refer to |
+//! | `shell` | Gives Compose the operator's variables in place of the host's |
+//! | `notes` | Says what `~`, `${HOME}` and `${PWD}` become |
+
+mod inputs;
+mod notes;
+mod selection;
+mod shell;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    env, fs, io,
-    path::{Path, PathBuf, absolute},
+    path::PathBuf,
 };
 
-use anyhow::{Context as _, Result, anyhow, ensure};
-use cli_common::{json::items, output::with_causes};
-use cli_compose::{Files, parse_documents};
+use anyhow::{Result, anyhow, ensure};
+use cli_common::{
+    json::items,
+    output::{self, with_causes},
+};
 use serde_json::{Value, json};
 
-use super::{
-    document,
-    paths::{Mirror, normalize},
-    references::{self, Kind},
-};
+use self::inputs::Inputs;
+pub(super) use self::shell::Shell;
+use super::{document, paths::Mirror, references};
 use crate::{
     args::DeployArgs,
     protocol::{Config, MIRROR, Resolved},
 };
 
-/// The maximum size of a file that Compose reads, in bytes.
-const MAX_FILE: u64 = 4 << 20;
 /// The extension field in which Compose interpolates values for us.
 const VALUES: &str = "x-weft-values";
+const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 
 /// A way to run `docker compose`.
 pub(crate) trait Compose {
     async fn run(&self, config: Config) -> Result<Resolved>;
 }
 
+/// The variables that a Compose file sees. An included project has a scope of its own.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Scope {
+    /// The values from the environment files of the enclosing scopes, which take precedence.
+    inherited: BTreeMap<String, String>,
+    /// The environment files in the mirror. A later one overrides an earlier one.
+    env_files: Vec<String>,
+}
+
 pub(super) struct Resolver<'a, C> {
     compose: &'a C,
     args: &'a DeployArgs,
+    shell: &'a Shell,
     pub(super) mirror: Mirror,
-    /// The top-level Compose files, in the order in which they are merged.
-    main_files: Vec<PathBuf>,
-    env_files: Vec<PathBuf>,
-    /// The contents of all files that Compose reads.
-    texts: BTreeMap<PathBuf, String>,
+    /// The top-level Compose files in the mirror, in the order in which they are merged.
+    main_files: Vec<String>,
+    /// The scope of the top-level files.
+    scope: Scope,
+    inputs: Inputs,
     /// The directories and files that the project may refer to.
     pub(super) roots: BTreeSet<PathBuf>,
 }
 
 impl<'a, C: Compose> Resolver<'a, C> {
     /// Reads the project's files, and those that they include.
-    pub(super) async fn new(compose: &'a C, args: &'a DeployArgs) -> Result<Self> {
-        let files = if args.file.is_empty() {
-            Files::discover(args.directory.as_deref().unwrap_or(Path::new(".")))?
-        } else {
-            Files::given(&args.file)?
-        };
-        ensure!(files.are_on_disk(), "a project cannot be deployed from a pipe: name its files");
-
-        let local = |path: &Path| anyhow::Ok(normalize(&absolute(path)?));
-        let main_files: Vec<PathBuf> = files.inputs().map(|file| local(&file.path)).collect::<Result<_>>()?;
-        let directory = main_files.first().and_then(|first| first.parent());
-        let directory = directory.context("the project has no services")?.to_owned();
-
-        let mut env_files: Vec<PathBuf> =
-            args.env_file.iter().map(|path| local(path)).collect::<Result<_>>()?;
-        if let Some(missing) = env_files.iter().find(|path| !path.is_file()) {
-            return Err(anyhow!("--env-file {} is not a file", missing.display()));
-        }
-        if env_files.is_empty() {
-            env_files = vec![directory.join(".env"), local(&files.directory)?.join(".env")];
-            env_files.dedup();
-            env_files.retain(|path| path.is_file());
-        }
-
-        let mut resolver = Self {
-            compose,
-            args,
-            mirror: Mirror::new(directory.clone()),
-            main_files,
-            env_files,
-            texts: BTreeMap::new(),
-            roots: [directory].into(),
-        };
-        resolver.read_all().await?;
+    pub(super) async fn new(compose: &'a C, args: &'a DeployArgs, shell: &'a Shell) -> Result<Self> {
+        let mut resolver = Self::select(compose, args, shell).await?;
+        resolver.read_project().await?;
         Ok(resolver)
     }
 
-    async fn read_all(&mut self) -> Result<()> {
-        for path in self.env_files.clone() {
-            self.read(&path, &self.mirror.local.clone())?;
+    fn empty(compose: &'a C, args: &'a DeployArgs, shell: &'a Shell, directory: PathBuf) -> Self {
+        Self {
+            compose,
+            args,
+            shell,
+            mirror: Mirror::new(directory.clone()),
+            main_files: Vec::new(),
+            scope: Scope::default(),
+            inputs: Inputs::default(),
+            roots: [directory].into(),
         }
-
-        // The paths in an override file are relative to the first file, and those in an included file to itself.
-        let mut pending: Vec<(PathBuf, PathBuf)> =
-            self.main_files.iter().map(|path| (path.clone(), self.mirror.local.clone())).collect();
-        while let Some((path, base)) = pending.pop() {
-            let Some(text) = self.read(&path, &base)? else { continue };
-            // Compose reports invalid YAML better than we can.
-            let found: Vec<_> = parse_documents(&text).iter().flatten().flat_map(references::files).collect();
-
-            for (kind, written) in found {
-                let Some(path) = self.locate(&written, &base).await? else { continue };
-                if kind == Kind::Plain {
-                    self.read(&path, &base)?;
-                    continue;
-                }
-
-                let directory = path.parent().unwrap_or(&path).to_owned();
-                self.read(&directory.join(".env"), &directory)?;
-                self.roots.insert(directory.clone());
-                pending.push((path, directory));
-            }
-        }
-        Ok(())
     }
 
-    /// Reads a file. Returns `None` if it is missing, which Compose may accept, or if it has been read before.
-    fn read(&mut self, path: &Path, base: &Path) -> Result<Option<String>> {
-        if self.texts.contains_key(path) || !path.is_file() {
-            return Ok(None);
-        }
-
-        let shown = || path.display().to_string();
-        let size = fs::metadata(path).with_context(shown)?.len();
-        ensure!(size <= MAX_FILE, "{} is larger than {} MiB", shown(), MAX_FILE >> 20);
-        let text = match fs::read_to_string(path) {
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(anyhow!("save it as UTF-8")),
-            read => Ok(read?),
-        };
-        let text = text.with_context(|| format!("cannot read {}", shown()))?;
-
-        self.roots.extend(references::parent_paths(&text).map(|parent| normalize(&base.join(parent))));
-        self.texts.insert(path.to_owned(), text.clone());
-        Ok(Some(text))
-    }
-
-    /// Returns the local file that a path in a Compose file means, or `None` for a path of the host.
-    async fn locate(&self, written: &str, base: &Path) -> Result<Option<PathBuf>> {
-        let mut path = written.to_owned();
-        if written.contains('$') {
-            path = self.interpolate(&[path]).await?.pop().unwrap_or_default();
-        }
-        if path.starts_with('~') {
-            return Ok(None);
-        }
-        if !path.starts_with('/') {
-            path = format!("{}/{path}", self.mirror.to_mirror(base));
-        }
-        self.mirror.to_local_within(&path, &self.roots)
-    }
-
-    /// Lets Compose replace the variables in these texts.
-    pub(super) async fn interpolate(&self, texts: &[String]) -> Result<Vec<String>> {
-        let query = json!({"services": {"query": {"image": "query"}}, VALUES: texts});
-        let path = format!("{}/.weft-query.json", self.mirror.mirrored.display());
-        let mut config = self.config(std::slice::from_ref(&path), &["config"]);
-        config.files.insert(path, query.to_string());
-
-        let answer = document::parse(&self.run(config).await?.output)?;
-        Ok(items(&answer[VALUES]).map(|value| value.as_str().unwrap_or_default().to_owned()).collect())
-    }
-
-    /// Returns the resolved project with the services of the enabled profiles, and the variables that have no value.
+    /// Returns the project with the services of the enabled profiles, and the variables that have no value.
     pub(super) async fn resolve(&self) -> Result<(Value, BTreeSet<String>)> {
-        let resolved = self.run(self.config(&self.main_paths(), &["config"])).await?;
+        let resolved = self.run(self.config(&self.scope, &self.main_files, &["config"])).await?;
         Ok((document::parse(&resolved.output)?, resolved.unset_variables))
     }
 
-    /// Returns the project with the services of all profiles, or null if it has no profiles.
+    /// Returns the project with the services of all profiles, or null if it has no profiles. Their
+    /// environments may be incomplete.
     pub(super) async fn resolve_all_profiles(&self) -> Result<Value> {
-        if !self.texts.values().any(|text| text.contains("profiles")) {
+        if self.inputs.is_complete() && !self.inputs.texts().any(|text| text.contains("profiles")) {
             return Ok(Value::Null);
         }
-        let config = self.config(&self.main_paths(), &["--profile=*", "config"]);
+
+        // Profiles may exclude each other, for example by using the same container name.
+        let command = ["--profile=*", "config", "--no-consistency"];
+        if let Ok(resolved) = self.run(self.config(&self.scope, &self.main_files, &command)).await {
+            return document::parse(&resolved.output);
+        }
+
+        // The files of a service may be missing or invalid as long as its profile is not enabled.
+        let reset = |name| format!("  {}: {{env_file: !reset [], label_file: !reset []}}\n", json!(name));
+        let resets: Vec<String> = self.inputs.services.iter().map(reset).collect();
+        let path = format!("{MIRROR}/without-files.yaml");
+        let mut files = self.main_files.clone();
+        files.push(path.clone());
+
+        let mut config = self.config(&self.scope, &files, &command);
+        config.files.insert(path, format!("services:\n{}", resets.concat()));
         document::parse(&self.run(config).await?.output)
     }
 
@@ -181,44 +124,120 @@ impl<'a, C: Compose> Resolver<'a, C> {
             files: files.into_iter().map(|(name, text)| (format!("{MIRROR}/{name}"), text)).collect(),
             directory: MIRROR.to_owned(),
             arguments: ["--file=project.json", "--file=override.yaml", "config"].map(str::to_owned).into(),
-            variables: BTreeMap::new(),
+            hidden_variables: Config::variables_without_value(escaped),
+            ..Config::default()
         };
         document::parse(&self.run(config).await?.output)
     }
 
-    fn main_paths(&self) -> Vec<String> {
-        self.main_files.iter().map(|path| self.mirror.to_mirror(path)).collect()
+    /// Returns the values of the variables from which secrets and configs take their contents.
+    pub(super) async fn contents(&self, names: &BTreeSet<String>) -> Result<BTreeMap<String, String>> {
+        let mut values = self.look_up(&self.scope, names).await?;
+
+        let missing = names.iter().filter(|name| !values.contains_key(*name)).cloned().collect();
+        for scope in &self.inputs.included_scopes {
+            for (name, value) in self.look_up(scope, &missing).await? {
+                ensure!(
+                    values.get(&name).is_none_or(|other| *other == value),
+                    "a secret or config needs {}, which differs between included projects: rename one",
+                    output::name(&name)
+                );
+                values.insert(name, value);
+            }
+        }
+
+        for name in names {
+            let shown = output::name(name);
+            ensure!(values.contains_key(name), "{shown} is not set, and a secret or config needs it");
+            ensure!(
+                !values[name].contains(char::REPLACEMENT_CHARACTER),
+                "{shown} is not UTF-8, so a secret or config would change: put its contents in a file"
+            );
+        }
+        Ok(values)
     }
 
-    fn config(&self, compose_files: &[String], command: &[&str]) -> Config {
-        let mut arguments: Vec<String> = compose_files.iter().map(|path| format!("--file={path}")).collect();
-        arguments
-            .extend(self.env_files.iter().map(|path| format!("--env-file={}", self.mirror.to_mirror(path))));
+    /// Returns a scope in which `env_files` supply the variables that `outer` lacks.
+    async fn nest(&self, outer: &Scope, env_files: Vec<String>) -> Result<Scope> {
+        if env_files.iter().all(|path| outer.env_files.contains(path)) {
+            return Ok(outer.clone());
+        }
+
+        let texts = env_files.iter().chain(&outer.env_files).filter_map(|path| self.inputs.text(path));
+        let mut names: BTreeSet<String> = texts.flat_map(references::words).map(str::to_owned).collect();
+        names.retain(|name| shell::is_used(name, &self.inputs));
+        // The project has a name only once its files are selected.
+        if self.main_files.is_empty() {
+            names.remove(PROJECT_NAME);
+        }
+
+        let inherited = self.look_up(outer, &names).await?;
+        Ok(Scope { inherited, env_files: [env_files, outer.env_files.clone()].concat() })
+    }
+
+    /// Returns the values of those of these variables that are set.
+    async fn look_up(&self, scope: &Scope, names: &BTreeSet<String>) -> Result<BTreeMap<String, String>> {
+        let queries = names.iter().flat_map(|name| [format!("${{{name}+set}}"), format!("${{{name}}}")]);
+        let answers = self.interpolate(scope, queries.collect()).await?;
+
+        let set = names.iter().zip(answers.as_chunks().0).filter(|(_, [state, _])| state == "set");
+        Ok(set.map(|(name, [_, value])| (name.clone(), value.clone())).collect())
+    }
+
+    /// Lets Compose replace the variables in these texts.
+    async fn interpolate(&self, scope: &Scope, texts: Vec<String>) -> Result<Vec<String>> {
+        if !texts.iter().any(|text| text.contains('$')) {
+            return Ok(texts);
+        }
+
+        let answer = document::parse(&self.run(self.query(scope, &texts)).await?.output)?;
+        let values: Vec<String> =
+            items(&answer[VALUES]).filter_map(Value::as_str).map(str::to_owned).collect();
+        ensure!(values.len() == texts.len(), "the output of `compose config` is incomplete");
+        Ok(values)
+    }
+
+    /// Returns a request for a project that consists of these texts.
+    fn query(&self, scope: &Scope, texts: &[String]) -> Config {
+        let mut query = json!({"services": {"query": {"image": "query"}}, VALUES: texts});
+        if self.main_files.is_empty() {
+            query["name"] = "query".into();
+        } else if let Some(name) = &self.inputs.project_name {
+            query["name"] = name.as_str().into();
+        }
+
+        let path = format!("{}/.weft-query.json", self.mirror.mirrored.display());
+        let mut config = self.config(scope, std::slice::from_ref(&path), &["config"]);
+        config.files.insert(path, query.to_string());
+        config
+    }
+
+    fn config(&self, scope: &Scope, compose_files: &[String], command: &[&str]) -> Config {
+        let directory = self.mirror.mirrored.to_string_lossy().into_owned();
+        let mut config = Config { directory, ..Config::default() };
+        self.inputs.add_to(&mut config);
+        self.shell.add_to(&mut config, scope, &self.inputs);
+
+        let arguments = &mut config.arguments;
+        arguments.extend(compose_files.iter().map(|path| format!("--file={path}")));
         arguments.extend(self.args.project_name.iter().map(|name| format!("--project-name={name}")));
         arguments.extend(self.args.profile.iter().map(|name| format!("--profile={name}")));
         arguments.extend(command.iter().map(ToString::to_string));
-
-        let words: BTreeSet<&str> = self.texts.values().flat_map(|text| references::words(text)).collect();
-        let variables =
-            env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-
-        Config {
-            files: self
-                .texts
-                .iter()
-                .map(|(path, text)| (self.mirror.to_mirror(path), text.clone()))
-                .collect(),
-            directory: self.mirror.mirrored.to_string_lossy().into_owned(),
-            arguments,
-            variables: variables.filter(|(name, _)| references::is_passed_on(name, &words)).collect(),
-        }
+        config
     }
 
     async fn run(&self, config: Config) -> Result<Resolved> {
         self.compose.run(config).await.map_err(|error| {
-            let (mirrored, local) =
-                (self.mirror.mirrored.to_string_lossy(), self.mirror.local.to_string_lossy());
-            anyhow!("{}", with_causes(&error).replace(&*mirrored, &local))
+            let mut message = with_causes(&error);
+            if let Some(cause) = self.inputs.cause_of(&message) {
+                return anyhow!("{cause}");
+            }
+
+            let mirrored = self.mirror.mirrored.ancestors().take_while(|path| path.starts_with(MIRROR));
+            for (mirrored, local) in mirrored.zip(self.mirror.local.ancestors()) {
+                message = message.replace(&*mirrored.to_string_lossy(), &local.to_string_lossy());
+            }
+            anyhow!("{message}")
         })
     }
 }

@@ -1,21 +1,27 @@
 //! Reads what a project means to Compose, which does not depend on what the hosts have of it.
 
+#[cfg(test)]
+mod tests;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
 };
 
 use anyhow::{Context as _, Result, ensure};
-use cli_common::{json::fields, output};
+use cli_common::{
+    json::{fields, items},
+    output,
+};
 use overlay_api::containers::Name;
 use serde_json::Value;
 
 use super::{
     document,
     paths::Mirror,
-    resolve::{Compose, Resolver},
+    resolve::{Compose, Resolver, Shell},
 };
-use crate::args::DeployArgs;
+use crate::{args::DeployArgs, protocol::MIRROR};
 
 /// A resolved and isolated project, whose paths are still those of the mirror.
 #[derive(Debug, Clone)]
@@ -43,48 +49,48 @@ impl Source {
         args: &DeployArgs,
         special_networks: &BTreeSet<String>,
     ) -> Result<Self> {
-        let resolver = Resolver::new(compose, args).await?;
+        Box::pin(Self::read_in(&Shell::current()?, compose, args, special_networks)).await
+    }
+
+    async fn read_in(
+        shell: &Shell,
+        compose: &impl Compose,
+        args: &DeployArgs,
+        special_networks: &BTreeSet<String>,
+    ) -> Result<Self> {
+        let resolver = Resolver::new(compose, args, shell).await?;
+        let mut warnings = resolver.check_host_files().await?;
         let (mut resolved, unset_variables) = resolver.resolve().await?;
         let name = project_name(&resolved)?;
         ensure!(
             fields(&resolved["services"]).next().is_some(),
             "the project has no services, or only such of profiles that --profile does not enable"
         );
+        check_ssh_keys(&resolved)?;
 
         let mut inactive = resolver.resolve_all_profiles().await?;
         if let Some(services) = inactive["services"].as_object_mut() {
-            services.retain(|service, _| resolved["services"].get(service).is_none());
+            services.retain(|service, settings| {
+                settings["profiles"].is_array() && resolved["services"].get(service).is_none()
+            });
         }
         document::remove_profiles(&mut resolved);
         document::replace_links(&mut resolved);
 
-        let escaped = document::escape(&resolved);
-        let (override_file, notes) = cli_compose::isolate(&escaped, special_networks)?;
+        let escaped = document::escape_for_resolver(&resolved);
+        let (override_file, mut notes) = cli_compose::isolate(&escaped, special_networks)?;
         let document = match override_file {
             Some(text) => resolver.merge(&escaped, text).await?,
             None => resolved,
         };
 
-        let names: Vec<String> = document::content_variables(&document).into_iter().collect();
-        let mut variables = BTreeMap::new();
-        if !names.is_empty() {
-            let queries: Vec<String> =
-                names.iter().map(|name| format!("${{{name}?a secret or config needs it}}")).collect();
-            variables.extend(names.into_iter().zip(resolver.interpolate(&queries).await?));
-        }
+        let variables = resolver.contents(&document::content_variables(&document)).await?;
+        warnings.extend(resolver.home_warning(&document).await?);
+        resolver.explain_pwd(&document, &mut notes, &mut warnings);
+        warnings.extend(resolver.encoding_warning(&document));
 
         let Resolver { mirror, roots, .. } = resolver;
-        Ok(Self {
-            name,
-            document,
-            inactive,
-            variables,
-            unset_variables,
-            notes,
-            warnings: Vec::new(),
-            mirror,
-            roots,
-        })
+        Ok(Self { name, document, inactive, variables, unset_variables, notes, warnings, mirror, roots })
     }
 
     /// Translates a path of the resolved project. Returns `None` if it belongs to the host.
@@ -112,7 +118,23 @@ impl Source {
 
 /// Returns only the name of the project that the arguments select.
 pub(crate) async fn name(compose: &impl Compose, args: &DeployArgs) -> Result<Name> {
-    project_name(&Resolver::new(compose, args).await?.resolve().await?.0)
+    let shell = Shell::current()?;
+    project_name(&Box::pin(Resolver::new(compose, args, &shell)).await?.resolve().await?.0)
+}
+
+/// Refuses a build that needs one of the operator's SSH keys, which never leave this machine.
+fn check_ssh_keys(document: &Value) -> Result<()> {
+    for (name, service) in fields(&document["services"]) {
+        for (_, path) in items(&service["build"]["ssh"]).filter_map(|key| key.as_str()?.split_once('=')) {
+            ensure!(
+                path.starts_with('/') && !path.starts_with(MIRROR),
+                "{}: the keys in build.ssh are not copied: use an absolute path for a key on the host, or a \
+                 build secret",
+                output::name(name)
+            );
+        }
+    }
+    Ok(())
 }
 
 fn project_name(document: &Value) -> Result<Name> {

@@ -2,17 +2,42 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cli_common::json::fields;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Config {
     /// The files' contents, by their paths below [`super::MIRROR`].
     pub files: BTreeMap<String, String>,
+    /// The contents of the files that are not UTF-8.
+    #[serde(default)]
+    pub binary_files: BTreeMap<String, Vec<u8>>,
+    /// The directories that must exist even if they have no file.
+    #[serde(default)]
+    pub directories: BTreeSet<String>,
     /// The working directory, below [`super::MIRROR`].
     pub directory: String,
     /// The arguments of `docker compose`.
     pub arguments: Vec<String>,
     pub variables: BTreeMap<String, String>,
+    /// The variables that Compose must not inherit from the host or from `sudo`.
+    #[serde(default)]
+    pub hidden_variables: BTreeSet<String>,
+    /// The paths on the host to check for [`Resolved::missing_files`].
+    #[serde(default)]
+    pub host_files: BTreeSet<String>,
+}
+
+impl Config {
+    /// Returns the variables that a resolved project leaves unset. Compose fills them in from its environment
+    /// whenever it reads that project again.
+    pub fn variables_without_value(document: &Value) -> BTreeSet<String> {
+        let services = fields(&document["services"]).map(|(_, service)| service);
+        let variables = services
+            .flat_map(|service| fields(&service["environment"]).chain(fields(&service["build"]["args"])));
+        variables.filter(|(_, value)| value.is_null()).map(|(name, _)| name.clone()).collect()
+    }
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -20,4 +45,13 @@ pub struct Resolved {
     pub output: String,
     /// The variables that Compose has replaced with an empty string.
     pub unset_variables: BTreeSet<String>,
+    /// Those of [`Config::host_files`] that do not exist.
+    #[serde(default)]
+    pub missing_files: BTreeSet<String>,
+}
+
+impl Resolved {
+    /// The comment that the agent puts before the output of Compose 2, which omits other defaults than later
+    /// versions do.
+    pub const COMPOSE_2: &str = "# Compose 2\n";
 }

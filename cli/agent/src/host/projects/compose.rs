@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    env,
     ffi::OsStr,
     fs::{self, Permissions},
     os::unix::fs::PermissionsExt as _,
@@ -21,16 +22,28 @@ pub(super) const MISSING: &str =
 const MIN_VERSION: [u32; 3] = [2, 24, 4];
 /// The number of lines of a program's output that an error message has. A failed build needs more than its last one.
 const ERROR_LINES: usize = 20;
+/// The variables with which a host's environment would change what Compose takes to be the project.
+const PROJECT_VARIABLES: [&str; 5] = [
+    "COMPOSE_DISABLE_ENV_FILE",
+    "COMPOSE_ENV_FILES",
+    "COMPOSE_PROFILES",
+    "COMPOSE_PROJECT_NAME",
+    "COMPOSE_REMOVE_ORPHANS",
+];
 
-/// The command line that starts the host's Compose.
+/// The host's Compose.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Compose(&'static [&'static str]);
+pub(super) struct Compose {
+    command_line: &'static [&'static str],
+    is_version_2: bool,
+}
 
 impl Compose {
     /// Finds the Docker plugin or the standalone program.
     pub(super) async fn find() -> Result<Self> {
         let mut outdated = None;
-        for compose in [Self(&["docker", "compose"]), Self(&["docker-compose"])] {
+        for command_line in [&["docker", "compose"][..], &["docker-compose"]] {
+            let compose = Self { command_line, is_version_2: false };
             let Ok(version) = output(compose.command().args(["version", "--short"])).await else { continue };
             let version = version.trim().trim_start_matches('v');
             let numbers = version
@@ -39,7 +52,7 @@ impl Compose {
 
             // A development build has no number.
             if !version.starts_with(|first: char| first.is_ascii_digit()) || numbers.ge(MIN_VERSION) {
-                return Ok(compose);
+                return Ok(Self { is_version_2: version.starts_with("2."), ..compose });
             }
             outdated = Some(version.to_owned());
         }
@@ -54,14 +67,31 @@ impl Compose {
     }
 
     fn command(self) -> Command {
-        let mut command = Command::new(self.0[0]);
-        command.args(&self.0[1..]).stdin(Stdio::null());
+        // The program is looked up here, because a project may hide `PATH`.
+        let name = self.command_line[0];
+        let search_path = env::var_os("PATH").unwrap_or_default();
+        let program =
+            env::split_paths(&search_path).map(|directory| directory.join(name)).find(|path| path.is_file());
+
+        let mut command = Command::new(program.unwrap_or_else(|| name.into()));
+        command.args(&self.command_line[1..]).stdin(Stdio::null());
+        hide_variables(&mut command, |name| PROJECT_VARIABLES.contains(&name));
         command
+    }
+
+    /// Adds what the reader of a resolved project must know about this version.
+    fn annotate(self, output: &str) -> String {
+        let header = if self.is_version_2 { Resolved::COMPOSE_2 } else { "" };
+        [header, output].concat()
     }
 
     /// Runs a subcommand on a saved definition.
     pub(super) async fn run(self, saved: &SavedDefinition, arguments: &[&str]) -> Result<()> {
+        let text = fs::read(&saved.file).with_context(|| saved.file.display().to_string())?;
+        let unset = Config::variables_without_value(&serde_json::from_slice(&text)?);
         let mut command = self.command();
+        hide_variables(&mut command, |name| unset.contains(name));
+
         // The project's other services are not in the definition.
         command.envs(&saved.variables).env("COMPOSE_IGNORE_ORPHANS", "true");
         output(command.arg("--file").arg(&saved.file).args(arguments)).await.map(drop)
@@ -84,18 +114,28 @@ impl Compose {
 
         let directory = locate(&config.directory)?;
         fs::create_dir_all(&directory)?;
-        for (path, text) in &config.files {
+        for path in &config.directories {
+            fs::create_dir_all(locate(path)?)?;
+        }
+        let texts = config.files.iter().map(|(path, text)| (path, text.as_bytes()));
+        for (path, bytes) in texts.chain(config.binary_files.iter().map(|(path, bytes)| (path, &bytes[..]))) {
             let path = locate(path)?;
             fs::create_dir_all(path.parent().unwrap_or(&directory))?;
-            fs::write(&path, text)?;
+            fs::write(&path, bytes)?;
         }
 
         let mut command = self.command();
         command.args(config.arguments.iter().map(|argument| argument.replace(MIRROR, &root)));
-        command.envs(&config.variables).env("PWD", &directory).current_dir(&directory);
+        hide_variables(&mut command, |name| config.hidden_variables.contains(name));
+        command.envs(config.variables.iter().map(|(name, value)| (name, value.replace(MIRROR, &root))));
+        command.env("PWD", &directory).current_dir(&directory);
+
+        let missing_files =
+            config.host_files.iter().filter(|path| !Path::new(path).exists()).cloned().collect();
         match finish(command.stdout(Stdio::piped())).await {
             Ok([output, warnings]) => Ok(Resolved {
-                output: output.replace(&root, MIRROR),
+                output: self.annotate(&output.replace(&root, MIRROR)),
+                missing_files,
                 unset_variables: unset_variables(&warnings),
             }),
             Err(error) => {
@@ -113,16 +153,39 @@ impl Compose {
         let directory = Path::new(label("project.working_dir"));
         ensure!(directory.is_dir(), "{} is gone", directory.display());
 
-        let mut command = self.command();
-        command.current_dir(directory).env("PWD", directory);
-        command.arg(format!("--project-name={}", label("project"))).arg("--project-directory").arg(directory);
-        for (option, name) in [("--file", "project.config_files"), ("--env-file", "project.environment_file")]
-        {
-            for path in paths(name) {
-                command.arg(option).arg(path);
+        let command = || {
+            let mut command = self.command();
+            hide_variables(&mut command, |name| name == "MAIL" || name.starts_with("SUDO_"));
+            command.current_dir(directory).env("PWD", directory);
+            command
+                .arg(format!("--project-name={}", label("project")))
+                .arg("--project-directory")
+                .arg(directory);
+            for (option, name) in
+                [("--file", "project.config_files"), ("--env-file", "project.environment_file")]
+            {
+                for path in paths(name) {
+                    command.arg(option).arg(path);
+                }
             }
+            command
+        };
+
+        let mut resolved = output(command().args(["--profile=*", "config"])).await;
+        if resolved.is_err() {
+            // A profile that is not in use may be invalid. Naming the service enables only its own profiles.
+            resolved = output(command().args(["config", "--", label("service")])).await;
         }
-        output(command.args(["--profile=*", "config"])).await
+        Ok(self.annotate(&resolved?))
+    }
+}
+
+/// Keeps a command from inheriting some of this process's environment variables.
+fn hide_variables(command: &mut Command, is_hidden: impl Fn(&str) -> bool) {
+    for (name, _) in env::vars_os() {
+        if name.to_str().is_some_and(&is_hidden) {
+            command.env_remove(name);
+        }
     }
 }
 
