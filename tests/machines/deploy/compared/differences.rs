@@ -194,7 +194,7 @@ impl Comparison<'_> {
                     | Source::Config(source)
                         if is_running =>
                     {
-                        mounts.push((source, false))
+                        mounts.push((source, false));
                     }
                     _ => {}
                 }

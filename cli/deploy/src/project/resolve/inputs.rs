@@ -332,8 +332,8 @@ mod tests {
         let shell = Shell { directory: PathBuf::new(), variables };
         shell.add_to(&mut config, &Scope::default(), &Inputs { files, ..Inputs::default() });
 
-        assert_eq!(Vec::from_iter(config.variables.keys()), ["COMPOSE_PROFILES", "TAG", "TOKEN"]);
-        assert_eq!(Vec::from_iter(config.files.values()), ["DOCKER_HOST=\"secret\"\n"]);
+        assert_eq!(config.variables.keys().collect::<Vec<_>>(), ["COMPOSE_PROFILES", "TAG", "TOKEN"]);
+        assert_eq!(config.files.values().collect::<Vec<_>>(), ["DOCKER_HOST=\"secret\"\n"]);
         assert!(config.hidden_variables.contains("MAIL"));
         assert!(!config.arguments.concat().contains("secret"));
     }
