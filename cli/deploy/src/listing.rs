@@ -218,8 +218,12 @@ impl Sides<'_> {
     }
 
     fn may_remove(&self, path: &Path) -> bool {
+        !self.is_hosts(path) && self.may_replace(path)
+    }
+
+    fn may_replace(&self, path: &Path) -> bool {
         let mut inside = self.base.range(path.to_owned()..).take_while(|(inner, _)| inner.starts_with(path));
-        inside.all(|(_, entry)| !entry.is_hosts) && self.is_removed_by_operator(path)
+        inside.all(|(inner, entry)| inner == path || !entry.is_hosts) && self.is_removed_by_operator(path)
     }
 
     /// Returns whether an entry has vanished from the very directory that it came from.
@@ -246,7 +250,7 @@ impl Sides<'_> {
             return Some(Conflict::NoBase);
         }
         if host.is_some() && !is_same(base, host)
-            || host == Some(&Content::Directory) && !self.may_remove(path)
+            || host == Some(&Content::Directory) && !self.may_replace(path)
         {
             return Some(Conflict::BothChanged);
         }

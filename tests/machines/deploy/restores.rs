@@ -21,6 +21,7 @@ services:
 volumes:
   data:
 "#;
+const RECORD: &str = "/coreos.com/network/names/+registry/+deployment/shop";
 const DEPLOY: &str = "cli deploy shop --yes --drain-wait 1ms";
 
 #[test]
@@ -33,6 +34,7 @@ fn failed_deployment_never_costs_a_write() -> Result<()> {
     new_image(site).context("a new image")?;
     failed_moves(site).context("failed moves")?;
     deleted_directory(site).context("a deleted directory")?;
+    lost_history(site).context("a lost history")?;
     failed_build(site).context("a failed build")
 }
 
@@ -77,8 +79,16 @@ fn failed_moves(site: &Site<'_>) -> Result<()> {
     site.on(0, "docker stop shop-db-1")?;
     site.follow(&site.expect(&to("web2"), 3, "on web2 is outdated")?)?;
 
+    // So does a start by hand, which no command sees.
+    site.on(0, "sleep 2; docker start shop-db-1; docker stop shop-db-1")?;
+    site.follow(&site.expect(&to("web2"), 3, "on web2 is outdated")?)?;
+
+    site.ok(&format!("cli kv get --print-value-only {RECORD} >record; test -s record"))?;
     site.expect(&format!("LAST='exit 1' {}", to("web2")), 1, "its current data is now on web2")?;
     write(site, "c", "abc")?;
+
+    // The store returns from a backup that is older than the move.
+    site.ok(&format!("cli kv put {RECORD} \"$(cat record)\""))?;
     site.expect("cli deploy --rollback shop --yes", 3, "its data is on web2")?;
     site.expect(&to("web1"), 3, "on web1 is outdated")?;
     site.expect(&format!("{DEPLOY} --skip web2"), 3, "its data is on web2, which is skipped")?;
@@ -92,6 +102,14 @@ fn deleted_directory(site: &Site<'_>) -> Result<()> {
     site.on(1, "rm -r /srv/weft/shop/data/volumes/log; docker restart shop-db-1")?;
     site.expect(&format!("DB=web2 {DEPLOY}"), 3, "volumes/log on web2 has been created anew")?;
     site.ok(&format!("export DB=web2; {DEPLOY} --accept-data db; {DEPLOY}")).map(drop)
+}
+
+fn lost_history(site: &Site<'_>) -> Result<()> {
+    for host in 0..HOSTS.len() {
+        site.on(host, "rm /srv/weft/shop/history.json")?;
+    }
+    site.expect(&format!("DB=web2 FIRST='exit 1' {DEPLOY}"), 1, "has exited with code 1")?;
+    site.expect(&format!("cli kv get {RECORD}"), 0, r#""last":{"replicas":{"web3":1}"#).map(drop)
 }
 
 fn failed_build(site: &Site<'_>) -> Result<()> {

@@ -39,6 +39,13 @@ pub(crate) struct Preview {
     pub(crate) problems: Problems,
 }
 
+#[derive(Default)]
+pub(crate) struct Applied {
+    pub(crate) has_changes: bool,
+    /// Notes on the changes that a restore would not undo.
+    pub(crate) lasting: Vec<String>,
+}
+
 impl Merges {
     /// Without the `project`, the hosts return to the copies that they have kept of an earlier release.
     pub(crate) fn new(release: &Release, project: Option<&Project>, world: &World) -> Result<Self> {
@@ -126,21 +133,20 @@ impl Merges {
     }
 
     /// Merges the files. A container may have written to them since the preview, so there can be further notes.
-    ///
-    /// Returns notes on the changes that a restore would not undo.
-    pub(crate) async fn apply(&self, session: &Session<'_>) -> Result<Vec<String>> {
-        let mut lasting = Vec::new();
+    pub(crate) async fn apply(&self, session: &Session<'_>) -> Result<Applied> {
+        let mut applied = Applied::default();
         for ((host, _), item) in &self.0 {
             let summary = item.request(session, host, false, None).await?;
             session.print_notes(&item.notes(host, &summary));
             if summary.has_changes() {
+                applied.has_changes = true;
                 session.screen.step(&format!("{host}: {} is updated", item.shown));
             }
             if summary.has_changes() && matches!(item.input, MergeInput::Attributes(_)) {
-                lasting.push(kept_attributes(&item.shown, host));
+                applied.lasting.push(kept_attributes(&item.shown, host));
             }
         }
-        Ok(lasting)
+        Ok(applied)
     }
 }
 

@@ -114,7 +114,7 @@ async fn deploy(mut session: Session<'_>, source: &Source, args: &DeployArgs) ->
     }
 
     let mut plan = planning::plan(project, &world, &options).map_err(Refusal)?;
-    let merges = Merges::new(&plan.release, Some(project), &world)?;
+    let mut merges = Merges::new(&plan.release, Some(project), &world)?;
     if !confirm(&session, &plan, &merges, &world, Some(project), args).await? {
         return Ok(Exit::Unchanged);
     }
@@ -125,6 +125,7 @@ async fn deploy(mut session: Session<'_>, source: &Source, args: &DeployArgs) ->
             options.fetched = images::fetch_missing(&session, project, &plan, &world, args.pull).await?;
             world = World { own_images: world.own_images.clone(), ..survey(&session, project, &data).await? };
             plan = planning::plan(project, &world, &options).map_err(Refusal)?;
+            merges = Merges::new(&plan.release, Some(project), &world)?;
             session.print_notes(&describe::notes(project, &plan, &world));
             Ok::<_, Refusal>(prepare::prepare(&session, project, &plan, &world).await?)
         };
@@ -228,7 +229,7 @@ async fn roll_out(
     let model = if args.rollback { Some(&plan.release) } else { session.history.current.as_ref() };
     let mut rollout = Rollout::new(&session, &plan.release, model, world, timing);
     let result = match merges.apply(&session).await {
-        Ok(lasting) => rollout.run(&plan.stages).await.inspect_err(|_| session.print_notes(&lasting)),
+        Ok(applied) => rollout.run(&plan.stages).await.inspect_err(|_| session.print_notes(&applied.lasting)),
         Err(error) => Err(error),
     };
     let Rollout { touched, completed, .. } = rollout;
@@ -272,10 +273,14 @@ async fn finish_without_steps(
     merges: &Merges,
     world: &World,
 ) -> Exit {
-    if let Err(error) = merges.apply(session).await {
-        session.screen.fail(&with_causes(&error));
-        return Exit::Failure;
-    }
+    let outcome = match merges.apply(session).await {
+        Ok(applied) if applied.has_changes => "is deployed",
+        Ok(_) => "is up to date",
+        Err(error) => {
+            session.screen.fail(&with_causes(&error));
+            return Exit::Failure;
+        }
+    };
 
     let is_current =
         session.history.current.as_ref().is_some_and(|current| {
@@ -290,7 +295,7 @@ async fn finish_without_steps(
         anyhow::Ok(())
     };
     match recorded.await {
-        Ok(()) => report(session, world, "is up to date"),
+        Ok(()) => report(session, world, outcome),
         Err(error) => not_recorded(session, &error),
     }
 }

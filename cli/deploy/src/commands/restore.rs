@@ -36,7 +36,14 @@ pub(super) async fn restore(session: &mut Session<'_>, failed: Failed<'_>, timin
     for name in
         failed.accepted.difference(failed.touched).filter(|name| plan.release.services.contains_key(*name))
     {
-        if !world.replicas(name).any(|(_, container)| container.is_running()) {
+        if world.replicas(name).any(|(_, container)| container.is_running()) {
+            continue;
+        }
+
+        let mut hosts = plan.release.services[name].replicas.keys();
+        if let Some(host) = hosts.find(|host| world.skipped.contains(*host)) {
+            session.screen.print(&format!("It is not known whether {name} runs on {host}."));
+        } else {
             session.screen.print(&format!("{name} is stopped, as it was before this command."));
         }
     }
@@ -88,7 +95,13 @@ async fn run(session: &Session<'_>, plan: &Restore, world: &World, timing: Timin
 
 /// Records what runs now. The deployment stays unfinished while a service is left, so a rollback can still undo it.
 async fn record(session: &mut Session<'_>, plan: &Restore, failed: Failed<'_>) -> Result<()> {
-    let world = session.survey(&BTreeSet::new(), &BTreeSet::new()).await?;
+    let mut world = session.survey(&BTreeSet::new(), &BTreeSet::new()).await?;
+    if world.current.is_none() {
+        // If the hosts have lost the history, only the store still knows the other services.
+        world.disabled =
+            world.record.services.keys().filter(|name| !failed.touched.contains(*name)).cloned().collect();
+    }
+
     let mut running = plan.release.clone();
     for name in plan.left.keys() {
         running

@@ -234,7 +234,7 @@ pub(crate) fn claim(name: &str, service: &Service, world: &World, ledger: &mut L
             record.current.insert(host.clone(), identity_on(state, key).or(detached));
         }
         if !record.writers.is_empty() || !record.outdated.is_empty() {
-            mark_outdated(key, record, world);
+            mark_outdated(key, record, world, |_| true);
         }
     }
 
@@ -247,10 +247,15 @@ fn add_writer(record: &mut DataRecord, service: &str, mount: &Mount) {
     record.writers.entry(service.to_owned()).or_default().insert(mount.target.clone());
 }
 
-/// Records that the copies on all other hosts are outdated.
-fn mark_outdated(key: &str, record: &mut DataRecord, world: &World) {
+/// Records that the copies on the selected hosts are outdated, unless they are the current ones.
+fn mark_outdated(
+    key: &str,
+    record: &mut DataRecord,
+    world: &World,
+    is_selected: impl Fn(&HostState) -> bool,
+) {
     let inode_on = |host: &String| world.hosts.get(host)?.inode(key);
-    for (host, state) in &world.hosts {
+    for (host, state) in world.hosts.iter().filter(|(_, state)| is_selected(state)) {
         // On a shared file system, several hosts see the same directory.
         let is_shared = record.current.keys().any(|home| inode_on(home) == inode_on(host));
         match state_on(state, key) {
@@ -274,14 +279,13 @@ pub(crate) fn observe(world: &World) -> Ledger {
     for (key, record) in &mut ledger.data {
         update_identities(key, record, world);
 
-        let mut homes = record.current.keys().filter_map(|host| world.hosts.get(host));
-        let is_writing = |container: &Container| {
-            !matches!(container.state, State::Created | State::Exited)
-                && record.writers.contains_key(&container.service)
-        };
-        if homes.any(|home| home.survey.containers.iter().any(is_writing)) {
-            mark_outdated(key, record, world);
-        }
+        let homes = record.current.keys().filter_map(|host| world.hosts.get(host));
+        let containers = homes.flat_map(|home| &home.survey.containers);
+        let writers: Vec<&Container> =
+            containers.filter(|container| record.writers.contains_key(&container.service)).collect();
+        mark_outdated(key, record, world, |other| {
+            writers.iter().any(|writer| has_run_since_copy(writer, key, other))
+        });
     }
 
     ledger.data.retain(|_, record| {
@@ -291,6 +295,17 @@ pub(crate) fn observe(world: &World) -> Ledger {
         record.current.iter().any(may_exist) || !record.outdated.is_empty()
     });
     ledger
+}
+
+/// Returns whether a writer of the current data is known to have run since another host got its copy.
+fn has_run_since_copy(writer: &Container, key: &str, other: &HostState) -> bool {
+    if !matches!(writer.state, State::Created | State::Exited) {
+        return true;
+    }
+
+    // No command has seen a writer that was started and stopped by hand. An uptime of 0 is unknown.
+    let age = other.survey.ages.get(key).copied().unwrap_or_default();
+    writer.uptime_ms > 0 && u128::from(writer.uptime_ms) < age.as_millis()
 }
 
 /// Converts the record of release 0.5.0, which has the hosts and the data of each service.

@@ -220,9 +220,7 @@ fn changes_kind(service: &Service, world: &World) -> bool {
     let mut files = service.followed.iter().filter(|followed| followed.is_file);
     files.any(|file| {
         let mut hosts = service.replicas.keys().filter_map(|host| world.hosts.get(host));
-        hosts.any(|host| {
-            host.survey.data.contains(&file.target.path) && !host.survey.files.contains(&file.target.path)
-        })
+        hosts.any(|host| host.survey.empty.contains(&file.target.path))
     })
 }
 

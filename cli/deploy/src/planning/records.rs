@@ -19,7 +19,7 @@ pub(crate) fn deployment(release: &Release, world: &World, generation: u64) -> D
     for (name, old) in world.record.services.iter().filter(|(name, _)| !release.services.contains_key(*name))
     {
         let mut kept = old.clone();
-        kept.replicas.retain(|host, _| world.skipped.contains(host));
+        kept.replicas.retain(|host, _| world.skipped.contains(host) || world.disabled.contains(name));
         let has_data = old.data.iter().any(|key| world.ledger.data.contains_key(key));
         if has_data || !kept.replicas.is_empty() {
             services.insert(name.clone(), kept);

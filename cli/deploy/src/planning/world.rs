@@ -26,7 +26,7 @@ pub(crate) struct World {
     pub(crate) is_from_0_5_0: bool,
     /// The single-instance services by their lower-case names, each with the host of its active instance.
     pub(crate) single: BTreeMap<String, Option<String>>,
-    /// The services of the profiles that are not enabled.
+    /// The services that the command leaves alone, such as those of the profiles that are not enabled.
     pub(crate) disabled: BTreeSet<String>,
     /// The images of the operator's Docker.
     pub(crate) own_images: BTreeMap<String, Image>,

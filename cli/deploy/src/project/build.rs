@@ -75,7 +75,7 @@ impl Inputs<'_> {
 
             match dockerfile.filter(|_| build.get("dockerfile_inline").is_none()) {
                 Some(inside) if inside.starts_with(&context) => {
-                    ignore.keep(&relative(&context, &inside).to_string_lossy())?;
+                    ignore.keep(relative(&context, &inside));
                 }
                 Some(outside) => {
                     build["dockerfile"] = self.copy(outside, Ignore::default())?.into();
@@ -127,7 +127,7 @@ fn read_ignore_file(context: &Path, dockerfile: Option<&Path>) -> Result<Ignore>
         Ignore::parse(&String::from_utf8_lossy(&fs::read(&path).with_context(shown)?)).with_context(shown)?;
     // The host's Docker needs the file too, so that it excludes the Dockerfile if the file says so.
     if path.starts_with(context) {
-        ignore.keep(&relative(context, &path).to_string_lossy())?;
+        ignore.keep(relative(context, &path));
     }
     Ok(ignore)
 }

@@ -11,7 +11,7 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 
 use self::pattern::Pattern;
 use super::paths::normalize;
@@ -41,11 +41,8 @@ impl Ignore {
     }
 
     /// Includes a file whatever the patterns say.
-    pub(super) fn keep(&mut self, path: &str) -> Result<()> {
-        let normal = normalize(Path::new(path));
-        ensure!(normal.is_relative(), "{path} is not relative to the build context");
-        self.kept.push(normal);
-        Ok(())
+    pub(super) fn keep(&mut self, path: PathBuf) {
+        self.kept.push(path);
     }
 
     fn add(&mut self, line: &str) -> Result<()> {

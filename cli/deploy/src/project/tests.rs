@@ -124,6 +124,28 @@ fn reader_finds_data_through_a_link_and_after_its_writer_is_gone() {
 }
 
 #[test]
+fn adopted_read_only_directory_is_data_unless_the_operator_has_its_contents() {
+    let existing = Existing { adopted: ["reports".into()].into(), ..Existing::default() };
+    for (contents, is_copied) in [("", false), ("text", true)] {
+        let checkout = Checkout::new(&[("reports/.gitkeep", contents)]);
+        let document = json!({"services": {"web": checkout.service("reports", false)}});
+
+        let project = checkout.load(document, json!({}), &existing);
+        assert_eq!(is_copy(resolve(&project, "web", Path::new(""))), is_copied);
+    }
+}
+
+#[test]
+fn missing_read_only_directory_is_empty_and_noted() {
+    let checkout = Checkout::new(&[]);
+    let document = json!({"services": {"web": checkout.service("missing", false)}});
+
+    let project = checkout.load(document, json!({}), &Existing::default());
+    let notes = Vec::from_iter(&project.services["web"].files.notes);
+    assert_eq!(notes, ["./missing does not exist on this machine, so it is an empty directory"]);
+}
+
+#[test]
 fn project_of_release_0_5_0_keeps_its_data_and_its_revision_until_a_mode_changes() {
     let host = tempfile::tempdir().unwrap();
     let archive = include_bytes!("../../../../tests/formats/0.5.0/host.tar");

@@ -259,6 +259,9 @@ pub struct Survey {
     pub links: BTreeMap<String, String>,
     /// The identities of the paths, and of the volumes that are plain directories.
     pub identities: BTreeMap<String, Identity>,
+    /// The time since the inode of each of those has changed. Unlike a time of day, it means the same on all hosts.
+    #[serde(default)]
+    pub ages: BTreeMap<String, Duration>,
     /// The hashes of the files that adopted containers can write to, except for large ones.
     pub hashes: BTreeMap<String, String>,
     pub copies: BTreeMap<String, CopyState>,

@@ -325,7 +325,11 @@ pub(super) fn is_valid(project: &Project) -> bool {
         if has_anonymous_volume && service.replicas > 1 {
             return false;
         }
-        if service.has(Feature::VolumesFrom) && project.services[FIRST_SERVICE].replicas != 1 {
+
+        // Docker looks for a lent tmpfs mount among its volumes, and fails.
+        let lender = &project.services[FIRST_SERVICE];
+        let lends_tmpfs = lender.mounts.values().any(|mount| mount.source == Source::Tmpfs);
+        if service.has(Feature::VolumesFrom) && (lender.replicas != 1 || lends_tmpfs) {
             return false;
         }
     }

@@ -141,6 +141,31 @@ fn operators_database_is_not_mixed_into_the_hosts() {
 }
 
 #[test]
+fn file_that_a_merge_has_left_incomplete_is_written_again() {
+    let host = Fixture::new(&["a"]);
+    write(&host.operator.join("a"), "new settings");
+    write(&host.live.join("a"), "new set");
+    let mut received = Received::load(&host.directory).unwrap();
+    received.entries.get_mut(&host.live.join("a")).unwrap().content = Content::Incomplete;
+    received.save(&host.directory).unwrap();
+
+    assert_eq!(host.merge(false).conflict, None);
+    assert_eq!(contents(&host.live), contents(&host.operator));
+}
+
+#[test]
+fn directory_for_a_missing_path_stays_until_the_operator_has_a_file_there() {
+    let host = Fixture::new(&["a"]);
+    host.unpack(&host.operator.join("new"), &host.live.join("new"), false);
+    host.merge(false);
+    assert!(host.live.join("new").is_dir());
+
+    write(&host.operator.join("new"), "text");
+    host.merge(false);
+    assert_eq!(contents(&host.live), contents(&host.operator));
+}
+
+#[test]
 fn link_of_a_container_is_not_followed() {
     for (link, target) in [("d", "outside"), ("d/a", "outside/a")] {
         let host = Fixture::new(&["d/a"]);

@@ -1,9 +1,13 @@
 //! Finds out which volumes, paths and copies this host has of the locked project, and which of them hold data.
 
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
+    os::unix::fs::MetadataExt as _,
     path::Path,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::Result;
@@ -56,6 +60,8 @@ pub(super) async fn run(
     images: BTreeSet<String>,
     mut wanted: BTreeSet<String>,
 ) -> Result<Survey> {
+    // All hosts begin their surveys together, but may take different times.
+    let began = SystemTime::now();
     let project = directory.project();
     let received = Received::load(directory)?;
     let volumes = docker.get::<Volumes>("volumes").await?.volumes.unwrap_or_default();
@@ -93,10 +99,10 @@ pub(super) async fn run(
         if volume.is_plain_directory()
             && let Ok(metadata) = fs::metadata(&volume.mountpoint)
         {
-            describe(&mut survey, &volume.name, Path::new(&volume.mountpoint), &metadata);
+            describe(&mut survey, &volume.name, Path::new(&volume.mountpoint), &metadata, began);
         }
     }
-    add_paths(&mut survey, &wanted, directory, &received);
+    add_paths(&mut survey, &wanted, directory, &received, began);
     Ok(survey)
 }
 
@@ -144,7 +150,13 @@ fn hash_adopted_files(survey: &mut Survey) {
     }
 }
 
-fn add_paths(survey: &mut Survey, wanted: &BTreeSet<String>, directory: &Directory, received: &Received) {
+fn add_paths(
+    survey: &mut Survey,
+    wanted: &BTreeSet<String>,
+    directory: &Directory,
+    received: &Received,
+    now: SystemTime,
+) {
     let is_known =
         |path: &Path| received.entries.contains_key(path) || wanted.contains(&*path.to_string_lossy());
 
@@ -152,7 +164,7 @@ fn add_paths(survey: &mut Survey, wanted: &BTreeSet<String>, directory: &Directo
         let path = Path::new(name);
         let Ok(metadata) = path.metadata() else { continue };
         survey.data.insert(name.clone());
-        describe(survey, name, path, &metadata);
+        describe(survey, name, path, &metadata, now);
         if !metadata.is_dir() {
             survey.files.insert(name.clone());
         }
@@ -174,7 +186,11 @@ fn add_paths(survey: &mut Survey, wanted: &BTreeSet<String>, directory: &Directo
     }
 }
 
-fn describe(survey: &mut Survey, name: &str, path: &Path, metadata: &fs::Metadata) {
+fn describe(survey: &mut Survey, name: &str, path: &Path, metadata: &fs::Metadata, now: SystemTime) {
+    let seconds = Duration::from_secs(metadata.ctime().try_into().unwrap_or_default());
+    let changed = UNIX_EPOCH + seconds + Duration::from_nanos(metadata.ctime_nsec().unsigned_abs());
+    survey.ages.insert(name.to_owned(), now.duration_since(changed).unwrap_or_default());
+
     survey.identities.insert(name.to_owned(), Identity::of(metadata));
     if fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none()) {
         survey.empty.insert(name.to_owned());

@@ -56,7 +56,11 @@ pub(super) fn unpack(
 
     let mut received = Received::load(directory)?;
     let mut listing = Tree::new(staged.clone()).outline(true);
+    // A directory that the operator never had cannot be one that the operator has removed.
+    let is_placeholder = provenance.origin.parent.is_none() && staged.is_dir() && listing.len() == 1;
     for (inner, entry) in &mut listing {
+        entry.is_hosts = is_placeholder;
+
         // The next merge supplies the origins of the other entries.
         entry.origin =
             if inner.as_os_str().is_empty() { provenance.origin.clone() } else { Origin::default() };

@@ -29,7 +29,7 @@ fn patterns_follow_dockers_rules() {
 #[test]
 fn only_directories_with_exceptions_or_kept_files_are_searched() {
     let mut ignore = Ignore::parse("**\n!logs/keep\n!s*/**/a").unwrap();
-    ignore.keep("[build]/Dockerfile").unwrap();
+    ignore.keep("[build]/Dockerfile".into());
     assert!(!ignore.excludes(Path::new("")));
     assert!(!ignore.excludes(Path::new("[build]/Dockerfile")));
 
