@@ -26,14 +26,8 @@ use std::{
     process::ExitCode,
 };
 
+use args::{Cli, Command, OverlayCommand, OverlayCommandArgs};
 use clap::{CommandFactory as _, FromArgMatches as _, Subcommand as _, error::ContextKind};
-use cli_install::cluster;
-use cli_install::kube;
-// Linking this crate clears the developer's environment variables, which would otherwise affect tests that
-// parse a command line.
-#[cfg(test)]
-use weft_test_support as _;
-
 use cli_agent::{
     cni_list, docker_opts, env_file, flannel_plugin, give_keys, host, network, watch_containers,
 };
@@ -49,8 +43,11 @@ use cli_etcdctl::{
     data::{backup, migrate, store},
     v2, v3,
 };
-
-use args::{Cli, Command, OverlayCommand, OverlayCommandArgs};
+use cli_install::{cluster, kube};
+// Linking this crate clears the developer's environment variables, which would otherwise affect tests that
+// parse a command line.
+#[cfg(test)]
+use weft_test_support as _;
 
 /// Runs the program with the process's arguments, and returns its exit code. `--version` prints `version`.
 ///
@@ -234,7 +231,7 @@ fn dispatch(
         Command::Cluster(args) => cluster::run(&args)?,
         Command::Project(command) => return cli_deploy::run(&command),
         Command::Kube(args) => return Ok(kube::run(&args)?.into()),
-        Command::Host(args) => host::run(&args)?,
+        Command::Host(args) => host::run(&args, &cluster::PackedPlanner)?,
         Command::WatchContainers(args) => match watch_containers::run(&args)? {},
         Command::DockerOpts(args) => docker_opts::run(&args)?,
         Command::Network(command) => network::run(&command, &mut out)?,

@@ -3,10 +3,12 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use std::collections::BTreeSet;
-use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use serde_json::Value;
 use weft_tests::command;
@@ -35,9 +37,9 @@ const CRATES: Levels = &[
     &["overlay-api", "overlay-datapath"],
     &["overlay-kube", "overlay-status", "overlay-wireguard"],
     &["cli-common"],
-    &["cli-compose", "cli-diagnose", "cli-etcdctl", "cli-install", "overlay"],
-    &["cli-deploy"],
-    &["cli-agent"],
+    &["cli-compose", "cli-diagnose", "cli-etcdctl", "cli-protocol", "overlay"],
+    &["cli-ssh"],
+    &["cli-agent", "cli-deploy", "cli-install"],
     &["cli", "store"],
     &["weft"],
 ];

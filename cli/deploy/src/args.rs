@@ -4,9 +4,8 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 use cli_common::{connect::duration, output::TextOrJson};
+use cli_protocol::projects::MAX_LOG_LINES;
 use overlay_api::containers::Name;
-
-use crate::protocol::MAX_LOG_LINES;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {

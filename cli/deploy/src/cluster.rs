@@ -15,16 +15,16 @@ use cli_common::{
     output::with_causes,
     section::english_list,
 };
-use cli_install::cluster::transport::ssh::{Login, LoginError, Ssh};
+use cli_protocol::{
+    Call,
+    projects::{AGENT, CHUNK, DockerFacts, Facts, RegistryChange, requests, requests::Request},
+};
+use cli_ssh::ssh::{Login, LoginError, Ssh};
 use futures_util::{StreamExt as _, stream};
 use overlay_api::services::Registry;
-use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 
-use crate::{
-    args::ClusterArgs,
-    protocol::{AGENT, CHUNK, ClusterState, DockerFacts, Facts, RegistryChange, Request},
-};
+use crate::args::ClusterArgs;
 
 /// The maximum number of concurrent logins. A jump host's sshd begins to refuse them at 10.
 const MAX_CONCURRENT_LOGINS: usize = 8;
@@ -61,17 +61,8 @@ impl Host {
     }
 
     /// Sends a request. Do not drop the future early, because the response would be mistaken for the next one.
-    pub(crate) async fn request<T: DeserializeOwned>(&self, request: Request) -> Result<T> {
-        self.request_with_payload(&request, &[]).await
-    }
-
-    async fn request_with_payload<T: DeserializeOwned>(
-        &self,
-        request: &Request,
-        payload: &[u8],
-    ) -> Result<T> {
-        let connection = &mut self.login.lock().await.connection;
-        connection.exchange(request, payload, request.timeout()).await.with_context(|| self.name().to_owned())
+    pub(crate) async fn request<C: Call<Protocol = Request>>(&self, call: C) -> Result<C::Response> {
+        self.login.lock().await.connection.request(call).await.with_context(|| self.name().to_owned())
     }
 
     /// Fills the host's transfer file from a local source.
@@ -92,7 +83,7 @@ impl Host {
     pub(crate) async fn upload_from(&self, source: &Self) -> Result<()> {
         let mut is_first = true;
         loop {
-            let size: u64 = source.request(Request::Download).await?;
+            let size = source.request(requests::Download).await?;
             if size == 0 {
                 return Ok(());
             }
@@ -104,7 +95,9 @@ impl Host {
     }
 
     async fn upload_chunk(&self, chunk: &[u8], is_first: bool) -> Result<()> {
-        self.request_with_payload(&Request::Upload { size: chunk.len() as u64, is_first }, chunk).await
+        let call = requests::Upload { size: chunk.len() as u64, is_first };
+        let connection = &mut self.login.lock().await.connection;
+        connection.request_with_payload(call, chunk).await.with_context(|| self.name().to_owned())
     }
 }
 
@@ -193,7 +186,7 @@ impl Cluster {
 
     /// Reads the registry through the first host that can, and returns the roster.
     pub(crate) async fn read_store(&mut self) -> Result<Option<Roster>> {
-        let state = match self.through_store_host::<ClusterState>(|| Request::ReadCluster).await {
+        let state = match self.through_store_host(requests::ReadCluster).await {
             Ok(state) => state,
             Err(error) => {
                 self.registry = Err(with_causes(&error));
@@ -210,13 +203,13 @@ impl Cluster {
     }
 
     pub(crate) async fn change_registry(&self, change: RegistryChange) -> Result<()> {
-        self.through_store_host(|| Request::ChangeRegistry(change.clone())).await
+        self.through_store_host(requests::ChangeRegistry(change)).await
     }
 
-    async fn through_store_host<T: DeserializeOwned>(&self, request: impl Fn() -> Request) -> Result<T> {
+    async fn through_store_host<C: Call<Protocol = Request> + Clone>(&self, call: C) -> Result<C::Response> {
         let mut result = Err(anyhow!("no host with a store member responds"));
         for host in self.hosts.iter().filter(|host| host.listed.is_store) {
-            result = host.request(request()).await;
+            result = host.request(call.clone()).await;
             if result.is_ok() {
                 break;
             }
@@ -248,8 +241,7 @@ impl Cluster {
 
 async fn connect(ssh: &Ssh, listed: &hosts::Host, fingerprints: &Fingerprints) -> Result<Host, LoginError> {
     let mut login = ssh.connect_to(&listed.ssh, AGENT).await?;
-    let request = Request::Describe;
-    let facts: Facts = login.connection.exchange(&request, &[], request.timeout()).await?;
+    let facts = login.connection.request(requests::Describe).await?;
 
     // The address may have passed to a machine of another cluster, which must not get the project's secrets.
     if facts.keys.is_empty() || fingerprints.is_other_cluster(&facts.keys) {

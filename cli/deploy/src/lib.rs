@@ -7,9 +7,8 @@
 //! | `planning` | Places the services, chooses their images, and orders the steps | Yes |
 //! | `project` | Reads the project's files on this machine | |
 //! | `cluster` | Connects to the hosts | |
-//! | [`protocol`] | Defines the requests to the agent, `cli_agent::host::projects`, and its responses | Yes |
-//! | [`listing`] | Merges the operator's changes into files that containers can write to | Yes |
-//! | [`release`] | Describes what a deployment has put on the hosts | Yes |
+//!
+//! [`cli_protocol::projects`] defines the requests to the agent on a host, and the types that both sides share.
 //!
 //! A command records no progress. It inspects the hosts on every run, so repeating an interrupted command does only
 //! the remaining work. `docs/dev/deployments.md` explains the design.
@@ -21,17 +20,8 @@ mod apply;
 mod args;
 mod cluster;
 mod commands;
-mod hash;
-pub mod image;
-pub mod listing;
 mod planning;
 mod project;
-pub mod protocol;
-pub mod release;
 mod session;
 
-pub use self::{
-    args::Command,
-    commands::run,
-    project::{holds_data, paths::join, tree, volume_data},
-};
+pub use self::{args::Command, commands::run};

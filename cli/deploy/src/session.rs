@@ -9,7 +9,12 @@ use cli_common::{
     hosts::KnownClusters,
     output::{OutputFormat, TextOrJson, with_causes},
 };
-use cli_install::cluster::{screen::Screen, transport::ssh::ssh_argument};
+use cli_protocol::projects::{
+    PROTOCOL, RegistryChange, Survey, project_dir,
+    release::{Data, History, Release, Service},
+    requests,
+};
+use cli_ssh::{screen::Screen, ssh::ssh_argument};
 use futures_util::future::join_all;
 use overlay_api::{
     containers::Name,
@@ -24,8 +29,6 @@ use crate::{
     args::ChangeArgs,
     cluster::{Cluster, Host},
     planning::{HostState, World, ledger, records},
-    protocol::{PROTOCOL, RegistryChange, Request, Survey, project_dir},
-    release::{Data, History, Release, Service},
 };
 
 /// The problems that have ended a command before it changed any container.
@@ -92,8 +95,7 @@ pub(crate) struct Session<'a> {
 impl<'a> Session<'a> {
     /// Locks the project on all hosts, and reads its history.
     pub(crate) async fn lock(mut cluster: Cluster, screen: &'a Screen, project: Name) -> Result<Self> {
-        let lock =
-            async |host: &Host| host.request::<History>(Request::Lock { project: project.clone() }).await;
+        let lock = async |host: &Host| host.request(requests::Lock { project: project.clone() }).await;
         let hosts: Vec<&Host> = cluster.docker_hosts().collect();
         let (first, others) =
             hosts.split_first().ok_or_else(|| anyhow!("no host of the cluster has Docker"))?;
@@ -175,8 +177,8 @@ impl<'a> Session<'a> {
         self.add_single_instances(&mut world);
 
         let hosts: Vec<&Host> = self.cluster.docker_hosts().collect();
-        let request = || Request::Survey { images: images.clone(), data: data.clone() };
-        let surveys = join_all(hosts.iter().map(|host| host.request::<Survey>(request()))).await;
+        let request = || requests::Survey { images: images.clone(), data: data.clone() };
+        let surveys = join_all(hosts.iter().map(|host| host.request(request()))).await;
 
         let mut errors = Vec::new();
         for (host, survey) in hosts.into_iter().zip(surveys) {
@@ -297,7 +299,7 @@ impl<'a> Session<'a> {
     pub(crate) async fn save_history(&mut self) -> Result<()> {
         self.history.generation += 1;
         self.history.ledger.clone_from(self.ledger.get_mut());
-        let save = async |host: &Host| host.request::<()>(Request::SaveHistory(self.history.clone())).await;
+        let save = async |host: &Host| host.request(requests::SaveHistory(self.history.clone())).await;
         let results = join_all(self.cluster.docker_hosts().map(save)).await;
         results.into_iter().reduce(Result::or).unwrap_or(Ok(()))
     }
@@ -361,13 +363,13 @@ impl<'a> Session<'a> {
 
     /// Deletes the inputs of builds. A host that does not respond does that when its connection ends, or at the next lock.
     pub(crate) async fn end_builds(&self) {
-        join_all(self.cluster.docker_hosts().map(|host| host.request::<()>(Request::EndBuilds))).await;
+        join_all(self.cluster.docker_hosts().map(|host| host.request(requests::EndBuilds))).await;
     }
 
     /// Ends all drains that this command has begun.
     pub(crate) async fn end_drains(&self) -> Result<()> {
         let results =
-            join_all(self.cluster.docker_hosts().map(|host| host.request::<()>(Request::EndDrains))).await;
+            join_all(self.cluster.docker_hosts().map(|host| host.request(requests::EndDrains))).await;
         results.into_iter().collect()
     }
 
@@ -385,7 +387,7 @@ impl<'a> Session<'a> {
         }
 
         let clean = async |host: &Host| {
-            host.request::<()>(Request::Clean { keep: keep.clone(), copies: copies.clone() }).await
+            host.request(requests::Clean { keep: keep.clone(), copies: copies.clone() }).await
         };
         for error in
             join_all(self.cluster.docker_hosts().map(clean)).await.into_iter().filter_map(Result::err)

@@ -24,7 +24,7 @@ use cli_common::{
     output::{print_stderr, with_causes, wrong_usage},
     runtime::with_runtime,
 };
-use cli_install::cluster::transport::ssh::Ssh;
+use cli_ssh::ssh::Ssh;
 
 use self::{race::Route, request::Request};
 

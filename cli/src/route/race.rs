@@ -14,7 +14,7 @@ use cli_common::{
     hosts::{self, Fingerprints, Host},
     output::with_causes,
 };
-use cli_install::cluster::transport::{
+use cli_ssh::{
     remote_cli::RemoteCli,
     ssh::{LoginError, Ssh},
 };

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use cli_install::cluster::protocol::files;
+use cli_protocol::cluster::files;
 
 /// The entries that a member creates in its data directory.
 const MEMBER_ENTRIES: [&str; 2] = ["member", "fixtures"];

@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use cli_common::output::with_causes;
-use cli_install::cluster::protocol::wire::{self, RestartOutcome};
+use cli_protocol::cluster::{wire, wire::RestartOutcome};
 use futures_util::future::join_all;
 use overlay_api::{
     config::DEFAULT_CONTAINER_LIST,

@@ -13,7 +13,7 @@ use cli_common::{
     replace::write_durably,
     run::{stdout, try_stdout},
 };
-use cli_install::cluster::protocol::{
+use cli_protocol::cluster::{
     files,
     wire::{BACKUP_TIMEOUT, PartialFailures, STEP_TIMEOUT},
 };

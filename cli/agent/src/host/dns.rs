@@ -9,16 +9,12 @@ use cli_common::{
     replace::replace,
     run::{SUBPROCESS_TIMEOUT, stdout, try_stdout},
 };
-use cli_install::cluster::{
-    planning::{
-        dns::{CONTAINER_LIST_UNIT, DNS_VARIABLE, DNS_VARIABLES, SERVICES, Scope, Work, warnings},
-        dockerd,
-        inspected::InspectedHost,
-    },
-    protocol::{
-        files, settings,
-        wire::{DnsFacts, Facts, Port},
-    },
+use cli_protocol::cluster::{
+    dockerd, files,
+    packed::DnsSetup,
+    settings,
+    settings::{CONTAINER_LIST_UNIT, DNS_VARIABLES, SERVICES},
+    wire::{DnsFacts, Port},
 };
 use overlay::exports::host::Netlink;
 use overlay_api::{config::DEFAULT_CONTAINER_LIST, runtimes::slices::PODMAN_BRIDGE};
@@ -131,20 +127,11 @@ pub(super) fn set_settings(text: Option<&str>) -> Result<()> {
 
 /// Sets up DNS and the network on a host that is installed from a `cli cluster pack` file, and so could not
 /// be inspected beforehand. overlayd and Docker read the settings when they start.
-pub(super) async fn set_up(facts: Facts) -> Result<()> {
-    let inspected = InspectedHost { facts, ..InspectedHost::default() };
-    warnings(&inspected).iter().for_each(output::print_stderr);
-    let work = Work::new(&inspected, Scope::Everywhere);
-    let variables: Vec<_> = work
-        .serve
-        .then(|| (DNS_VARIABLE, true.to_string()))
-        .into_iter()
-        .chain(inspected.cni_setting())
-        .collect();
-    let text = files::with_variables(inspected.facts.weft.file(files::OVERLAYD_ENV), "", &variables);
-    replace(Path::new(files::OVERLAYD_ENV), &text).context(files::OVERLAYD_ENV)?;
-    set_settings(work.settings.map(settings::Settings::render).as_deref())?;
-    for service in work.start {
+pub(super) async fn set_up(setup: DnsSetup) -> Result<()> {
+    setup.warnings.iter().for_each(output::print_stderr);
+    replace(Path::new(files::OVERLAYD_ENV), &setup.overlayd_env).context(files::OVERLAYD_ENV)?;
+    set_settings(setup.settings.map(settings::Settings::render).as_deref())?;
+    for service in setup.services {
         stdout(&["systemctl", "enable", "--now", service], 6 * SUBPROCESS_TIMEOUT).await.context(service)?;
     }
     Ok(())

@@ -13,12 +13,11 @@ use cli_common::{
     replace::replace,
     run::{stdout, try_stdout},
 };
-use cli_install::cluster::{
-    planning::dockerd::{self, COMMAND_DROP_IN, DROP_IN, Setup},
-    protocol::{
-        files, settings,
-        wire::{Docker, DockerOption, PartialFailures},
-    },
+use cli_protocol::cluster::{
+    dockerd,
+    dockerd::{COMMAND_DROP_IN, DROP_IN, Setup},
+    files, settings,
+    wire::{Docker, DockerOption, PartialFailures},
 };
 use overlay::exports::host::Netlink;
 use overlay_api::{

@@ -9,9 +9,9 @@ use cli_common::{
     replace::write_durably,
     run::{SUBPROCESS_TIMEOUT, output, stdout},
 };
-use cli_install::cluster::{
-    planning::ports,
-    protocol::wire::{AllowRule, Firewall, PartialFailures},
+use cli_protocol::cluster::{
+    ports,
+    wire::{AllowRule, Firewall, PartialFailures},
 };
 
 use super::system;

@@ -16,14 +16,12 @@ use std::{
 
 use anyhow::Result;
 use cli_common::run::{SUBPROCESS_TIMEOUT, output, try_stdout};
-use cli_install::cluster::{
-    planning::ports,
-    protocol::{
-        files::{self, INSPECTED, SAVED_LEASE, sha256},
-        packages::PackageManager,
-        settings,
-        wire::{Address, Facts, Firewall, Installed, Tunnel},
-    },
+use cli_protocol::cluster::{
+    files,
+    files::{INSPECTED, SAVED_LEASE, sha256},
+    packages::PackageManager,
+    ports, settings,
+    wire::{Address, Facts, Firewall, Installed, Tunnel},
 };
 use nix::sys::statvfs::statvfs;
 use overlay::exports::{
@@ -119,9 +117,9 @@ pub(super) async fn facts() -> Result<Facts> {
         // A full or failed disk must not prevent the commands that repair it.
         fsync_latency_us: fsync_latency_us(data_disk).unwrap_or_default(),
         networks: networks.collect(),
-        ports_in_use: ports::ALL
+        ports_in_use: ports::CLUSTER_PORTS
             .into_iter()
-            .chain(ports::METRICS)
+            .chain(ports::METRICS_PORTS)
             .filter_map(|port| Some((port, port_owner(port, &[])?)))
             .collect(),
         conflicting_services: active(&CONFLICTING_SERVICES).await,

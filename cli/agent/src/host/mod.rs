@@ -31,11 +31,16 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use cli_common::{exit::Exit, output::OutputFormat, runtime::with_runtime};
-use cli_install::cluster::{
-    host_key::signing_request,
-    protocol::wire::{BACKUP_TIMEOUT, LOCK, LOCKED, READY, Request, Response},
-    screen::Screen,
+use cli_common::{exit::Exit, runtime::with_runtime};
+use cli_protocol::{
+    Call as _,
+    cluster::{
+        host_key::signing_request,
+        packed::Planner,
+        requests::Request,
+        wire::{BACKUP_TIMEOUT, LOCK, LOCKED, OptionalLine, READY, Response, VerifiedFeatures},
+    },
+    decode,
 };
 use nix::{
     errno::Errno,
@@ -43,7 +48,7 @@ use nix::{
     unistd::geteuid,
 };
 use overlay::exports::host::Netlink;
-use serde::Serialize;
+use store_client::Printable;
 use tokio::{
     fs,
     io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
@@ -68,7 +73,7 @@ enum HostCommand {
         temporary: bool,
     },
     /// Serve the requests of `cli deploy`
-    #[command(name = cli_deploy::protocol::AGENT)]
+    #[command(name = cli_protocol::projects::AGENT)]
     Projects {
         /// Delete this binary, which was copied here for one command
         #[arg(long)]
@@ -84,11 +89,11 @@ enum HostCommand {
 }
 
 /// Runs the command.
-pub fn run(args: &HostArgs) -> Result<Exit> {
-    with_runtime(false, run_async(args))?
+pub fn run(args: &HostArgs, planner: &dyn Planner) -> Result<Exit> {
+    with_runtime(false, run_async(args, planner))?
 }
 
-async fn run_async(args: &HostArgs) -> Result<Exit> {
+async fn run_async(args: &HostArgs, planner: &dyn Planner) -> Result<Exit> {
     let temporary = match &args.command {
         HostCommand::Serve { temporary } | HostCommand::Projects { temporary } => *temporary,
         HostCommand::Unpack { .. } => true,
@@ -99,13 +104,13 @@ async fn run_async(args: &HostArgs) -> Result<Exit> {
     ensure!(geteuid().is_root(), "this command must run as root");
 
     match &args.command {
-        HostCommand::Serve { .. } => serve().await,
+        HostCommand::Serve { .. } => serve(planner).await,
         HostCommand::Projects { .. } => Box::pin(projects::serve()).await,
-        HostCommand::Unpack { file, offset } => unpack::unpack(file, *offset).await,
+        HostCommand::Unpack { file, offset } => unpack::unpack(file, *offset, planner).await,
     }
 }
 
-async fn serve() -> Result<Exit> {
+async fn serve(planner: &dyn Planner) -> Result<Exit> {
     let _lock = lock(Path::new(LOCK), LOCK_TIMEOUT).await.context(LOCK)?;
     let mut input = greet()?;
 
@@ -113,8 +118,8 @@ async fn serve() -> Result<Exit> {
     let mut listeners = port_probe::Listeners::default();
     let mut backup = store::Backup::default();
     while input.read_line(&mut line).await? > 0 {
-        let response = match serde_json::from_str(&line) {
-            Ok(request) => handle_request(request, &mut input, &mut listeners, &mut backup).await,
+        let response = match decode(&line) {
+            Ok(request) => handle_request(request, &mut input, &mut listeners, &mut backup, planner).await,
             Err(error) => Err(error.into()),
         };
         respond(response)?;
@@ -148,8 +153,8 @@ fn respond(result: Result<serde_json::Value>) -> Result<()> {
     Ok(out.flush()?)
 }
 
-fn json(value: impl Serialize) -> Result<serde_json::Value> {
-    Ok(serde_json::to_value(value)?)
+fn shown(path: Option<PathBuf>) -> OptionalLine {
+    OptionalLine(path.map(|path| path.display().to_string()))
 }
 
 async fn lock(path: &Path, timeout: Duration) -> Result<Flock<File>> {
@@ -185,57 +190,69 @@ async fn handle_request(
     input: &mut Input,
     listeners: &mut port_probe::Listeners,
     backup: &mut store::Backup,
+    planner: &dyn Planner,
 ) -> Result<serde_json::Value> {
     match request {
-        Request::Inspect => json(inspect::facts().await?),
-        Request::Write { path, mode, size } => {
+        Request::Inspect(call) => call.respond(inspect::facts().await?),
+        Request::Write(call) => {
             // Read the contents first, so that the next request is found even if the write fails.
-            let mut contents = vec![0; usize::try_from(size)?];
+            let mut contents = vec![0; usize::try_from(call.size)?];
             input.read_exact(&mut contents).await?;
-            json(prefix::write(&path, mode, &contents)?)
+            call.respond(prefix::write(&call.path, call.mode, &contents)?)
         }
-        Request::Delete { path } => json(system::remove(&path)?),
-        Request::CompleteInstallation { systemd, sums } => {
-            json(services::complete_installation(systemd, &sums).await?)
+        Request::Delete(call) => call.respond(system::remove(&call.path)?),
+        Request::CompleteInstallation(call) => {
+            call.respond(services::complete_installation(call.systemd, &call.sums).await?)
         }
-        Request::Restart { service, limit_s } => {
-            json(services::restart(service, limit_s.map(Duration::from_secs)).await?)
+        Request::Restart(call) => {
+            call.respond(services::restart(call.service, call.limit_s.map(Duration::from_secs)).await?)
         }
-        Request::StopOverlayd => json(services::stop_overlayd().await?),
-        Request::DisableMember => json(services::disable_member().await?),
-        Request::StartBackups => json(services::start_backups(BACKUP_TIMEOUT).await?),
-        Request::MoveDataAside => json(data::move_data_aside().await?),
-        Request::StageBackup { name, url, token, bump } => {
-            json(data::stage_backup(&name, &url, &token, bump).await?)
+        Request::StopOverlayd(call) => call.respond(services::stop_overlayd().await?),
+        Request::DisableMember(call) => call.respond(services::disable_member().await?),
+        Request::StartBackups(call) => {
+            call.respond(OptionalLine(services::start_backups(BACKUP_TIMEOUT).await?))
         }
-        Request::UseBackup => json(data::use_backup()?),
-        Request::TearDown => json(Box::pin(data::tear_down()).await?),
-        Request::Purge => json(Box::pin(purge::purge()).await?),
-        Request::Diagnose { endpoints, what } => json(store::diagnose(&endpoints, what).await?),
-        Request::KeepRevocations => json(unpack::keep_revocations()?),
-        Request::WaitForStore { endpoints } => json(store::wait(endpoints).await?),
-        Request::Key { path } => json(signing_request(&path).with_context(|| path.display().to_string())?),
-        Request::Answer { ports } => json(listeners.start(&ports).await),
-        Request::Reach { targets } => json(port_probe::probe(&targets).await),
-        Request::Tunnel => json(inspect::tunnel(&Netlink::open()?).await),
-        Request::ConfigureDocker { restart, settings } => {
-            json(docker::configure(restart, settings.as_deref()).await?)
+        Request::MoveDataAside(call) => call.respond(shown(data::move_data_aside().await?)),
+        Request::StageBackup(call) => {
+            call.respond(data::stage_backup(&call.name, &call.url, &call.token, call.bump).await?)
         }
-        Request::StartNames { services } => json(dns::start(&services).await?),
-        Request::SetUpNames => json(dns::set_up(inspect::facts().await?).await?),
-        Request::WithdrawNames => json(containers::withdraw_dns_records().await?),
-        Request::ReadStore { endpoints } => json(store::read(endpoints).await?),
-        Request::ChangeStore { endpoints, change } => json(store::change(endpoints, change).await?),
-        Request::SaveBackup { endpoints } => json(backup.save(endpoints).await?),
-        Request::KeepBackup { endpoints } => json(store::keep_backup(endpoints).await?),
-        Request::OpenBackup { path } => json(backup.open(path)?),
-        Request::ReadBackup => json(backup.next_chunk()?),
-        Request::OpenPorts { firewall, openings } => json(firewall::open(firewall, &openings).await?),
-        Request::ClosePorts => json(firewall::close(|_| true).await?),
-        Request::RemoveRules { rules } => json(firewall::close(|rule| rules.contains(rule)).await?),
-        Request::Tell { text } => {
-            Screen::new(OutputFormat::Simple).print(&text);
-            json(())
+        Request::UseBackup(call) => call.respond(data::use_backup()?),
+        Request::TearDown(call) => call.respond(Box::pin(data::tear_down()).await?),
+        Request::Purge(call) => call.respond(Box::pin(purge::purge()).await?),
+        Request::Diagnose(call) => call.respond(store::diagnose(&call.endpoints, call.what).await?),
+        Request::KeepRevocations(call) => call.respond(unpack::keep_revocations()?),
+        Request::WaitForStore(call) => call.respond(store::wait(call.endpoints.clone()).await?),
+        Request::Key(call) => {
+            call.respond(signing_request(&call.path).with_context(|| call.path.display().to_string())?)
+        }
+        Request::Answer(call) => call.respond(listeners.start(&call.ports).await),
+        Request::Reach(call) => call.respond(port_probe::probe(&call.targets).await),
+        Request::Tunnel(call) => call.respond(inspect::tunnel(&Netlink::open()?).await),
+        Request::ConfigureDocker(call) => {
+            call.respond(docker::configure(call.restart, call.settings.as_deref()).await?)
+        }
+        Request::StartNames(call) => call.respond(VerifiedFeatures(dns::start(&call.services).await?)),
+        Request::SetUpNames(call) => {
+            call.respond(dns::set_up(planner.plan_dns(inspect::facts().await?)).await?)
+        }
+        Request::WithdrawNames(call) => call.respond(containers::withdraw_dns_records().await?),
+        Request::ReadStore(call) => call.respond(store::read(call.endpoints.clone()).await?),
+        Request::ChangeStore(call) => {
+            call.respond(store::change(call.endpoints.clone(), call.change.clone()).await?)
+        }
+        Request::SaveBackup(call) => call.respond(backup.save(call.endpoints.clone()).await?),
+        Request::KeepBackup(call) => {
+            call.respond(shown(Some(store::keep_backup(call.endpoints.clone()).await?)))
+        }
+        Request::OpenBackup(call) => call.respond(backup.open(call.path.clone())?),
+        Request::ReadBackup(call) => call.respond(backup.next_chunk()?),
+        Request::OpenPorts(call) => call.respond(firewall::open(call.firewall, &call.openings).await?),
+        Request::ClosePorts(call) => call.respond(firewall::close(|_| true).await?),
+        Request::RemoveRules(call) => call.respond(firewall::close(|rule| call.rules.contains(rule)).await?),
+        Request::Tell(call) => {
+            // A closed pipe must not stop the installation.
+            let _ = writeln!(Printable::text(io::stdout()), "{}", call.text);
+            call.respond(())
         }
     }
 }

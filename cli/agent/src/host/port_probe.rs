@@ -8,9 +8,9 @@ use std::{
     time::Duration,
 };
 
-use cli_install::cluster::{
-    planning::ports,
-    protocol::wire::{Port, ProbeTarget, Reachability},
+use cli_protocol::cluster::{
+    ports,
+    wire::{Port, ProbeTarget, Reachability},
 };
 use futures_util::future::join_all;
 use nix::sys::socket::{
@@ -112,7 +112,8 @@ pub(super) async fn probe(targets: &[ProbeTarget]) -> Vec<Reachability> {
         match target.port {
             Port::Tcp(port) => match timeout(TCP_TIMEOUT, TcpStream::connect((target.address, port))).await {
                 Ok(Ok(stream)) => {
-                    let hangs = ports::ALL.contains(&target.port) && is_mtu_black_hole(stream).await;
+                    let hangs =
+                        ports::CLUSTER_PORTS.contains(&target.port) && is_mtu_black_hole(stream).await;
                     Reachability { arrives: true, hangs, ..lost }
                 }
                 _ => Reachability { captured_by: capturing_vpn(target.address).await, ..lost },

@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _, path::Path};
 
 use anyhow::{Context as _, Result};
 use cli_common::replace::write_durably;
-use cli_install::cluster::protocol::{files, prefix::Prefix};
+use cli_protocol::cluster::{files, prefix::Prefix};
 use nix::{
     errno::Errno,
     sys::statvfs::{FsFlags, statvfs},

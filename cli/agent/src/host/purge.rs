@@ -13,7 +13,7 @@ use cli_common::{
     replace::write_durably,
     run::{stdout, try_stdout},
 };
-use cli_install::cluster::protocol::{
+use cli_protocol::cluster::{
     files,
     wire::{PartialFailures, STEP_TIMEOUT},
 };
@@ -45,7 +45,7 @@ pub(super) async fn purge() -> Result<PartialFailures> {
     }
 
     // These directories stay if they hold files of the user, or of a deployed project.
-    for dir in [rotation::BACKUP_DIR, cli_deploy::protocol::ROOT, "/opt/weft/bin", "/opt/weft"] {
+    for dir in [rotation::BACKUP_DIR, cli_protocol::projects::ROOT, "/opt/weft/bin", "/opt/weft"] {
         if !eraser.mounted.contains(Path::new(dir)) {
             let _ = fs::remove_dir(dir);
         }

@@ -9,12 +9,11 @@ use cli_common::{
     replace::write_durably,
     run::{stdout, try_stdout},
 };
-use cli_install::cluster::{
-    planning::dns,
-    protocol::{
-        files::{self, BACKUP_TIMER},
-        wire::{STEP_TIMEOUT, Service},
-    },
+use cli_protocol::cluster::{
+    files,
+    files::BACKUP_TIMER,
+    settings::SERVICES,
+    wire::{STEP_TIMEOUT, Service},
 };
 
 use super::{
@@ -67,7 +66,7 @@ pub(super) async fn complete_installation(systemd: u32, sums: &[String]) -> Resu
         );
     }
     // These services run `cli`, and restarting them does not affect containers.
-    systemctl(&[&["try-restart"][..], &dns::SERVICES].concat()).await
+    systemctl(&[&["try-restart"][..], &SERVICES].concat()).await
 }
 
 /// Enables and restarts a service. If `timeout` is given, waits up to that long for the service to be ready.

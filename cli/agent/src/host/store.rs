@@ -19,7 +19,7 @@ use cli_common::{
     protection,
     run::{self, Output},
 };
-use cli_install::cluster::protocol::{
+use cli_protocol::cluster::{
     files,
     store_wire::{Enforcement, Member, StoreChange, StoreState},
     wire::{Diagnosis, OpenedBackup, STEP_TIMEOUT},

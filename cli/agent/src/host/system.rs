@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use cli_common::run::{SUBPROCESS_TIMEOUT, output, try_stdout};
-use cli_install::cluster::protocol::wire::Port;
+use cli_protocol::cluster::wire::Port;
 use overlay_datapath::kernel::socket_holder::{SocketHolder, of_inode};
 
 pub(super) fn read_trimmed(path: &str) -> String {

@@ -4,12 +4,8 @@
 use std::{io::SeekFrom, path::Path};
 
 use anyhow::{Context as _, Result};
-use cli_common::{exit::Exit, hosts, output::OutputFormat, replace::write_durably};
-use cli_install::cluster::{
-    planning::{checks, inspected::InspectedHost},
-    protocol::{files, wire::Request},
-    screen::Screen,
-};
+use cli_common::{exit::Exit, hosts, replace::write_durably};
+use cli_protocol::cluster::{files, packed::Planner};
 use tokio::{
     fs,
     io::{AsyncBufReadExt as _, AsyncSeekExt as _, BufReader},
@@ -19,7 +15,7 @@ use super::{handle_request, inspect::facts, port_probe::Listeners, store::Backup
 
 /// Reads `file` from `offset`, where a line describes the host and the requests follow. Changes nothing if a
 /// preflight check fails.
-pub(super) async fn unpack(file: &Path, offset: u64) -> Result<Exit> {
+pub(super) async fn unpack(file: &Path, offset: u64, planner: &dyn Planner) -> Result<Exit> {
     let mut file = fs::File::open(file).await.with_context(|| file.display().to_string())?;
     file.seek(SeekFrom::Start(offset)).await?;
     let mut input = BufReader::new(file);
@@ -27,13 +23,7 @@ pub(super) async fn unpack(file: &Path, offset: u64) -> Result<Exit> {
     input.read_line(&mut line).await?;
     let host = hosts::parse(&line).ok().and_then(|mut hosts| hosts.pop()).context("the file is damaged")?;
 
-    let inspected = InspectedHost { facts: facts().await?, ..InspectedHost::default() };
-    let mut findings = checks::hosts(&[(&host, &inspected)]);
-    findings.extend(checks::check_address(&host, &inspected));
-    let screen = Screen::new(OutputFormat::Simple);
-    screen.print_check_results(1, &findings);
-    if findings.iter().any(|finding| finding.is_problem) {
-        screen.print("Nothing was changed. Run the same command again when this is fixed.");
+    if !planner.check(&host, facts().await?) {
         return Ok(Exit::Unchanged);
     }
     let mut listeners = Listeners::default();
@@ -42,8 +32,8 @@ pub(super) async fn unpack(file: &Path, offset: u64) -> Result<Exit> {
         if input.read_line(&mut line).await? == 0 {
             return Ok(Exit::Success);
         }
-        let request: Request = serde_json::from_str(&line).context("the file is damaged")?;
-        handle_request(request, &mut input, &mut listeners, &mut Backup::default()).await?;
+        let request = cli_protocol::decode(&line).context("the file is damaged")?;
+        handle_request(request, &mut input, &mut listeners, &mut Backup::default(), planner).await?;
     }
 }
 

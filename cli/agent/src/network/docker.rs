@@ -15,7 +15,7 @@ use cli_common::{
     output::{name, print_stderr},
     replace::replace,
 };
-use cli_install::cluster::protocol::settings::Layout;
+use cli_protocol::cluster::settings::Layout;
 use nix::fcntl::{Flock, FlockArg};
 use overlay::exports::host::Backoff;
 use overlay_api::containers::{INTERNAL_MARKER, RESOLV_CONF, inspect::InspectedContainer};

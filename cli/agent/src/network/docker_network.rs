@@ -7,10 +7,12 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use anyhow::{Result, bail};
-use cli_install::cluster::protocol::settings::Layout;
-use overlay_api::containers::inspect::{Endpoint, InspectedContainer};
-use overlay_api::dns::ZONE;
-use overlay_api::runtimes::slices::{NAMED_BRIDGE, Slice};
+use cli_protocol::cluster::settings::Layout;
+use overlay_api::{
+    containers::inspect::{Endpoint, InspectedContainer},
+    dns::ZONE,
+    runtimes::slices::{NAMED_BRIDGE, Slice},
+};
 use overlay_types::{Subnet, number};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -315,7 +317,7 @@ impl Member {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use cli_install::cluster::protocol::settings::Settings;
+    use cli_protocol::cluster::settings::Settings;
 
     use super::*;
 

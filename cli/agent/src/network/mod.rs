@@ -30,11 +30,16 @@ use cli_common::{
     output::{TextOrJson, print_json, print_stderr, with_causes},
     runtime::with_runtime,
 };
-use cli_install::cluster::protocol::settings::{self, Layout, Settings};
+use cli_protocol::cluster::{
+    settings,
+    settings::{Layout, Settings},
+};
 use nix::unistd::geteuid;
 use overlay::exports::host::{Backoff, Netlink};
-use overlay_api::containers::{INTERNAL_MARKER, RESOLV_CONF};
-use overlay_api::runtimes::slices::Slice;
+use overlay_api::{
+    containers::{INTERNAL_MARKER, RESOLV_CONF},
+    runtimes::slices::Slice,
+};
 use overlay_types::Subnet;
 use serde_json::json;
 

@@ -12,7 +12,7 @@ use cli_common::{
     replace::replace,
     run::{SUBPROCESS_TIMEOUT, stdout, try_stdout},
 };
-use cli_install::cluster::protocol::settings::Layout;
+use cli_protocol::cluster::settings::Layout;
 use overlay::exports::host::Netlink;
 use overlay_api::runtimes::{
     Runtime,

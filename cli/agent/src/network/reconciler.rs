@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::Result;
 use cli_common::output::{print_stderr, with_causes};
-use cli_install::cluster::protocol::settings::Layout;
+use cli_protocol::cluster::settings::Layout;
 use overlay::exports::host::{Backoff, Netlink};
 use overlay_api::runtimes::slices::{DNS_BRIDGE, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
 

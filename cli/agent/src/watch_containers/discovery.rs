@@ -3,20 +3,24 @@
 //! The label prefixes come from overlayd's settings file, so that one setting controls both programs. Only
 //! root can write that file, so overlayd cannot ask for more labels than the administrator has named.
 
-use std::collections::BTreeMap;
-use std::fs;
-use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::ErrorKind,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use anyhow::{Context as _, Result};
 use cli_common::output::{print_stderr, with_causes};
-use cli_install::cluster::protocol::files;
+use cli_protocol::cluster::files;
 use nix::unistd::Group;
-use overlay_api::containers::discovery::{Metadata, Prefixes, VARIABLE, Version};
-use overlay_api::containers::file::Writer;
-use overlay_api::containers::{List, Text};
+use overlay_api::containers::{
+    List, Text,
+    discovery::{Metadata, Prefixes, VARIABLE, Version},
+    file::Writer,
+};
 use tokio::time::sleep;
 use weft_common::host::boot_id;
 

@@ -14,25 +14,31 @@ mod cni;
 mod discovery;
 mod engine;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use anyhow::{Context as _, Result};
 use clap::Args;
 use cli_common::{output::print_stderr, runtime::with_runtime};
-use cli_install::cluster::protocol::files::OVERLAYD_ENV;
+use cli_protocol::cluster::files::OVERLAYD_ENV;
 use nix::time::ClockId;
 use overlay_api::{
     config::DEFAULT_CONTAINER_LIST,
     containers::{Container, List, ListVersion, Name, Runtime, Text, discovery::Metadata, file::Writer},
 };
-use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
-use weft_common::host::boot_id;
-use weft_common::watchdog::{self, Progress};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+use weft_common::{
+    host::boot_id,
+    watchdog::{self, Progress},
+};
 
 use self::discovery::LabelSharing;
 use crate::{flannel_plugin, network, runtime_api::docker::SOCKET};

@@ -7,19 +7,21 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::{output::last_line, run::try_stdout};
+use cli_protocol::projects::{
+    image::{Image, find_origins},
+    requests,
+};
 use futures_util::future::join_all;
 use serde_json::Value;
 
 use super::uploads::upload_missing;
 use crate::{
     cluster::Host,
-    image::{Image, find_origins},
     planning::{
         Plan, World,
         images::{Fetch, Fetched, ImagePlan, holder},
     },
     project::{Draft, Project},
-    protocol::{Request, Survey},
     session::Session,
 };
 
@@ -82,7 +84,7 @@ async fn fetch(
         (Fetch::Build, Some(build)) => {
             session.screen.progress(&format!("{host_name}: building {shown}"));
             upload_missing(host, &build.uploads).await?;
-            host.request::<()>(Request::Build { definition: build.definition.clone(), pulls }).await?;
+            host.request(requests::Build { definition: build.definition.clone(), pulls }).await?;
             format!("{host_name} has built {shown}")
         }
         (Fetch::Copy, _) => {
@@ -92,7 +94,7 @@ async fn fetch(
         }
         (Fetch::Pull | Fetch::Build, _) => {
             session.screen.progress(&format!("{host_name}: pulling {shown}"));
-            host.request::<()>(Request::Pull {
+            host.request(requests::Pull {
                 image: draft.image.clone(),
                 platform: draft.wishes.platform.clone(),
             })
@@ -102,7 +104,7 @@ async fn fetch(
     };
 
     let images = [draft.image.clone()].into();
-    let mut survey: Survey = host.request(Request::Survey { images, data: BTreeSet::new() }).await?;
+    let mut survey = host.request(requests::Survey { images, data: BTreeSet::new() }).await?;
     let image =
         survey.images.remove(&draft.image).with_context(|| format!("{host_name} still lacks {shown}"))?;
     session.screen.step(&done);
@@ -123,7 +125,7 @@ async fn copy_own(host: &Host, name: &str) -> Result<()> {
     let saved = save.wait_with_output()?;
     uploaded?;
     ensure!(saved.status.success(), "docker save: {}", last_line(&String::from_utf8_lossy(&saved.stderr)));
-    host.request(Request::LoadImage).await
+    host.request(requests::LoadImage).await
 }
 
 /// Gives a host the service's image under its pinned tag.
@@ -137,9 +139,8 @@ pub(super) async fn pin(
     let tag = &plan.pinned.tag;
     let state = &world.hosts[host.name()];
     let image = plan.image.as_ref().context("its image is not known")?;
-    let tag_as = async |image: &str| {
-        host.request::<bool>(Request::Tag { image: image.to_owned(), tag: tag.clone() }).await
-    };
+    let tag_as =
+        async |image: &str| host.request(requests::Tag { image: image.to_owned(), tag: tag.clone() }).await;
 
     let same = state.survey.images.values().find(|other| other.fingerprint == image.fingerprint);
     if tag_as(tag).await? || tag_as(same.map_or(&image.id, |same| &same.id)).await? {
@@ -156,10 +157,10 @@ pub(super) async fn pin(
     let source = session.cluster.host(source_name)?;
     session.screen.progress(&format!("copying {} from {source_name} to {}", draft.shown_image, host.name()));
     // Only the pinned tag travels, so that the image's own name keeps its meaning for other projects.
-    source.request::<bool>(Request::Tag { image: id.to_owned(), tag: tag.clone() }).await?;
-    source.request::<()>(Request::SaveImage { image: tag.clone() }).await?;
+    source.request(requests::Tag { image: id.to_owned(), tag: tag.clone() }).await?;
+    source.request(requests::SaveImage { image: tag.clone() }).await?;
     host.upload_from(source).await?;
-    host.request::<()>(Request::LoadImage).await?;
+    host.request(requests::LoadImage).await?;
 
     session.screen.step(&format!("{} has {} from {source_name}", host.name(), draft.shown_image));
     Ok(())
@@ -179,6 +180,6 @@ async fn fetch_variant(session: &Session<'_>, host: &Host, draft: &Draft, image:
             host.name()
         );
     };
-    host.request::<()>(Request::Pull { image: digest.clone(), platform: None }).await?;
+    host.request(requests::Pull { image: digest.clone(), platform: None }).await?;
     Ok(digest.clone())
 }

@@ -1,4 +1,4 @@
-//! Lets the hosts [merge](crate::listing) the operator's changes into the files that containers can write to.
+//! Lets the hosts [merge](cli_protocol::projects::listing) the operator's changes into the files that containers can write to.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,14 +7,17 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use cli_common::section::{count, english_list};
+use cli_protocol::projects::{
+    LivePath, Merge, MergeInput,
+    listing::{Conflict, Summary},
+    release::{ADOPTED, Release},
+    requests,
+};
 
 use super::uploads::upload_missing;
 use crate::{
-    listing::{Conflict, Summary},
     planning::{Problems, World, describe::kept_attributes, ledger},
     project::{Project, Uploads},
-    protocol::{LivePath, Merge, MergeInput, Request},
-    release::{ADOPTED, Release},
     session::Session,
 };
 
@@ -160,11 +163,8 @@ impl Item {
     ) -> Result<Summary> {
         let mut base = None;
         if let Some(former) = &self.former_host {
-            base = session
-                .cluster
-                .host(former)?
-                .request(Request::Base { path: self.target.path.clone() })
-                .await?;
+            let request = requests::Base { path: self.target.path.clone() };
+            base = Some(session.cluster.host(former)?.request(request).await?);
         }
 
         let merge = Merge {
@@ -174,7 +174,7 @@ impl Item {
             link: link.cloned(),
             base,
         };
-        let summary = session.cluster.host(host)?.request(Request::Merge(merge)).await;
+        let summary = session.cluster.host(host)?.request(requests::Merge(merge)).await;
         summary.with_context(|| format!("cannot update {}", self.shown))
     }
 

@@ -5,6 +5,11 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
 use cli_common::output::with_causes;
+use cli_protocol::projects::{
+    Container, Definition,
+    release::{ADOPTED, Release},
+    requests,
+};
 
 use super::{
     images,
@@ -13,9 +18,8 @@ use super::{
 use crate::{
     cluster::Host,
     planning::{Plan, World, records, steps},
-    project::{self, Project, document},
-    protocol::{Container, Definition, Request},
-    release::{ADOPTED, Release},
+    project,
+    project::{Project, document},
     session::Session,
 };
 
@@ -37,7 +41,7 @@ pub(crate) async fn prepare(
 
             let revision = plan.release.services[name].revision.clone();
             let definition = plan.definitions[name].clone();
-            host.request::<()>(Request::Define { service: name.to_owned(), revision, definition }).await
+            host.request(requests::Define { service: name.to_owned(), revision, definition }).await
         };
         prepared.await.with_context(|| format!("cannot prepare {name}"))?;
     }
@@ -46,7 +50,7 @@ pub(crate) async fn prepare(
         // The links come first, because a seed must not take the place of an adopted directory.
         let host = session.cluster.host(name)?;
         for (path, target) in state.links.clone() {
-            host.request::<()>(Request::Link { path, target }).await?;
+            host.request(requests::Link { path, target }).await?;
         }
 
         let starting = starts.iter().filter(|(_, host)| host == name);
@@ -80,12 +84,12 @@ pub(crate) async fn save_adopted(session: &Session<'_>, adopted: &Release, world
 
 async fn save_definition(host: &Host, container: &Container) -> Result<()> {
     let name = &container.service;
-    let output: String = host.request(Request::ConfigOf { container: container.id.clone() }).await?;
+    let output = host.request(requests::ConfigOf { container: container.id.clone() }).await?;
     let resolved = document::parse(&output)?;
     resolved["services"].get(name).context("they no longer have this service")?;
 
     let tag = records::adopted_tag(container);
-    host.request::<bool>(Request::Tag { image: container.image_id.clone(), tag: tag.clone() }).await?;
+    host.request(requests::Tag { image: container.image_id.clone(), tag: tag.clone() }).await?;
 
     let mut document = document::extract(&resolved, name);
     document["services"][name]["image"] = tag.into();
@@ -95,5 +99,5 @@ async fn save_definition(host: &Host, container: &Container) -> Result<()> {
         ADOPTED,
         &container.image,
     );
-    host.request(Request::Define { service: name.clone(), revision: ADOPTED.to_owned(), definition }).await
+    host.request(requests::Define { service: name.clone(), revision: ADOPTED.to_owned(), definition }).await
 }

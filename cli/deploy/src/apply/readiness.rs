@@ -3,9 +3,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use cli_common::{output::last_line, section::english_list};
+use cli_protocol::projects::{Container, State};
 use overlay_api::containers::Health;
-
-use crate::protocol::{Container, State};
 
 /// How long a replica without a health check must keep running. Nothing else tells whether it is about to crash.
 const MIN_UPTIME: Duration = Duration::from_secs(5);

@@ -10,6 +10,7 @@ use std::{
 
 use anyhow::{Result, anyhow, bail};
 use cli_common::output::to_line;
+use cli_protocol::projects::{Container, Hold, Launch, RegistryChange, release::Release, requests};
 use futures_util::future::join_all;
 use overlay_api::containers::Health;
 use tokio::time::sleep;
@@ -21,8 +22,6 @@ use crate::{
         World, ledger,
         steps::{Action, Stage, Step},
     },
-    protocol::{Container, Hold, Launch, LogLine, RegistryChange, Request},
-    release::Release,
     session::Session,
 };
 
@@ -136,14 +135,14 @@ impl<'a> Rollout<'a> {
                 self.session.screen.progress(&format!("{}: starting {}", step.host, step.service));
 
                 let service = &self.release.services[&step.service];
-                let request = Request::Start {
+                let request = requests::Start {
                     service: step.service.clone(),
                     revision: service.revision.clone(),
                     launch: launch.clone(),
                     hold: *hold,
                     volumes: ledger::recorded_volumes(&step.service, service, &step.host, self.world),
                 };
-                let started: Vec<String> = host
+                let started = host
                     .request(request)
                     .await
                     .map_err(|error| error.context(format!("cannot start {}", step.service)))?;
@@ -155,7 +154,7 @@ impl<'a> Rollout<'a> {
                     self.drain(host, vec![container.clone()], name).await?;
                 }
                 self.session.screen.progress(&format!("{}: stopping {name}", step.host));
-                host.request::<()>(Request::Remove { container: container.clone() }).await?;
+                host.request(requests::Remove { container: container.clone() }).await?;
                 self.session.screen.step(&format!("{}: {name} is removed", step.host));
                 Ok(Vec::new())
             }
@@ -167,7 +166,7 @@ impl<'a> Rollout<'a> {
             return Ok(());
         }
         self.session.screen.progress(&format!("{}: draining {name}", host.name()));
-        host.request::<()>(Request::Drain { containers }).await?;
+        host.request(requests::Drain { containers }).await?;
         sleep(self.timing.drain_wait).await;
         Ok(())
     }
@@ -219,7 +218,7 @@ impl<'a> Rollout<'a> {
                 .await?;
         }
         if replica.is_held {
-            host.request::<()>(Request::Admit { container: container.id.clone() }).await?;
+            host.request(requests::Admit { container: container.id.clone() }).await?;
         }
 
         let state = if container.health == Health::Healthy { "healthy" } else { "running" };
@@ -248,7 +247,7 @@ impl<'a> Rollout<'a> {
 }
 
 async fn inspect(host: &Host, id: &str, service: &str) -> Result<Container> {
-    let Some(container) = host.request(Request::Inspect { container: id.to_owned() }).await? else {
+    let Some(container) = host.request(requests::Inspect { container: id.to_owned() }).await? else {
         bail!("{}: a replica of {service} has been removed by someone else", host.name());
     };
     Ok(container)
@@ -256,8 +255,8 @@ async fn inspect(host: &Host, id: &str, service: &str) -> Result<Container> {
 
 /// Returns the error for a replica that does not work, with the end of its log.
 async fn failure(host: &Host, container: &Container, why: &str) -> anyhow::Error {
-    let request = Request::Logs { container: container.id.clone(), since_ns: 0, tail: FAILURE_LOG_LINES };
-    let lines: Vec<LogLine> = host.request(request).await.unwrap_or_default();
+    let request = requests::Logs { container: container.id.clone(), since_ns: 0, tail: FAILURE_LOG_LINES };
+    let lines = host.request(request).await.unwrap_or_default();
 
     let mut text = format!("{}: {} {why}", host.name(), container.name);
     if !lines.is_empty() {

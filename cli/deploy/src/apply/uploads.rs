@@ -3,12 +3,12 @@
 use std::{collections::BTreeSet, path::Path};
 
 use anyhow::{Context as _, Result};
+use cli_protocol::projects::{Provenance, Survey, requests};
 
 use crate::{
     cluster::Host,
     planning::is_within,
     project::{Upload, Uploads},
-    protocol::{Provenance, Request, Survey},
 };
 
 /// Copies the files that the host does not have yet.
@@ -18,7 +18,7 @@ pub(super) async fn upload_missing(host: &Host, uploads: &Uploads) -> Result<()>
     }
 
     let data = uploads.keys().cloned().collect();
-    let survey: Survey = host.request(Request::Survey { images: BTreeSet::new(), data }).await?;
+    let survey = host.request(requests::Survey { images: BTreeSet::new(), data }).await?;
     for (path, upload) in uploads.iter().filter(|(path, _)| !survey.data.contains(*path)) {
         unpack(host, path, upload, false).await?;
     }
@@ -49,6 +49,6 @@ async fn unpack(host: &Host, path: &str, upload: &Upload, fills: bool) -> Result
     host.upload(upload.tree.archive()?).await?;
 
     let provenance = Provenance { shown: upload.shown.clone(), origin: upload.tree.origin() };
-    let request = Request::Unpack { path: path.to_owned(), provenance, fills };
+    let request = requests::Unpack { path: path.to_owned(), provenance, fills };
     host.request(request).await.with_context(|| upload.shown.clone())
 }

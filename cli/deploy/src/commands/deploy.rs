@@ -16,7 +16,8 @@ use cli_common::{
     output::with_causes,
     section::{count, english_list},
 };
-use cli_install::cluster::{screen::Screen, transport::ssh::Ssh};
+use cli_protocol::projects::{Config, Resolved, State, release::Release, requests};
+use cli_ssh::{screen::Screen, ssh::Ssh};
 use overlay_api::containers::{Health, Name};
 
 use super::restore::restore;
@@ -29,16 +30,16 @@ use crate::{
     },
     args::DeployArgs,
     cluster::{Cluster, Host},
-    planning::{self, Options, Plan, World, adoption, describe, records, restore::Failed, steps},
-    project::{self, Compose, Project, Source},
-    protocol::{Config, Request, Resolved, State},
-    release::Release,
+    planning,
+    planning::{Options, Plan, World, adoption, describe, records, restore::Failed, steps},
+    project,
+    project::{Compose, Project, Source},
     session::{Refusal, Session, require_whole_cluster},
 };
 
 impl Compose for Host {
     async fn run(&self, config: Config) -> Result<Resolved> {
-        self.request(Request::Config(config)).await
+        self.request(requests::Config(config)).await
     }
 }
 

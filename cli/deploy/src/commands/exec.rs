@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Result, bail};
 use cli_common::{output::print_stderr, section::english_list};
-use cli_install::cluster::transport::ssh::Ssh;
+use cli_ssh::ssh::Ssh;
 
 use super::replicas;
 use crate::{args::ExecArgs, cluster::Cluster};

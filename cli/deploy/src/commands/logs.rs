@@ -13,7 +13,8 @@ use cli_common::{
     exit::Exit,
     output::{print_stderr, with_causes},
 };
-use cli_install::cluster::transport::ssh::Ssh;
+use cli_protocol::projects::{Container, MAX_LOG_LINES, requests};
+use cli_ssh::ssh::Ssh;
 use futures_util::future::join_all;
 use store_client::Printable;
 use time::{OffsetDateTime, macros::format_description};
@@ -23,7 +24,6 @@ use super::replicas;
 use crate::{
     args::LogsArgs,
     cluster::{Cluster, Host},
-    protocol::{Container, LogLine, MAX_LOG_LINES, Request},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -72,8 +72,8 @@ impl Reader<'_> {
                 return Ok(Vec::new());
             };
             // Even `--tail 0` needs the last line, because its time is where the new lines begin.
-            let request = Request::Logs { container: container.id.clone(), since_ns, tail: limit.max(1) };
-            host.request::<Vec<LogLine>>(request).await
+            let request = requests::Logs { container: container.id.clone(), since_ns, tail: limit.max(1) };
+            host.request(request).await
         };
         let logs = join_all(replicas.iter().map(read)).await;
 

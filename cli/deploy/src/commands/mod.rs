@@ -12,7 +12,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use cli_common::runtime::with_runtime;
-use cli_install::cluster::transport::ssh::Ssh;
+use cli_ssh::ssh::Ssh;
 
 use crate::{args::Command, session};
 

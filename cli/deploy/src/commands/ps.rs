@@ -8,7 +8,8 @@ use cli_common::{
     highlight,
     output::{TextOrJson, print_json, print_stderr, text_table},
 };
-use cli_install::cluster::transport::ssh::Ssh;
+use cli_protocol::projects::{Container, State};
+use cli_ssh::ssh::Ssh;
 use overlay_api::{
     containers::{Health, Name},
     services::deployment::Deployment,
@@ -17,11 +18,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::replicas::{self, selects};
-use crate::{
-    args::PsArgs,
-    cluster::Cluster,
-    protocol::{Container, State},
-};
+use crate::{args::PsArgs, cluster::Cluster};
 
 const HEADING: [&str; 8] = ["SERVICE", "READY", "HOST", "CONTAINER", "STATE", "HEALTH", "IMAGE", "UPTIME"];
 

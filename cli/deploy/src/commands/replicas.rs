@@ -3,13 +3,11 @@
 use std::collections::BTreeMap;
 
 use cli_common::output::{print_stderr, with_causes};
+use cli_protocol::projects::{Container, requests};
 use futures_util::future::join_all;
 use overlay_api::{containers::Name, dns::known::project_of};
 
-use crate::{
-    cluster::{Cluster, Host},
-    protocol::{Container, Request},
-};
+use crate::cluster::{Cluster, Host};
 
 pub(super) struct Found<'a> {
     pub(super) replicas: Vec<(&'a Host, Container)>,
@@ -24,9 +22,8 @@ pub(super) fn selects(name: &Name, project: &str, service: &str) -> bool {
 
 pub(super) async fn find<'a>(cluster: &'a Cluster, name: Option<&Name>) -> Found<'a> {
     let project: Option<Name> = name.and_then(|name| project_of(name.as_str()).parse().ok());
-    let list = async |host: &'a Host| {
-        (host, host.request::<Vec<Container>>(Request::Containers { project: project.clone() }).await)
-    };
+    let list =
+        async |host: &'a Host| (host, host.request(requests::Containers { project: project.clone() }).await);
 
     let mut found = Found { replicas: Vec::new(), down: cluster.down.clone() };
     for (host, listed) in join_all(cluster.docker_hosts().map(list)).await {

@@ -4,17 +4,14 @@ use std::collections::BTreeSet;
 
 use anyhow::Result;
 use cli_common::{exit::Exit, output::with_causes};
-use cli_install::cluster::{screen::Screen, transport::ssh::Ssh};
+use cli_protocol::projects::release::History;
+use cli_ssh::{screen::Screen, ssh::Ssh};
 
 use crate::{
     apply::rollout::{Rollout, Timing},
     args::UndeployArgs,
     cluster::Cluster,
-    planning::{
-        Plan, World, describe,
-        steps::{self, Purpose},
-    },
-    release::History,
+    planning::{Plan, World, describe, steps, steps::Purpose},
     session::{Refusal, Session, require_whole_cluster},
 };
 

@@ -7,16 +7,14 @@ use std::{
 };
 
 use cli_common::section::english_list;
-
-use super::{HostState, World, groups::is_within, shell};
-use crate::{
-    project::{
-        Project,
-        paths::{join, normalize, relative},
-    },
-    protocol::{Container, ROOT, is_copy},
+use cli_protocol::projects::{
+    Container, ROOT, is_copy,
+    paths::{join, normalize},
     release::{ADOPTED, Data},
 };
+
+use super::{HostState, World, groups::is_within, shell};
+use crate::project::{Project, paths::relative};
 
 /// Returns the containers that were started by hand in a project directory of the host.
 pub(super) fn started_by_hand(host: &HostState) -> impl Iterator<Item = &Container> {

@@ -12,16 +12,16 @@
 use std::collections::BTreeSet;
 
 use cli_common::section::english_list;
+use cli_protocol::projects::{
+    Container, is_copy,
+    release::{ADOPTED, Data, Mount, Release, Service},
+};
 
 use super::{
     HostState, Problems, World,
     groups::{self, is_within},
     ledger::{self, Presence},
     shell,
-};
-use crate::{
-    protocol::{Container, is_copy},
-    release::{ADOPTED, Data, Mount, Release, Service},
 };
 
 /// Returns the hosts that have each part of a service's current data. They may have left the cluster.

@@ -3,6 +3,10 @@
 use std::{collections::BTreeSet, fmt::Write as _};
 
 use cli_common::section::{count, english_list};
+use cli_protocol::projects::{
+    Launch,
+    release::{ADOPTED, Service},
+};
 
 use super::{
     Plan, World, groups,
@@ -10,11 +14,7 @@ use super::{
     ledger,
     steps::{self, Action, Step},
 };
-use crate::{
-    project::{Project, paths},
-    protocol::Launch,
-    release::{ADOPTED, Service},
-};
+use crate::project::{Project, paths};
 
 /// Returns the lines of the plan. A rollback has no `project`.
 pub(crate) fn describe(plan: &Plan, world: &World, project: Option<&Project>) -> String {

@@ -2,14 +2,12 @@
 
 use std::path::Path;
 
+use cli_protocol::projects::{is_copy, release::Data};
+
 use super::{World, adoption::started_by_hand};
-use crate::{
-    project::{
-        Existing,
-        paths::{from_data_path, relative},
-    },
-    protocol::is_copy,
-    release::Data,
+use crate::project::{
+    Existing,
+    paths::{from_data_path, relative},
 };
 
 impl World {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::{
-    protocol::{Container, ROOT},
+use cli_protocol::projects::{
+    Container, ROOT,
     release::{Data, Mount, Service},
 };
 

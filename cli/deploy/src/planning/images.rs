@@ -13,12 +13,13 @@
 
 use std::collections::BTreeSet;
 
-use super::{Options, World};
-use crate::{
+use cli_protocol::projects::{
     image::{Image, pinned_tag},
-    project::Draft,
     release::{PinnedImage, Service},
 };
+
+use super::{Options, World};
+use crate::project::Draft;
 
 /// Stands for the fingerprint of an image that no host has yet.
 const UNKNOWN: &str = "unknown";

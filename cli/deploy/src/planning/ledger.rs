@@ -5,15 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cli_protocol::projects::{
+    Container, State, is_copy,
+    release::{ADOPTED, Data, Mount, Service},
+};
 use overlay_api::services::deployment::{DataRecord, Ledger};
 
 use super::{
     HostState, World,
     groups::{is_within, uses_data_of},
-};
-use crate::{
-    protocol::{Container, State, is_copy},
-    release::{ADOPTED, Data, Mount, Service},
 };
 
 /// Returns the name under which a service's data is recorded. A volume's name has no colon.

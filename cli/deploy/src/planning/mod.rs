@@ -35,6 +35,10 @@ mod world;
 use std::collections::{BTreeMap, BTreeSet};
 
 use cli_common::section::english_list;
+use cli_protocol::projects::{
+    Definition,
+    release::{Data, Exclusive, Mount, Release, Service},
+};
 
 pub(crate) use self::{
     groups::is_within,
@@ -44,11 +48,7 @@ use self::{
     images::{Fetched, ImagePlan},
     steps::{Purpose, Stage},
 };
-use crate::{
-    project::{Draft, Project},
-    protocol::Definition,
-    release::{Data, Exclusive, Mount, Release, Service},
-};
+use crate::project::{Draft, Project};
 
 /// The reasons why a deployment must not begin, each with its fix.
 pub(crate) type Problems = Vec<String>;

@@ -10,6 +10,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cli_protocol::projects::{
+    Container, Identity, Launch, State,
+    image::Image,
+    release::{Data, History, Release},
+};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, json};
 
@@ -18,12 +23,7 @@ use super::{
     restore::{self, Failed},
     steps::{Action, Stage, Step},
 };
-use crate::{
-    image::Image,
-    project::resolved_project,
-    protocol::{Container, Identity, Launch, State},
-    release::{Data, History, Release},
-};
+use crate::project::resolved_project;
 
 pub(super) const HOSTS: [&str; 3] = ["web1", "web2", "web3"];
 

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cli_protocol::projects::{
+    Container,
+    image::pinned_tag,
+    release::{ADOPTED, Data, Exclusive, PinnedImage, Release, Service},
+};
 use overlay_api::services::deployment::{DeployedService, Deployment};
 
 use super::World;
-use crate::{
-    image::pinned_tag,
-    protocol::Container,
-    release::{ADOPTED, Data, Exclusive, PinnedImage, Release, Service},
-};
 
 /// Returns the store's record for a release that now runs.
 pub(crate) fn deployment(release: &Release, world: &World, generation: u64) -> Deployment {

@@ -4,14 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cli_common::section::english_list;
+use cli_protocol::projects::{
+    Container,
+    release::{Mount, Release, Service},
+};
 
 use super::{
     World, groups, ledger,
     steps::{self, Purpose, Stage},
-};
-use crate::{
-    protocol::Container,
-    release::{Mount, Release, Service},
 };
 
 #[derive(Debug)]

@@ -1,9 +1,9 @@
 //! Writes the commands that a refusal asks the operator to run.
 
 use cli_common::output::shell_word;
+use cli_protocol::projects::Container;
 
 use super::HostState;
-use crate::protocol::Container;
 
 /// Formats commands as a block between two sentences of a refusal.
 pub(super) fn script(steps: &[String]) -> String {

@@ -6,11 +6,12 @@
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
-use super::{HostState, World, groups};
-use crate::{
-    protocol::{Container, Hold, Launch, State},
+use cli_protocol::projects::{
+    Container, Hold, Launch, State,
     release::{Data, Release, Service},
 };
+
+use super::{HostState, World, groups};
 
 /// Steps that begin together. The next stage begins when all their replicas are ready.
 pub(crate) type Stage = Vec<Step>;
@@ -133,8 +134,8 @@ struct Layer {
     surplus: Vec<Step>,
 }
 
-/// One service on one host.
-struct Site<'a> {
+/// The replicas of one service on one host.
+struct ReplicaGroup<'a> {
     name: &'a str,
     service: &'a Service,
     host: &'a str,
@@ -144,7 +145,7 @@ struct Site<'a> {
     outdated: Vec<&'a Container>,
 }
 
-impl Site<'_> {
+impl ReplicaGroup<'_> {
     fn step(&self, action: Action) -> Step {
         Step { host: self.host.to_owned(), service: self.name.to_owned(), action }
     }
@@ -182,14 +183,14 @@ impl<'a> Planner<'a> {
             }
 
             for (host, state) in &self.world.hosts {
-                let site = self.site(name, host, state, is_forced);
-                if !site.outdated.is_empty() && site.wanted > 0 {
+                let group = self.group(name, host, state, is_forced);
+                if !group.outdated.is_empty() && group.wanted > 0 {
                     self.replaced.insert(name);
                 }
                 if service.is_job {
-                    self.add_job(&site, is_forced, &mut layer);
+                    self.add_job(&group, is_forced, &mut layer);
                 } else {
-                    self.add_replicas(site, &mut layer);
+                    self.add_replicas(group, &mut layer);
                 }
             }
         }
@@ -215,7 +216,7 @@ impl<'a> Planner<'a> {
         recreate.contains(name) || restarting.any(|(needed, _)| self.replaced.contains(needed.as_str()))
     }
 
-    fn site(&self, name: &'a str, host: &'a str, state: &'a HostState, is_forced: bool) -> Site<'a> {
+    fn group(&self, name: &'a str, host: &'a str, state: &'a HostState, is_forced: bool) -> ReplicaGroup<'a> {
         let service = &self.release.services[name];
 
         // A namespace ends with the container that owns it.
@@ -233,116 +234,116 @@ impl<'a> Planner<'a> {
             Reverse((container.is_ready(), container.is_running(), container.uptime_ms))
         });
         let wanted = service.replicas.get(host).map_or(0, |wanted| *wanted as usize);
-        Site { name, service, host, wanted, current, outdated }
+        ReplicaGroup { name, service, host, wanted, current, outdated }
     }
 
     /// Returns whether a completed deployment has seen this revision work on this host.
-    fn is_proven(&self, site: &Site<'_>) -> bool {
-        let current = self.world.current_service(site.name);
+    fn is_proven(&self, group: &ReplicaGroup<'_>) -> bool {
+        let current = self.world.current_service(group.name);
         current.is_some_and(|current| {
-            current.revision == site.service.revision && current.replicas.contains_key(site.host)
+            current.revision == group.service.revision && current.replicas.contains_key(group.host)
         })
     }
 
-    fn add_job(&self, site: &Site<'_>, is_forced: bool, layer: &mut Layer) {
+    fn add_job(&self, group: &ReplicaGroup<'_>, is_forced: bool, layer: &mut Layer) {
         // Only a deployment runs a job: an old migration must not run against a newer schema.
         let is_deployment = matches!(self.purpose, Purpose::Deploy { .. });
-        let has_run = self.world.current_service(site.name).is_some_and(|current| {
-            let is_per_host = site.service.has_local_data();
-            current.revision == site.service.revision
-                && (!is_per_host || current.replicas.contains_key(site.host))
+        let has_run = self.world.current_service(group.name).is_some_and(|current| {
+            let is_per_host = group.service.has_local_data();
+            current.revision == group.service.revision
+                && (!is_per_host || current.replicas.contains_key(group.host))
         });
-        let is_due = is_deployment && site.wanted > 0 && (is_forced || !has_run);
+        let is_due = is_deployment && group.wanted > 0 && (is_forced || !has_run);
 
         let is_usable = |container: &&&Container| {
-            site.wanted > 0 && (container.has_completed() || container.is_running())
+            group.wanted > 0 && (container.has_completed() || container.is_running())
         };
         let kept: Vec<&Container> =
-            site.current.iter().filter(is_usable).take(site.wanted).copied().collect();
+            group.current.iter().filter(is_usable).take(group.wanted).copied().collect();
         for container in
-            site.current.iter().chain(&site.outdated).filter(|container| !kept.contains(container))
+            group.current.iter().chain(&group.outdated).filter(|container| !kept.contains(container))
         {
             // The container of a completed job is the proof that it need not run again.
-            if is_due || site.wanted == 0 || !container.has_completed() {
-                layer.clearing.push(remove(site.host, container, false));
+            if is_due || group.wanted == 0 || !container.has_completed() {
+                layer.clearing.push(remove(group.host, container, false));
             }
         }
 
         if is_due {
-            layer.together.extend(kept.iter().map(|container| site.wait_for(container)));
+            layer.together.extend(kept.iter().map(|container| group.wait_for(container)));
             if kept.is_empty() {
-                layer.together.push(site.start(Launch::Add(count(site.wanted)), Hold::None));
+                layer.together.push(group.start(Launch::Add(count(group.wanted)), Hold::None));
             }
         }
     }
 
-    fn add_replicas(&self, mut site: Site<'_>, layer: &mut Layer) {
-        let service = site.service;
+    fn add_replicas(&self, mut group: ReplicaGroup<'_>, layer: &mut Layer) {
+        let service = group.service;
         let stops_first = service.exclusive.is_some();
-        let running = self.world.replicas(site.name).filter(|(_, container)| container.is_running()).count();
+        let running = self.world.replicas(group.name).filter(|(_, container)| container.is_running()).count();
         // Draining and holding make sense only if another replica can take the traffic.
         let has_others = !stops_first || service.total_replicas() > 1;
         let hold =
             |hold: Hold| if running > 0 && has_others && service.is_in_overlay { hold } else { Hold::None };
         let drains = has_others && service.is_in_overlay && service.total_replicas() > 0;
 
-        let surplus = site.current.split_off(site.wanted.min(site.current.len()));
-        if site.wanted == 0 && service.written_data().next().is_some() {
+        let surplus = group.current.split_off(group.wanted.min(group.current.len()));
+        if group.wanted == 0 && service.written_data().next().is_some() {
             // The old instance must not accept writes once the new one runs on another host.
             layer.clearing.extend(
-                surplus.iter().chain(&site.outdated).map(|container| remove(site.host, container, drains)),
+                surplus.iter().chain(&group.outdated).map(|container| remove(group.host, container, drains)),
             );
             return;
         }
         for container in surplus {
             // Compose would start a stopped container together with the new ones.
             let steps = if container.is_running() { &mut layer.surplus } else { &mut layer.clearing };
-            steps.push(remove(site.host, container, drains));
+            steps.push(remove(group.host, container, drains));
         }
 
         let has_anonymous_volume = service.written_data().any(|data| *data == Data::Anonymous);
-        let has_only_outdated = site.current.is_empty() && !site.outdated.is_empty();
-        if stops_first && has_only_outdated && (site.wanted == 1 || has_anonymous_volume) {
-            Self::recreate(site, hold(Hold::Keep), layer);
+        let has_only_outdated = group.current.is_empty() && !group.outdated.is_empty();
+        if stops_first && has_only_outdated && (group.wanted == 1 || has_anonymous_volume) {
+            Self::recreate(group, hold(Hold::Keep), layer);
             return;
         }
 
         let (mut serving, stopped): (Vec<&Container>, Vec<&Container>) =
-            site.outdated.iter().partition(|container| container.is_running());
-        layer.clearing.extend(stopped.iter().map(|container| remove(site.host, container, false)));
-        self.revive(&site, hold(Hold::Keep), layer);
+            group.outdated.iter().partition(|container| container.is_running());
+        layer.clearing.extend(stopped.iter().map(|container| remove(group.host, container, false)));
+        self.revive(&group, hold(Hold::Keep), layer);
 
-        let missing = site.wanted - site.current.len();
+        let missing = group.wanted - group.current.len();
         let additions = missing.saturating_sub(serving.len());
         if additions > 0 {
             // An interruption must not stop a database that is initializing.
             let fate = if stops_first && service.has_local_data() { Hold::Keep } else { Hold::Discard };
-            layer.together.push(site.start(Launch::Add(count(additions)), hold(fate)));
+            layer.together.push(group.start(Launch::Add(count(additions)), hold(fate)));
         }
 
         // The replicas that are not ready go first, so that the others keep serving for as long as possible.
         serving.sort_by_key(|container| container.is_ready());
         for (index, old) in serving.iter().enumerate() {
-            let removal = remove(site.host, old, drains);
+            let removal = remove(group.host, old, drains);
             if index >= missing {
                 layer.surplus.push(removal);
             } else if stops_first {
-                layer.one_by_one.extend([removal, site.start(Launch::Add(1), hold(Hold::Keep))]);
+                layer.one_by_one.extend([removal, group.start(Launch::Add(1), hold(Hold::Keep))]);
             } else {
-                layer.one_by_one.extend([site.start(Launch::Add(1), hold(Hold::Discard)), removal]);
+                layer.one_by_one.extend([group.start(Launch::Add(1), hold(Hold::Discard)), removal]);
             }
         }
     }
 
     /// Lets Compose replace the host's replicas, which preserves their numbers and their anonymous volumes.
-    fn recreate(mut site: Site<'_>, hold: Hold, layer: &mut Layer) {
-        site.outdated.sort_by_key(|container| Reverse((container.is_running(), container.uptime_ms)));
-        let surplus = site.outdated.split_off(site.wanted.min(site.outdated.len()));
+    fn recreate(mut group: ReplicaGroup<'_>, hold: Hold, layer: &mut Layer) {
+        group.outdated.sort_by_key(|container| Reverse((container.is_running(), container.uptime_ms)));
+        let surplus = group.outdated.split_off(group.wanted.min(group.outdated.len()));
         layer
             .clearing
-            .extend(surplus.iter().map(|container| remove(site.host, container, hold != Hold::None)));
+            .extend(surplus.iter().map(|container| remove(group.host, container, hold != Hold::None)));
 
-        let serving: Vec<String> = site
+        let serving: Vec<String> = group
             .outdated
             .iter()
             .filter(|container| container.is_running())
@@ -350,18 +351,18 @@ impl<'a> Planner<'a> {
             .collect();
         let steps = if serving.is_empty() { &mut layer.together } else { &mut layer.one_by_one };
         let drains = if hold == Hold::None { Vec::new() } else { serving };
-        steps.push(site.step(Action::Start { launch: Launch::Recreate(count(site.wanted)), hold, drains }));
+        steps.push(group.step(Action::Start { launch: Launch::Recreate(count(group.wanted)), hold, drains }));
     }
 
     /// Starts the current replicas that have stopped, and checks those that an interrupted command has left.
-    fn revive(&self, site: &Site<'_>, hold: Hold, layer: &mut Layer) {
-        let is_proven = self.is_proven(site);
-        for container in &site.current {
-            let may_have_completed = !is_proven && site.service.may_be_job && container.has_completed();
+    fn revive(&self, group: &ReplicaGroup<'_>, hold: Hold, layer: &mut Layer) {
+        let is_proven = self.is_proven(group);
+        for container in &group.current {
+            let may_have_completed = !is_proven && group.service.may_be_job && container.has_completed();
             if matches!(container.state, State::Created | State::Exited) && !may_have_completed {
-                layer.together.push(site.start(Launch::Resume(container.id.clone()), hold));
+                layer.together.push(group.start(Launch::Resume(container.id.clone()), hold));
             } else if !is_proven && !matches!(self.purpose, Purpose::Restore { .. }) {
-                layer.together.push(site.wait_for(container));
+                layer.together.push(group.wait_for(container));
             }
         }
     }

@@ -1,5 +1,10 @@
 //! Tests the planner's decisions about hosts, data and images. The seeded `model` tests the order of its steps.
 
+use cli_protocol::projects::{
+    Container, State,
+    image::Image,
+    release::{ADOPTED, Data, Mount, Release},
+};
 use serde_json::{Value, json};
 
 use super::{
@@ -10,12 +15,7 @@ use super::{
     plan, records,
     restore::{self, Failed},
 };
-use crate::{
-    image::Image,
-    project::resolved_project,
-    protocol::{Container, State},
-    release::{ADOPTED, Data, Mount, Release},
-};
+use crate::project::resolved_project;
 
 fn on(host: &str) -> Options {
     Options { hosts: [host.to_owned()].into(), ..Options::default() }

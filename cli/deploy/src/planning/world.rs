@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cli_protocol::projects::{
+    Container, Survey,
+    image::Image,
+    release::{Data, Release, Service},
+};
 use overlay_api::services::deployment::{Deployment, Ledger};
 
 use super::groups::is_within;
-use crate::{
-    image::Image,
-    protocol::{Container, Survey},
-    release::{Data, Release, Service},
-};
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct World {

@@ -8,21 +8,18 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
+use cli_protocol::projects::{
+    ARCHIVE_ENTRY, BUILDS, Definition, FILES, hash, ignore::Ignore, image::pinned_tag, paths::normalize,
+    project_dir, tree::Tree,
+};
 use serde_json::{Value, json};
 
 use super::{
     copies::{Upload, Uploads},
     document,
     files::section,
-    ignore::Ignore,
-    paths::{normalize, relative},
+    paths::relative,
     source::Source,
-    tree::Tree,
-};
-use crate::{
-    hash,
-    image::pinned_tag,
-    protocol::{ARCHIVE_ENTRY, BUILDS, Definition, FILES, project_dir},
 };
 
 #[derive(Debug, Clone)]

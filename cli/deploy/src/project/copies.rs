@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use cli_common::json::{fields, items};
+use cli_protocol::projects::{ARCHIVE_ENTRY, FILES, project_dir, tree::Tree};
 
-use super::{existing::Existing, source::Source, tree::Tree};
-use crate::protocol::{ARCHIVE_ENTRY, FILES, project_dir};
+use super::{existing::Existing, source::Source};
 
 /// A file or directory to be copied to a host.
 #[derive(Debug, Clone)]

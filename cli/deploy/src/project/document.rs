@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context as _, Result};
 use cli_common::json::{fields, items};
 use cli_compose::parse_documents;
+use cli_protocol::projects::Resolved;
 use serde_json::{Map, Value, json};
 
 pub(crate) use self::versions::remove_marks;
-use crate::protocol::Resolved;
 
 /// The top-level sections that a service refers to by name.
 const SECTIONS: [&str; 4] = ["networks", "volumes", "secrets", "configs"];

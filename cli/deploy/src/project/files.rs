@@ -5,7 +5,7 @@
 //! | A path that has nothing to do with [data](super::layout) | A copy whose path contains its hash |
 //! | A directory that contains data | Such a copy, with the data mounted into it |
 //! | A writable directory | The data, which is *seeded* once with the operator's files |
-//! | Another path inside data | The data, which *follows* the operator's files through a [merge](crate::listing) |
+//! | Another path inside data | The data, which *follows* the operator's files through a [merge](cli_protocol::projects::listing) |
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,19 +14,21 @@ use std::{
 
 use anyhow::{Result, ensure};
 use cli_common::output::with_causes;
+use cli_protocol::projects::{
+    LivePath, ROOT, is_copy,
+    paths::join,
+    release::Followed,
+    tree::{Tree, hash_file},
+};
 use serde_json::{Map, Value, json};
 
 use super::{
     copies::{Copies, Upload, Uploads},
     layout::{Layout, Writable, real_path},
-    paths::{join, relative},
-    settings::{self, Hosts},
+    paths::relative,
+    settings,
+    settings::Hosts,
     source::Source,
-    tree::Tree,
-};
-use crate::{
-    protocol::{LivePath, ROOT, is_copy},
-    release::Followed,
 };
 
 /// The operator's files that a service needs.
@@ -145,7 +147,7 @@ impl<'a> Rewriter<'a> {
         let present =
             self.copies.existing.services.get(self.service).and_then(|service| service.binds.get(target));
         if local.is_file() && present.is_some_and(|path| !is_copy(path)) {
-            self.files.adopted_hashes.insert(target.to_owned(), super::tree::hash_file(local)?);
+            self.files.adopted_hashes.insert(target.to_owned(), hash_file(local)?);
         }
         let shown = self.source.mirror.display(local);
         if let Some(old) = present.filter(|path| !path.starts_with(ROOT)) {

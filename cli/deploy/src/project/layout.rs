@@ -13,15 +13,10 @@ use std::{
 
 use anyhow::Result;
 use cli_common::json::{fields, items};
+use cli_protocol::projects::{paths::join, project_dir, tree::Tree};
 use serde_json::Value;
 
-use super::{
-    existing::Existing,
-    paths::{join, relative},
-    source::Source,
-    tree::Tree,
-};
-use crate::protocol::project_dir;
+use super::{existing::Existing, paths::relative, source::Source};
 
 /// A path of the operator's machine that is, or may become, data.
 #[derive(Debug, Clone, Default)]

@@ -11,14 +11,13 @@
 //! | `existing` | Describes what the hosts have of the project | Yes |
 //! | `layout` | Decides which paths are data | |
 //! | `files`, `build` | Decide which files a service and its build need | |
-//! | `copies`, [`tree`], `ignore` | Name, hash and archive those files | |
+//! | `copies` | Names the copies of those files | |
 
 mod build;
 mod copies;
 pub(crate) mod document;
 mod existing;
 mod files;
-mod ignore;
 mod layout;
 pub(crate) mod paths;
 mod references;
@@ -28,7 +27,6 @@ mod source;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests;
-pub mod tree;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,10 +35,12 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow};
 use cli_common::{json::fields, output, section::english_list};
+use cli_protocol::projects::{
+    Definition, IMAGE_LABEL, REVISION_LABEL, hash, image::check_reference, release::Service, tree::Tree,
+};
 use overlay_api::{containers::Name, dns::ZONE};
 use serde_json::json;
 
-pub use self::settings::{holds_data, volume_data};
 use self::{
     build::Build,
     copies::Copies,
@@ -53,12 +53,6 @@ pub(crate) use self::{
     resolve::Compose,
     settings::{Hosts, Wishes},
     source::{Source, name},
-};
-use crate::{
-    hash,
-    image::check_reference,
-    protocol::{Definition, IMAGE_LABEL, REVISION_LABEL},
-    release::Service,
 };
 
 #[derive(Debug, Clone)]
@@ -168,7 +162,7 @@ pub(crate) fn load(source: &Source, existing: &Existing) -> Result<Project> {
             shown: source.mirror.display(&path.local),
             is_copy: path.is_copy,
             is_outermost: layout.root_of(&path.real).is_none_or(|root| root.local == path.local),
-            is_empty: tree::Tree::new(path.local.clone()).is_empty(),
+            is_empty: Tree::new(path.local.clone()).is_empty(),
         };
         (source.data_path(&path.local), described)
     });

@@ -10,25 +10,13 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-
-use crate::protocol::MIRROR;
+use cli_protocol::projects::{
+    MIRROR,
+    paths::{join, normalize},
+};
 
 /// The number of directories above the project in the mirror, and so the number of `..` that a path may have.
 const DEPTH: usize = 12;
-
-/// Resolves `.` and `..` without asking the file system, as Compose does.
-pub(crate) fn normalize(path: &Path) -> PathBuf {
-    let mut normal = PathBuf::new();
-    for component in path.components() {
-        match component {
-            Component::CurDir => {}
-            Component::ParentDir if normal.file_name().is_some() => drop(normal.pop()),
-            Component::ParentDir if normal.has_root() => {}
-            other => normal.push(other),
-        }
-    }
-    normal
-}
 
 /// Returns the path that leads from the directory `base` to `path`. Both must be absolute and normalized.
 pub(crate) fn relative(base: &Path, path: &Path) -> PathBuf {
@@ -40,11 +28,6 @@ pub(crate) fn relative(base: &Path, path: &Path) -> PathBuf {
 /// Formats a path from the project's directory as the Compose file would have it.
 pub(crate) fn display(path: &Path) -> String {
     if path.starts_with("..") { path.display().to_string() } else { format!("./{}", path.display()) }
-}
-
-/// Joins two paths. Unlike [`Path::join`], it adds no slash for an empty `rest`, so `base` may be a file.
-pub fn join(base: &Path, rest: &Path) -> PathBuf {
-    base.components().chain(rest.components()).collect()
 }
 
 /// Returns the path relative to the operator's project that a result of [`Mirror::data_path`] stands for.

@@ -23,15 +23,13 @@ use cli_common::{
     json::items,
     output::{self, with_causes},
 };
+use cli_protocol::projects::{Config, MIRROR, Resolved};
 use serde_json::{Value, json};
 
 use self::inputs::Inputs;
 pub(super) use self::shell::Shell;
 use super::{document, paths::Mirror, references};
-use crate::{
-    args::DeployArgs,
-    protocol::{Config, MIRROR, Resolved},
-};
+use crate::args::DeployArgs;
 
 /// The extension field in which Compose interpolates values for us.
 const VALUES: &str = "x-weft-values";

@@ -13,6 +13,7 @@ use cli_common::{
     json::{fields, items},
     output,
 };
+use cli_protocol::projects::MIRROR;
 use overlay_api::containers::Name;
 use serde_json::Value;
 
@@ -21,7 +22,7 @@ use super::{
     paths::Mirror,
     resolve::{Compose, Resolver, Shell},
 };
-use crate::{args::DeployArgs, protocol::MIRROR};
+use crate::args::DeployArgs;
 
 /// A resolved and isolated project, whose paths are still those of the mirror.
 #[derive(Debug, Clone)]

@@ -6,20 +6,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use cli_protocol::projects::{is_copy, paths::join, release::History, tree::Tree};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{
-    Existing, Project, Source, load,
-    paths::{Mirror, join},
-    tree::Tree,
-};
-use crate::{
-    planning::{World, ledger},
-    protocol::is_copy,
-    release::History,
-};
+use super::{Existing, Project, Source, load, paths::Mirror};
+use crate::planning::{World, ledger};
 
 struct Checkout(TempDir);
 

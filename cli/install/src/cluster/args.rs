@@ -8,17 +8,12 @@ use cli_common::{
     hosts::{self, Host},
     output::{OutputFormat, TextOrJson},
 };
+use cli_protocol::cluster::files;
+use cli_ssh::{finding, finding::Finding};
 use overlay_api::containers::discovery::Prefixes;
 use overlay_types::Subnet;
 
-use super::{
-    planning::{
-        change::NetworkOptions,
-        discovery::Discovery,
-        finding::{self, Finding},
-    },
-    protocol::files,
-};
+use super::planning::{change::NetworkOptions, discovery::Discovery};
 
 /// Install, upgrade and maintain a cluster over SSH
 #[derive(Debug, Args)]

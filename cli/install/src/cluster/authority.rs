@@ -14,6 +14,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use cli_common::hosts::{self, Host};
+use cli_protocol::cluster::files;
 use pki::{
     cluster::{self, ClusterSpec, EXPIRY, file_names},
     disk::{self, Access, File},
@@ -27,7 +28,7 @@ use pki::{
 };
 use time::OffsetDateTime;
 
-use super::{planning::credentials, protocol::files};
+use super::planning::credentials;
 
 /// The last line of a certificate.
 const PEM_END: &str = "-----END CERTIFICATE-----\n";

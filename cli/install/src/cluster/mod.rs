@@ -5,8 +5,8 @@
 //! | [`commands`] | Runs each command: inspect, plan, confirm, apply, verify | All modules below |
 //! | [`apply`] | Changes the hosts and the store | `planning`, [`remote`] |
 //! | [`transport`] | Connects to the hosts with `ssh` | `planning`, [`remote`] |
-//! | [`planning`] | Finds problems and computes the remaining work, without I/O | `protocol` |
-//! | [`protocol`] | Defines the requests, the responses, and the files on a host | |
+//! | [`planning`] | Finds problems and computes the remaining work, without I/O | |
+//! | [`packed`] | Plans on a host that is installed from a file | `planning` |
 //!
 //! Commands reach the hosts and the store only through the trait [`remote::Remote`]. [`transport`] implements it, and so does a seeded
 //! model in the tests. On each host, `cli_agent::host` runs as root and answers the requests.
@@ -23,32 +23,28 @@ mod apply;
 mod args;
 mod authority;
 mod commands;
-pub mod host_key;
 #[cfg(test)]
 mod model;
-pub mod planning;
-pub mod protocol;
+mod packed;
+mod planning;
 mod remote;
-pub mod screen;
-pub mod transport;
+mod transport;
 
 use anyhow::Result;
 use cli_common::{exit::Exit, output, runtime::with_runtime};
+use cli_ssh::{binaries::Binaries, screen::Screen};
 
-pub use self::args::ClusterArgs;
+pub use self::{args::ClusterArgs, packed::PackedPlanner};
 use self::{
     args::ClusterCommand,
     authority::CaDirs,
     commands::{
-        backup, check, down, pack, purge, renew, restore,
-        selection::{self, InventorySnapshot},
-        session::Session,
-        up, upgrade,
+        backup, check, down, pack, purge, renew, restore, selection, selection::InventorySnapshot,
+        session::Session, up, upgrade,
     },
     planning::layout::Departure,
     remote::Remote,
-    screen::Screen,
-    transport::{binaries::Binaries, over_ssh::OverSsh},
+    transport::over_ssh::OverSsh,
 };
 
 /// Runs the command.

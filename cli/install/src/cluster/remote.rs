@@ -8,15 +8,13 @@ use cli_common::{
     hosts::{Host, Roster},
     run::Output,
 };
+use cli_protocol::cluster::{
+    store_wire::{StoreChange, StoreState},
+    wire::{AllowRule, Diagnosis, Firewall, Service},
+};
 use pki::identity::Revocation;
 
-use super::{
-    planning::{dns, docker, inspected::InspectedHost, ports::ProbeResult},
-    protocol::{
-        store_wire::{StoreChange, StoreState},
-        wire::{AllowRule, Diagnosis, Firewall, Service},
-    },
-};
+use super::planning::{dns, docker, inspected::InspectedHost, ports::ProbeResult};
 
 /// An idempotent change to one host.
 #[derive(Debug, Clone, Copy)]

@@ -12,6 +12,7 @@ use cli_common::{
     output::print_stderr,
     section::{count, english_list},
 };
+use cli_ssh::screen::Screen;
 use hyper::Method;
 use overlay_api::{
     config::{Config, network::NetworkConfig},
@@ -30,7 +31,6 @@ use super::{
     protection,
     rollout::{Baseline, MAX_CONCURRENCY, Rollout},
 };
-use crate::cluster::screen::Screen;
 
 /// How many seconds to wait for every Node to have a podCIDR. A controller manager that has just started
 /// needs a few seconds.

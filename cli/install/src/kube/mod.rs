@@ -37,12 +37,12 @@ use cli_common::{
     output::{OutputFormat, print_stderr, with_causes},
     runtime::with_runtime,
 };
+use cli_ssh::screen::Screen;
 use overlay_api::protection::Protection;
 use overlay_types::Subnet;
 use serde_json::Value;
 
 use self::commands::Session;
-use crate::cluster::screen::Screen;
 
 /// The timeout of one request to the API server.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);

@@ -17,6 +17,7 @@ use cli_common::{
     output::{last_line, quoted},
     section::{count, english_list},
 };
+use cli_ssh::screen::Screen;
 use futures_util::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
 use hyper::Method;
 use overlay_kube::own_node::NO_CLOUD_ROUTE;
@@ -29,7 +30,6 @@ use super::{
     name, path,
     probe::{Outcome, POLL_INTERVAL, Probes, describe_status, fatal_wait_reason},
 };
-use crate::cluster::screen::Screen;
 
 /// The maximum number of Nodes that are processed concurrently.
 pub(super) const MAX_CONCURRENCY: usize = 50;

@@ -11,7 +11,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use cli_deploy::listing::Attributes;
+use cli_protocol::projects::listing::Attributes;
 use nix::fcntl::OFlag;
 
 /// A name in a directory that is held open, so that nobody can redirect the way to it.

@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use cli_deploy::protocol::{Config, MIRROR, Resolved};
+use cli_protocol::projects::{Config, MIRROR, Resolved};
 use tokio::process::Command;
 
 use super::directory::SavedDefinition;

@@ -10,9 +10,9 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use cli_common::json::{fields, items};
-use cli_deploy::{
-    holds_data,
-    protocol::{Container, IMAGE_LABEL, REVISION_LABEL, State, is_copy},
+use cli_protocol::projects::{
+    Container, IMAGE_LABEL, REVISION_LABEL, State, is_copy,
+    mounts::holds_data,
     release::{ADOPTED, Data, Mount},
 };
 use overlay_api::containers::{Health, NETWORK, NETWORKS, Name, engine::FullId};

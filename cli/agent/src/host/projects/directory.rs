@@ -20,10 +20,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use cli_deploy::{
-    protocol::{ARCHIVE_ENTRY, BUILDS, Definition, FILES, ROOT, project_dir},
-    release::History,
-};
+use cli_protocol::projects::{ARCHIVE_ENTRY, BUILDS, Definition, FILES, ROOT, project_dir, release::History};
 use nix::fcntl::Flock;
 use overlay_api::containers::Name;
 use serde::{Serialize, de::DeserializeOwned};

@@ -7,8 +7,7 @@ use std::{collections::BTreeMap, fs};
 
 use anyhow::{Context as _, Result, ensure};
 use cli_common::hosts::NETWORK_PREFIX;
-use cli_deploy::protocol::Hold;
-use cli_install::cluster::protocol::files::SUBNET_ENV;
+use cli_protocol::{cluster::files::SUBNET_ENV, projects::Hold};
 use overlay_api::{
     containers::{Text, engine::FullId},
     dns::{

@@ -4,8 +4,10 @@ use std::{env, fs, path::Path};
 
 use anyhow::Result;
 use cli_common::{hosts, output::with_causes};
-use cli_deploy::protocol::{DockerFacts, Facts, PROTOCOL};
-use cli_install::cluster::protocol::files;
+use cli_protocol::{
+    cluster::files,
+    projects::{DockerFacts, Facts, PROTOCOL},
+};
 use overlay_api::containers::{NETWORK, UNIT};
 use serde_json::Value;
 use weft_common::host::hostname;

@@ -8,9 +8,9 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use cli_deploy::{
+use cli_protocol::projects::{
+    LivePath, Merge, MergeInput, Provenance,
     listing::{Conflict, Content, Listing, Summary},
-    protocol::{LivePath, Merge, MergeInput, Provenance},
     tree::Tree,
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use cli_common::json::items;
-use cli_deploy::image::{Image, check_reference, find_origins, is_pinned_tag};
+use cli_protocol::projects::image::{Image, check_reference, find_origins, is_pinned_tag};
 use overlay_api::containers::Name;
 use serde_json::Value;
 

@@ -1,7 +1,7 @@
 //! Reads a container's log from Docker.
 
 use anyhow::{Context as _, Result};
-use cli_deploy::protocol::{LogLine, MAX_LOG_LINES};
+use cli_protocol::projects::{LogLine, MAX_LOG_LINES};
 use overlay_api::containers::engine::FullId;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 

@@ -1,4 +1,4 @@
-//! Merges an operator's changes into files that containers can write to. [`cli_deploy::listing`] has the rules.
+//! Merges an operator's changes into files that containers can write to. [`cli_protocol::projects::listing`] has the rules.
 
 use std::{
     collections::BTreeSet,
@@ -7,11 +7,12 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use cli_deploy::{
-    join,
+use cli_protocol::projects::{
+    Merge, MergeInput,
     listing::{Change, Content, Entry, Listing, Merged, Sides, Summary, differences},
-    protocol::{Merge, MergeInput},
-    tree::{self, Tree},
+    paths::join,
+    tree,
+    tree::Tree,
 };
 
 use super::{beneath::Place, directory::Directory, received::Received};

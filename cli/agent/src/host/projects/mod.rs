@@ -1,5 +1,5 @@
 //! `cli host projects-v1`: the agent that `cli deploy`, `undeploy`, `ps`, `logs` and `exec` run as root on each host.
-//! It answers the requests of [`cli_deploy::protocol`] until its input ends, and then ends the drains that it has
+//! It answers the requests of [`cli_protocol::projects`] until its input ends, and then ends the drains that it has
 //! begun. A request that has started runs to completion even if the connection is lost.
 //!
 //! | Module | Responsibility |
@@ -43,12 +43,15 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use cli_common::exit::Exit;
-use cli_deploy::protocol::{CHUNK, Request};
+use cli_protocol::{
+    Call as _, decode,
+    projects::{CHUNK, requests::Request},
+};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _};
 
 use self::{compose::Compose, directory::Directory, drains::Drains, received::Received, replicas::Replicas};
-use super::{Input, greet, json, respond};
+use super::{Input, greet, respond};
 use crate::runtime_api::docker::{Docker, SOCKET};
 
 #[derive(Default)]
@@ -79,7 +82,7 @@ impl Agent {
         let mut line = String::new();
         while input.read_line(&mut line).await? > 0 {
             // serde's message is omitted, because it may quote a secret.
-            respond(match serde_json::from_str(&line).ok().context("the request is invalid") {
+            respond(match decode(&line).ok().context("the request is invalid") {
                 Ok(request) => Box::pin(self.handle(request, &mut input)).await,
                 Err(error) => Err(error),
             })?;
@@ -119,91 +122,107 @@ impl Agent {
 
     async fn handle(&mut self, request: Request, input: &mut Input) -> Result<Value> {
         match request {
-            Request::Describe => {
+            Request::Describe(call) => {
                 let (docker, compose) = tokio::join!(Docker::connect(Path::new(SOCKET)), Compose::find());
                 let facts = facts::describe(&docker, &compose).await;
                 self.docker = docker.ok();
                 self.compose = compose.ok();
-                json(facts)
+                call.respond(facts)
             }
-            Request::ReadCluster => json(registry::read().await?),
-            Request::ChangeRegistry(change) => json(Box::pin(registry::change(change)).await?),
-            Request::Config(config) => json(self.compose()?.config(&config).await?),
-            Request::Containers { project } => {
-                json(containers::list(self.docker()?, project.as_ref()).await?)
+            Request::ReadCluster(call) => call.respond(registry::read().await?),
+            Request::ChangeRegistry(call) => call.respond(Box::pin(registry::change(call.0.clone())).await?),
+            Request::Config(call) => call.respond(self.compose()?.config(&call.0).await?),
+            Request::Containers(call) => {
+                call.respond(containers::list(self.docker()?, call.project.as_ref()).await?)
             }
-            Request::Inspect { container } => json(containers::inspect(self.docker()?, &container).await?),
-            Request::Logs { container, since_ns, tail } => {
-                json(logs::read(self.docker()?, &container, since_ns, tail).await?)
+            Request::Inspect(call) => {
+                call.respond(containers::inspect(self.docker()?, &call.container).await?)
             }
-            Request::Lock { project } => {
-                let directory = Directory::lock(project).await?;
+            Request::Logs(call) => {
+                call.respond(logs::read(self.docker()?, &call.container, call.since_ns, call.tail).await?)
+            }
+            Request::Lock(call) => {
+                let directory = Directory::lock(call.project.clone()).await?;
                 let drains = Drains::load(&directory)?;
                 self.project = Some((directory, drains));
 
                 // An agent that was killed, or has lost its power, could not end its builds and drains.
                 self.directory()?.end_builds()?;
                 self.replicas()?.end_drains().await?;
-                json(self.directory()?.history()?)
+                call.respond(self.directory()?.history()?)
             }
-            Request::Survey { images, data } => {
-                json(survey::run(self.docker()?, self.directory()?, images, data).await?)
+            Request::Survey(call) => call.respond(
+                survey::run(self.docker()?, self.directory()?, call.images.clone(), call.data.clone())
+                    .await?,
+            ),
+            Request::SaveHistory(call) => call.respond(self.directory()?.save_history(&call.0)?),
+            Request::ConfigOf(call) => {
+                let labels = containers::labels(self.docker()?, &call.container).await?;
+                call.respond(self.compose()?.config_of(&labels).await?)
             }
-            Request::SaveHistory(history) => json(self.directory()?.save_history(&history)?),
-            Request::ConfigOf { container } => {
-                let labels = containers::labels(self.docker()?, &container).await?;
-                json(self.compose()?.config_of(&labels).await?)
-            }
-            Request::Define { service, revision, definition } => {
-                let saved = self.directory()?.save_definition(&service, &revision, &definition)?;
-                json(
+            Request::Define(call) => {
+                let saved =
+                    self.directory()?.save_definition(&call.service, &call.revision, &call.definition)?;
+                call.respond(
                     self.compose()?
                         .run(&saved, &["config", "--quiet"])
                         .await
                         .context("Compose rejects the service")?,
                 )
             }
-            Request::Build { definition, pulls } => {
-                let saved = self.directory()?.save_temporary(definition)?;
-                json(
+            Request::Build(call) => {
+                let saved = self.directory()?.save_temporary(call.definition.clone())?;
+                call.respond(
                     self.compose()?
-                        .run(&saved, if pulls { &["build", "--pull"] } else { &["build"] })
+                        .run(&saved, if call.pulls { &["build", "--pull"] } else { &["build"] })
                         .await?,
                 )
             }
-            Request::EndBuilds => json(self.directory()?.end_builds()?),
-            Request::Upload { size, is_first } => json(self.upload(size, is_first, input).await?),
-            Request::Download => {
+            Request::EndBuilds(call) => call.respond(self.directory()?.end_builds()?),
+            Request::Upload(call) => call.respond(self.upload(call.size, call.is_first, input).await?),
+            Request::Download(call) => {
                 let file = self.transfer.as_mut().context("no image was saved")?;
-                json(file.take(CHUNK).read_to_end(&mut self.payload)?)
+                call.respond(file.take(CHUNK).read_to_end(&mut self.payload)? as u64)
             }
-            Request::Unpack { path, provenance, fills } => {
+            Request::Unpack(call) => {
                 let archive = self.take_transfer()?;
-                json(unpack::unpack(self.directory()?, archive, Path::new(&path), &provenance, fills)?)
+                call.respond(unpack::unpack(
+                    self.directory()?,
+                    archive,
+                    Path::new(&call.path),
+                    &call.provenance,
+                    call.fills,
+                )?)
             }
-            Request::Merge(request) => json(merge::run(self.directory()?, &request)?),
-            Request::Base { path } => json(Received::load(self.directory()?)?.below(Path::new(&path))),
-            Request::Link { path, target } => {
-                json(unpack::link(self.directory()?, Path::new(&path), Path::new(&target))?)
+            Request::Merge(call) => call.respond(merge::run(self.directory()?, &call.0)?),
+            Request::Base(call) => {
+                call.respond(Received::load(self.directory()?)?.below(Path::new(&call.path)))
             }
-            Request::Pull { image, platform } => json(images::pull(&image, platform.as_deref()).await?),
-            Request::Tag { image, tag } => json(images::tag(self.docker()?, &image, &tag).await?),
-            Request::SaveImage { image } => {
+            Request::Link(call) => {
+                call.respond(unpack::link(self.directory()?, Path::new(&call.path), Path::new(&call.target))?)
+            }
+            Request::Pull(call) => call.respond(images::pull(&call.image, call.platform.as_deref()).await?),
+            Request::Tag(call) => call.respond(images::tag(self.docker()?, &call.image, &call.tag).await?),
+            Request::SaveImage(call) => {
                 let mut file = directory::transfer_file()?;
-                images::save(&image, file.try_clone()?).await?;
+                images::save(&call.image, file.try_clone()?).await?;
                 file.rewind()?;
                 self.transfer = Some(file);
-                json(())
+                call.respond(())
             }
-            Request::LoadImage => json(images::load(self.take_transfer()?).await?),
-            Request::Start { service, revision, launch, hold, volumes } => {
-                json(self.replicas()?.start(&service, &revision, &launch, hold, volumes).await?)
+            Request::LoadImage(call) => call.respond(images::load(self.take_transfer()?).await?),
+            Request::Start(call) => call.respond(
+                self.replicas()?
+                    .start(&call.service, &call.revision, &call.launch, call.hold, call.volumes.clone())
+                    .await?,
+            ),
+            Request::Admit(call) => call.respond(self.replicas()?.admit(&call.container).await?),
+            Request::Drain(call) => call.respond(self.replicas()?.drain(&call.containers).await?),
+            Request::Remove(call) => call.respond(self.replicas()?.remove(&call.container).await?),
+            Request::EndDrains(call) => call.respond(self.replicas()?.end_drains().await?),
+            Request::Clean(call) => {
+                call.respond(self.replicas()?.clean(call.keep.clone(), &call.copies).await?)
             }
-            Request::Admit { container } => json(self.replicas()?.admit(&container).await?),
-            Request::Drain { containers } => json(self.replicas()?.drain(&containers).await?),
-            Request::Remove { container } => json(self.replicas()?.remove(&container).await?),
-            Request::EndDrains => json(self.replicas()?.end_drains().await?),
-            Request::Clean { keep, copies } => json(self.replicas()?.clean(keep, &copies).await?),
         }
     }
 

@@ -7,9 +7,9 @@ use std::{
 };
 
 use anyhow::Result;
-use cli_deploy::{
-    join,
+use cli_protocol::projects::{
     listing::{Content, Listing},
+    paths::join,
     tree::hash_file,
 };
 use serde::{Deserialize, Serialize};

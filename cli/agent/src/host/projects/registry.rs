@@ -4,8 +4,10 @@ use std::{collections::BTreeSet, fs, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{hosts::NETWORK_PREFIX, member::first_responder};
-use cli_deploy::protocol::{ClusterState, RegistryChange};
-use cli_install::cluster::protocol::files;
+use cli_protocol::{
+    cluster::files,
+    projects::{ClusterState, RegistryChange},
+};
 use overlay_api::{
     config::{EtcdApi, network::NetworkConfig},
     containers::Name,

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use cli_common::json::{fields, items};
-use cli_deploy::protocol::{Container, Definition, Hold, Launch, State};
+use cli_protocol::projects::{Container, Definition, Hold, Launch, State};
 use serde_json::{Value, json};
 
 use super::{

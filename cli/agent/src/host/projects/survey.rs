@@ -11,11 +11,11 @@ use std::{
 };
 
 use anyhow::Result;
-use cli_deploy::{
-    protocol::{CopyState, Identity, Survey, is_copy},
+use cli_protocol::projects::{
+    CopyState, Identity, Survey, is_copy,
+    mounts::volume_data,
     release::{ADOPTED, Data},
     tree::{Tree, hash_file},
-    volume_data,
 };
 use serde::Deserialize;
 use serde_json::Value;

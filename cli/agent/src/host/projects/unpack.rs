@@ -8,11 +8,12 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use cli_deploy::{
-    join,
+use cli_protocol::projects::{
+    ARCHIVE_ENTRY, BUILDS, FILES, Provenance,
     listing::{Listing, Origin},
-    protocol::{ARCHIVE_ENTRY, BUILDS, FILES, Provenance},
-    tree::{self, Tree},
+    paths::join,
+    tree,
+    tree::Tree,
 };
 use nix::unistd::syncfs;
 

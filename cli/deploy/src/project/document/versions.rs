@@ -3,9 +3,8 @@
 //!
 //! A revision is the hash of what Compose has printed, so the portable forms are only used for writing.
 
+use cli_protocol::projects::MIRROR;
 use serde_json::{Map, Value};
-
-use crate::protocol::MIRROR;
 
 /// Compose 2 omits this option of a bind mount if it is false, and Compose 5 if it is true. In memory, an
 /// omitted `false` is null.

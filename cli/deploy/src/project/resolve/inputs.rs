@@ -13,16 +13,11 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::{json::fields, output::with_causes};
 use cli_compose::{decode, parse_documents};
+use cli_protocol::projects::{Config, paths::normalize};
 use serde_json::Value;
 
 use super::{Compose, Resolver, Scope};
-use crate::{
-    project::{
-        paths::normalize,
-        references::{self, Include},
-    },
-    protocol::Config,
-};
+use crate::project::{references, references::Include};
 
 /// The maximum size of a file that Compose reads, in bytes.
 const MAX_FILE: u64 = 4 << 20;

@@ -5,10 +5,11 @@ use std::{collections::BTreeSet, path::Path};
 
 use anyhow::{Result, ensure};
 use cli_common::{output, section::english_list};
+use cli_protocol::projects::MIRROR;
 use serde_json::Value;
 
 use super::{Compose, Resolver};
-use crate::{project::references, protocol::MIRROR};
+use crate::project::references;
 
 /// A string in a resolved project.
 struct Setting<'a> {

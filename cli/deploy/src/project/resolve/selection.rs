@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_compose::{Files, literal_variable};
+use cli_protocol::projects::paths::normalize;
 
 use super::{Compose, Resolver, Shell};
-use crate::{args::DeployArgs, project::paths::normalize};
+use crate::args::DeployArgs;
 
 /// The value of one of Compose's own variables.
 enum Setting {

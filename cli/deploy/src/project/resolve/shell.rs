@@ -8,13 +8,10 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
+use cli_protocol::projects::{Config, MIRROR, paths::normalize};
 
 use super::{Inputs, PROJECT_NAME, Scope};
-use crate::{
-    args::DeployArgs,
-    project::{paths::normalize, references},
-    protocol::{Config, MIRROR},
-};
+use crate::{args::DeployArgs, project::references};
 
 /// The variables that the host sets, because they decide where its data is.
 const HOST_VARIABLES: [&str; 2] = ["HOME", "PWD"];

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use anyhow::Result;
 use cli_common::hosts::{self, Host, Roster};
+use cli_protocol::cluster::files;
 use overlay_api::{host_networks::is_overlay_device, runtimes::RUNTIME_BRIDGES};
 use pki::identity::HostIdentity;
 
@@ -15,7 +16,6 @@ use crate::cluster::{
         plan::newest_crl,
         target::Target,
     },
-    protocol::files,
     remote::{Operation, Remote},
 };
 

@@ -4,6 +4,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use anyhow::{Context as _, Result, ensure};
+use cli_protocol::cluster::store_wire::StoreChange;
 use overlay_api::protection::Protections;
 
 use super::{network::UNFINISHED, steps::Cluster};
@@ -12,7 +13,6 @@ use crate::cluster::{
         change::{NetworkOptions, Path, RollbackPoint},
         network::Verdict,
     },
-    protocol::store_wire::StoreChange,
     remote::Remote,
 };
 

@@ -3,6 +3,11 @@
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{hosts, output};
+use cli_protocol::cluster::{
+    files,
+    store_wire::{Member, StoreChange, StoreState},
+    wire::{Diagnosis, Service},
+};
 
 use super::steps::{Cluster, format_host_count};
 use crate::cluster::{
@@ -12,11 +17,6 @@ use crate::cluster::{
         maintenance,
         recognize::member_on,
         target::Target,
-    },
-    protocol::{
-        files,
-        store_wire::{Member, StoreChange, StoreState},
-        wire::{Diagnosis, Service},
     },
     remote::{Operation, Remote},
 };

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::output::{last_line, to_line, with_causes};
+use cli_protocol::cluster::{store_wire::StoreChange, wire::Diagnosis};
 use futures_util::future::join_all;
 use overlay_api::protection::{Protection, Protections};
 
@@ -12,10 +13,10 @@ use super::steps::{Cluster, format_host_count};
 use crate::cluster::{
     planning::{
         change::{Change, Path, RollbackPoint},
-        network::{self, MeshReport, Verdict},
+        network,
+        network::{MeshReport, Verdict},
         target::Target,
     },
-    protocol::{store_wire::StoreChange, wire::Diagnosis},
     remote::{Operation, Remote},
 };
 

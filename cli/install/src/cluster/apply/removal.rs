@@ -7,15 +7,15 @@ use cli_common::{
     hosts::{Entry, LeavingHost, Roster},
     output::with_causes,
 };
+use cli_protocol::cluster::{
+    files,
+    store_wire::{Enforcement, Member, StoreChange},
+};
 use pki::identity::{KeyHash, Revocation};
 
 use super::steps::Cluster;
 use crate::cluster::{
     planning::{cluster_checks, target::Target},
-    protocol::{
-        files,
-        store_wire::{Enforcement, Member, StoreChange},
-    },
     remote::{Operation, Remote},
 };
 

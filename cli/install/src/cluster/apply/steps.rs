@@ -12,20 +12,21 @@ use cli_common::{
     output::with_causes,
     run::Output,
 };
+use cli_protocol::cluster::{
+    files,
+    settings::DNS_VARIABLE,
+    store_wire::{StoreChange, StoreState},
+    wire::{Diagnosis, Service},
+};
+use cli_ssh::{finding::Finding, screen::Screen};
 use futures_util::future::join_all;
 
 use crate::cluster::{
     planning::{
-        discovery::Discovery, dns, finding::Finding, inspected::InspectedHost, layout::Layout,
-        plan::newest_crl, ports, target::Target, tunnel,
-    },
-    protocol::{
-        files,
-        store_wire::{StoreChange, StoreState},
-        wire::{Diagnosis, Service},
+        discovery::Discovery, inspected::InspectedHost, layout::Layout, plan::newest_crl, ports,
+        target::Target, tunnel,
     },
     remote::{Operation, Remote},
-    screen::Screen,
 };
 
 /// How long requests to the store are retried while it may be electing a leader, in seconds.
@@ -472,7 +473,7 @@ pub(crate) fn settings(
         machine.file(files::OVERLAYD_ENV).unwrap_or(include_str!("../../../../../packaging/overlayd.env"));
     let mut variables = vec![(files::ENDPOINTS, files::endpoints(all_hosts))];
     variables.extend(tunnel::settings(host, &machine.facts));
-    variables.extend(work.dns.serve.then(|| (dns::DNS_VARIABLE, true.to_string())));
+    variables.extend(work.dns.serve.then(|| (DNS_VARIABLE, true.to_string())));
     variables.extend(machine.cni_setting());
     variables.extend(work.discovery.as_ref().map(Discovery::variable));
     variables.extend(work.maintenance.overlayd.iter().cloned());

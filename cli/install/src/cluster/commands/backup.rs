@@ -5,16 +5,16 @@ use std::{fs::File, path::Path};
 
 use anyhow::{Context as _, Result};
 use cli_common::{exit::Exit, output::with_causes};
+use cli_protocol::cluster::files;
+use cli_ssh::finding::Finding;
 use time::OffsetDateTime;
 
 use super::{session::Session, survey};
 use crate::cluster::{
     planning::{
         cluster_checks,
-        finding::Finding,
         recognize::{Machine, has_host_address},
     },
-    protocol::files,
     remote::Remote,
 };
 

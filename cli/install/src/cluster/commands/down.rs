@@ -5,6 +5,8 @@ use std::fmt::Write as _;
 
 use anyhow::Result;
 use cli_common::{exit::Exit, hosts::Host, output::with_causes};
+use cli_protocol::cluster::files;
+use cli_ssh::finding::Finding;
 use futures_util::future::join_all;
 
 use super::{purge, session::Session, survey};
@@ -13,14 +15,12 @@ use crate::cluster::{
     args::ConsentArgs,
     planning::{
         cluster_checks,
-        finding::Finding,
         inspected::InspectedHost,
         layout::{DesiredChange, Layout, NOT_IN_CLUSTER},
         plan,
         recognize::{Machine, has_host_address},
         target::Target,
     },
-    protocol::files,
     remote::Remote,
 };
 

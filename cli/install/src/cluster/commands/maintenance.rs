@@ -1,14 +1,12 @@
 //! The steps that [`super::upgrade`] and [`super::renew`] share. Neither command adds or removes a host.
 
 use anyhow::Result;
+use cli_ssh::finding::Finding;
 
 use super::session::Session;
 use crate::cluster::{
     apply::steps::Cluster,
-    planning::{
-        finding::Finding,
-        layout::{Layout, Status},
-    },
+    planning::layout::{Layout, Status},
     remote::Remote,
 };
 

@@ -14,24 +14,25 @@ use cli_common::{
     hosts::{Host, Roster},
     output::with_causes,
 };
+use cli_protocol::cluster::{files, store_wire::StoreChange, wire::Service};
+use cli_ssh::finding::Finding;
 
 use super::session::Session;
 use crate::cluster::{
-    apply::steps::{self, Cluster},
+    apply::{steps, steps::Cluster},
     args::ConsentArgs,
     authority::Authority,
     planning::{
-        finding::Finding,
         journal::Journal,
         layout::{Layout, Status},
         maintenance::overlayd_metrics_port,
-        moves::{self, Move},
+        moves,
+        moves::Move,
         plan::VERSION,
         recognize::has_host_address,
         target::Target,
         tunnel,
     },
-    protocol::{files, store_wire::StoreChange, wire::Service},
     remote::{Operation, Remote},
 };
 

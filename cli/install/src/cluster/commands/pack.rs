@@ -15,25 +15,24 @@ use cli_common::{
     hosts::{self, Entry, Host, Roster},
     output::OutputFormat,
 };
+use cli_protocol::cluster::{
+    files, host_key, requests,
+    store_wire::StoreChange,
+    wire::{Facts, Service},
+};
+use cli_ssh::{
+    binaries::{Binaries, Release},
+    connection::Connection,
+    screen::Screen,
+};
 
 use crate::cluster::{
     apply::{certificates, members, steps},
     args::PackArgs,
     authority::{Authority, CaDirs},
-    host_key,
     planning::{credentials::Credentials, inspected::InspectedHost, target::Target},
-    protocol::{
-        files,
-        store_wire::StoreChange,
-        wire::{Facts, Request, Service},
-    },
     remote::Operation,
-    screen::Screen,
-    transport::{
-        binaries::{Binaries, Release},
-        connection::Connection,
-        operations::Executor,
-    },
+    transport::operations::Executor,
 };
 
 /// How long an installer waits for the other hosts to be installed.
@@ -157,12 +156,12 @@ async fn pack(
     for (path, mode, contents) in steps::settings(&target, &all) {
         installer.write(path, mode, contents.as_bytes()).await?;
     }
-    installer.request::<()>(Request::Tell { text: "installed".to_owned() }).await?;
+    installer.perform(requests::Tell { text: "installed".to_owned() }).await?;
     let stores = || all.iter().filter(|host| host.is_store);
     if host.is_store {
         let settings = members::settings(&target, &host.name, &files::initial_cluster(stores()), true);
         installer.write(files::STORE_ENV, 0o640, settings.as_bytes()).await?;
-        installer.request::<()>(Request::KeepRevocations).await?;
+        installer.perform(requests::KeepRevocations).await?;
         executor.apply(installer, Operation::StartStore).await?;
     }
     let names: Vec<&str> = stores().map(|host| host.name.as_str()).collect();
@@ -170,39 +169,44 @@ async fn pack(
         "waiting for the store, which needs a quorum of {}: run their installers, too",
         names.join(", ")
     );
-    installer.request::<()>(Request::Tell { text: waiting }).await?;
+    installer.perform(requests::Tell { text: waiting }).await?;
     if host.is_store {
-        installer.request::<()>(Request::WaitForStore { endpoints: files::client_urls(&all) }).await?;
+        installer.perform(requests::WaitForStore { endpoints: files::client_urls(&all) }).await?;
         let config = files::network_config(args.network, args.ipv6_network, None, args.encrypt);
         // Neither change overwrites a value that the store already has.
         for change in
             [StoreChange::Roster { json: roster.to_json(), revision: 0 }, StoreChange::Network { config }]
         {
-            installer
-                .request::<()>(Request::ChangeStore { endpoints: files::client_urls(&all), change })
-                .await?;
+            installer.perform(requests::ChangeStore { endpoints: files::client_urls(&all), change }).await?;
         }
         executor.apply(installer, Operation::StartBackups).await?;
     }
-    installer.request::<()>(Request::SetUpNames).await?;
+    installer.perform(requests::SetUpNames).await?;
     installer
-        .request::<()>(Request::Restart {
+        .perform(requests::Restart {
             service: Service::Overlayd,
             limit_s: Some(OTHER_HOSTS_TIMEOUT.as_secs()),
         })
         .await?;
-    installer
-        .request::<serde::de::IgnoredAny>(Request::ConfigureDocker { restart: false, settings: None })
-        .await?;
+    installer.perform(requests::ConfigureDocker { restart: false, settings: None }).await?;
     let done = "done. Docker uses the host's subnet when it is restarted, which stops its containers: systemctl restart docker";
-    installer.request::<()>(Request::Tell { text: done.to_owned() }).await
+    installer.perform(requests::Tell { text: done.to_owned() }).await
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
-    use crate::cluster::{args::host, transport::binaries::tests::fake_binaries};
+    use crate::cluster::args::host;
+
+    /// Creates fake binaries: scripts that delete themselves, as `cli host` does, and print their arguments.
+    fn fake_binaries(dir: &Path) -> Release {
+        let paths = ["store", "overlayd", "cli"].map(|name| dir.join(name));
+        for path in &paths {
+            std::fs::write(path, "#!/bin/sh\nrm \"$0\"\necho \"$@\"\nexit\n").unwrap();
+        }
+        Release { machine: "", sums: paths.clone().map(|path| files::sha256(&path).unwrap()), paths }
+    }
 
     #[tokio::test]
     #[ignore = "needs root: tests/run"]
@@ -233,9 +237,9 @@ mod tests {
         let mut line = || {
             let (line, after) = rest.split_at(rest.iter().position(|byte| *byte == b'\n')? + 1);
             rest = after;
-            let request = serde_json::from_slice::<Request>(line);
-            if let Ok(Request::Write { size, .. }) = &request {
-                rest = &rest[usize::try_from(*size).unwrap()..];
+            let request = cli_protocol::decode(str::from_utf8(line).unwrap());
+            if let Ok(requests::Request::Write(write)) = &request {
+                rest = &rest[usize::try_from(write.size).unwrap()..];
             }
             Some((String::from_utf8(line.to_owned()).unwrap(), request.is_ok()))
         };

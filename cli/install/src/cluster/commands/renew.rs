@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use cli_common::{exit::Exit, hosts::Roster, output::with_causes};
+use cli_protocol::cluster::files;
 use pki::identity::HostId;
 
 use super::{
@@ -17,7 +18,6 @@ use crate::cluster::{
         cluster_checks,
         layout::{DesiredChange, Status},
     },
-    protocol::files,
     remote::Remote,
 };
 

@@ -16,6 +16,8 @@ use cli_common::{
     hosts::{self, Roster},
     output::with_causes,
 };
+use cli_protocol::cluster::{files, store_wire::StoreChange, wire::Service};
+use cli_ssh::finding::Finding;
 use futures_util::future::join_all;
 use overlay_api::protection::{Acknowledgements, Protection, Protections};
 use pki::identity::{HostId, Revocation};
@@ -26,15 +28,13 @@ use crate::cluster::{
     apply::{members, steps::Cluster},
     args::ChangeArgs,
     planning::{
-        cluster_checks,
-        finding::Finding,
-        journal::{self, Journal},
+        cluster_checks, journal,
+        journal::Journal,
         layout::{DesiredChange, Layout},
         recognize::{Machine, has_host_address},
         restored_network,
         target::Target,
     },
-    protocol::{files, store_wire::StoreChange, wire::Service},
     remote::{BackupSummary, Operation, Remote},
 };
 

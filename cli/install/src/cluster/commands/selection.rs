@@ -16,12 +16,10 @@ use cli_common::{
     output::{TextOrJson, print_json, text_table},
     section::english_list,
 };
+use cli_ssh::screen::Screen;
 use serde::Serialize;
 
-use crate::cluster::{
-    args::{ClusterCommand, HostsArgs, SelectionCommand},
-    screen::Screen,
-};
+use crate::cluster::args::{ClusterCommand, HostsArgs, SelectionCommand};
 
 /// Returns the inventory that a command reads and updates. The file does not exist yet for a new cluster.
 pub(crate) fn inventory_for(

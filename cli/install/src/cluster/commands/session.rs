@@ -12,13 +12,13 @@ use cli_common::{
     hosts::{self, Fingerprints, Host, KnownClusters, locate::Inventory},
     replace,
 };
+use cli_protocol::cluster::files;
+use cli_ssh::{finding::Finding, screen::Screen};
 
 use crate::cluster::{
     args::{ConsentArgs, HostsArgs},
     authority::CaDirs,
-    planning::{dns::Scope, finding::Finding, plan::OptionalFeatures, target::Target},
-    protocol::files,
-    screen::Screen,
+    planning::{dns::Scope, plan::OptionalFeatures, target::Target},
 };
 
 /// One run of a command.

@@ -9,6 +9,8 @@ use cli_common::{
     hosts::{self, Host, Roster},
     output::with_causes,
 };
+use cli_protocol::cluster::{files, store_wire::StoreState};
+use cli_ssh::finding::Finding;
 use futures_util::future::join_all;
 
 use super::session::Session;
@@ -16,7 +18,6 @@ use crate::cluster::{
     planning::{
         checks, cluster_checks,
         credentials::{Credentials, TrustedCas},
-        finding::Finding,
         inspected::InspectedHost,
         journal::Journal,
         layout::{DesiredChange, Layout},
@@ -25,7 +26,6 @@ use crate::cluster::{
         sites,
         target::Target,
     },
-    protocol::{files, store_wire::StoreState},
     remote::Remote,
 };
 

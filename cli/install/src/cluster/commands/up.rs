@@ -9,6 +9,8 @@ use cli_common::{
     hosts::{Fingerprints, LeavingHost},
     output::with_causes,
 };
+use cli_protocol::cluster::{files, store_wire::StoreChange};
+use cli_ssh::finding::Finding;
 use futures_util::future::join_all;
 use overlay_api::{config::network::NetworkConfig, wire::env::SubnetFile};
 use overlay_types::{Family, Subnet};
@@ -24,19 +26,18 @@ use crate::cluster::{
     authority::Authority,
     planning::{
         change::NetworkOptions,
-        checks, cluster_checks,
-        discovery::{self, Discovery},
-        dns::{self, Scope},
-        finding::Finding,
+        checks, cluster_checks, discovery,
+        discovery::Discovery,
+        dns,
+        dns::Scope,
         firewall,
         layout::{Departure, DesiredChange, Layout, Status},
-        maintenance, network,
-        plan::{self, OptionalFeatures, VERSION},
+        maintenance, network, plan,
+        plan::{OptionalFeatures, VERSION},
         recognize::has_host_address,
         sites,
         target::Target,
     },
-    protocol::{files, store_wire::StoreChange},
     remote::Remote,
 };
 

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use cli_common::exit::Exit;
+use cli_protocol::cluster::wire::Service;
 
 use super::{
     maintenance::{begin, report_findings},
@@ -15,10 +16,10 @@ use crate::cluster::{
         checks, cluster_checks,
         dns::NEEDS_UPGRADE,
         layout::{DesiredChange, Layout},
-        plan::{self, VERSION},
+        plan,
+        plan::VERSION,
         target::Target,
     },
-    protocol::wire::Service,
     remote::{Operation, Remote},
 };
 

@@ -20,6 +20,11 @@ use cli_common::{
     output::{OutputFormat, with_causes},
     run::Output,
 };
+use cli_protocol::cluster::{
+    store_wire::{StoreChange, StoreState},
+    wire::{Diagnosis, LOCKED},
+};
+use cli_ssh::screen::Screen;
 use rand::RngExt as _;
 use tempfile::TempDir;
 
@@ -30,12 +35,7 @@ use crate::cluster::{
     commands::session::Session,
     dispatch,
     planning::{inspected::InspectedHost, ports::ProbeResult},
-    protocol::{
-        store_wire::{StoreChange, StoreState},
-        wire::{Diagnosis, LOCKED},
-    },
     remote::{BackupSummary, Operation, Remote},
-    screen::Screen,
 };
 
 /// An admin's machine: a temporary directory with the inventory and the CA keys.

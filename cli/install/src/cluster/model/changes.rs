@@ -1,12 +1,12 @@
 //! Simulation tests for `cli cluster up` changing the network, metrics and backups of a running cluster.
 
 use cli_common::exit::Exit::{Failure, Success, Unchanged};
+use cli_protocol::cluster::files;
 
 use super::{
     Simulation,
     regressions::{cluster, interrupt_and_rerun},
 };
-use crate::cluster::protocol::files;
 
 fn count_encrypting_hosts(sim: &Simulation) -> usize {
     sim.world().machines.iter().filter(|it| it.file(files::CONFIG_IN_USE).contains("wireguard")).count()

@@ -3,10 +3,11 @@
 use std::net::Ipv4Addr;
 
 use cli_common::exit::Exit::Success;
+use cli_protocol::cluster::{ports::CLUSTER_PORTS, wire::AllowRule};
 use overlay_types::Subnet;
 
 use super::{Simulation, regressions::cluster};
-use crate::cluster::{planning::ports, protocol::wire::AllowRule};
+use crate::cluster::planning::ports;
 
 fn stores(sim: &Simulation) -> Vec<String> {
     sim.assert_works();
@@ -54,7 +55,7 @@ fn a_replacement_inherits_a_member_beyond_the_third() {
 
 #[test]
 fn the_tunnels_port_is_open_for_exactly_the_current_hosts() {
-    let [client, peer, tunnel] = ports::ALL;
+    let [client, peer, tunnel] = CLUSTER_PORTS;
     let assert_open_for = |sim: &Simulation, hosts: &[u8]| {
         let rule = |last: &u8| AllowRule::PortFrom(tunnel, Subnet::host(Ipv4Addr::new(10, 91, 0, *last)));
         let expected = hosts.iter().map(rule).chain([client, peer].map(AllowRule::Port));
@@ -62,7 +63,7 @@ fn the_tunnels_port_is_open_for_exactly_the_current_hosts() {
     };
     let mut sim = cluster("@1 @2 @3");
     // Release 0.4.0 has opened these for all sources.
-    sim.world().machines[0].disk.opened.extend(ports::ALL.map(AllowRule::Port));
+    sim.world().machines[0].disk.opened.extend(CLUSTER_PORTS.map(AllowRule::Port));
     sim.expect(0, "up", Success, "nothing to do");
 
     sim.expect(0, "up --open-ports", Success, "web1: open 8472/udp in ufw, for 10.91.0.2, 10.91.0.3");

@@ -1,13 +1,13 @@
 //! Simulates hosts that get new addresses or are rolled back to a VM snapshot, and tests the recovery.
 
 use cli_common::exit::Exit::{Failure, Success, Unchanged};
+use cli_protocol::cluster::files;
 
 use super::{
     Simulation,
     regressions::{cluster, interrupt_and_rerun},
     world::Disk,
 };
-use crate::cluster::protocol::files;
 
 impl Simulation {
     /// Reboots a machine with an address that is higher by 10.

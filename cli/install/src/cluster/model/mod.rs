@@ -32,6 +32,7 @@ use cli_common::{
     exit::Exit,
     hosts::{self, Entry, Host},
 };
+use cli_protocol::cluster::{dockerd, files};
 use overlay_api::protection::Protection;
 
 use self::{
@@ -40,8 +41,7 @@ use self::{
 };
 use super::{
     apply::{members, steps},
-    planning::{credentials::Credentials, dockerd, inspected::InspectedHost, target::Target},
-    protocol::files,
+    planning::{credentials::Credentials, inspected::InspectedHost, target::Target},
 };
 
 /// A simulated cluster with two admins who run commands against it.

@@ -4,9 +4,9 @@
 use std::{fs, os::unix::fs::PermissionsExt as _};
 
 use cli_common::exit::Exit::{Failure, Success, Unchanged, Usage};
+use cli_protocol::cluster::files;
 
 use super::{Simulation, regressions::cluster, world::Store};
-use crate::cluster::protocol::files;
 
 impl Simulation {
     /// Interrupts a command after `steps` steps, and runs `check` after each. Returns whether the command ended by itself first.

@@ -7,9 +7,9 @@ use cli_common::{
     exit::Exit::{Failure, Success, Unchanged},
     hosts,
 };
+use cli_protocol::cluster::files;
 
 use super::{Simulation, world::Release};
-use crate::cluster::protocol::files;
 
 const REVOKED: &str = "is no longer in the cluster. Its certificates are revoked at every member";
 

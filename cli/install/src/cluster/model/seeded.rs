@@ -8,6 +8,7 @@
 use std::ops::Range;
 
 use cli_common::{exit::Exit, hosts};
+use cli_protocol::cluster::files;
 use rand::{RngExt as _, seq::IndexedRandom as _};
 
 use super::{
@@ -15,7 +16,6 @@ use super::{
     admin::Command,
     world::{Disk, SimulatedMachine, identity},
 };
-use crate::cluster::protocol::files;
 
 const MACHINES: u8 = 6;
 /// The number of commands in one random history.

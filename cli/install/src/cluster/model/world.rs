@@ -11,6 +11,12 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::hosts::{self, Roster};
+use cli_protocol::cluster::{
+    dockerd, files, settings,
+    settings::DNS_VARIABLE,
+    store_wire::{Enforcement, Member, StoreChange, StoreState},
+    wire::{Address, AllowRule, DnsFacts, Docker, Facts, Firewall, Installed, Service},
+};
 use overlay_api::protection::{Acknowledgements, Protection, Protections, Record};
 use overlay_types::Subnet;
 use pki::{
@@ -23,12 +29,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, json};
 
 use crate::cluster::{
-    planning::{credentials::certificates, dns, dockerd, journal::Journal, plan::VERSION},
-    protocol::{
-        files, settings,
-        store_wire::{Enforcement, Member, StoreChange, StoreState},
-        wire::{Address, AllowRule, DnsFacts, Docker, Facts, Firewall, Installed, Service},
-    },
+    planning::{credentials::certificates, dns, journal::Journal, plan::VERSION},
     remote::Operation,
 };
 
@@ -656,7 +657,7 @@ impl World {
         machine.disk.files.insert(files::CONFIG_IN_USE.to_owned(), self.store.network.clone().unwrap());
         machine.disk.overlayd = Some((endpoints, machine.certificate("overlay").to_owned()));
         machine.disk.dns.is_served =
-            files::variable(machine.file(files::OVERLAYD_ENV), dns::DNS_VARIABLE).is_some();
+            files::variable(machine.file(files::OVERLAYD_ENV), DNS_VARIABLE).is_some();
         self.store.leases.insert(machine.address);
         self.check_protection(index);
         Ok(())

@@ -15,10 +15,11 @@
 use std::net::Ipv4Addr;
 
 use cli_common::hosts::Host;
+use cli_protocol::cluster::wire::{Address, Facts};
+use cli_ssh::finding::Finding;
 use overlay_types::{Subnet, non_host_address_kind, site};
 
-use super::{checks, finding::Finding, inspected::InspectedHost};
-use crate::cluster::protocol::wire::{Address, Facts};
+use super::{checks, inspected::InspectedHost};
 
 /// Name prefixes of interfaces that other hosts cannot reach.
 const LOCAL_INTERFACE_PREFIXES: [&str; 9] =

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, fmt::Write as _, net::IpAddr};
 
 use anyhow::{Context as _, Result, ensure};
 use cli_common::network_config::{self, Edited, Setting};
+use cli_protocol::cluster::{files, ports::DEFAULT_TUNNEL_PORT};
 use overlay_api::{
     config::network::NetworkConfig,
     protection::{Protection, Protections},
@@ -12,9 +13,6 @@ use overlay_api::{
 use overlay_types::{Encapsulation, Subnet, site};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-
-use super::tunnel::DEFAULT_TUNNEL_PORT;
-use crate::cluster::protocol::files;
 
 /// The network settings given on the command line. A field that is `None` keeps its current value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -4,10 +4,11 @@
 use std::{cmp::Ordering, time::Duration};
 
 use cli_common::hosts::{self, Host};
+use cli_protocol::cluster::{dockerd, files, packages::Software, ports::CLUSTER_PORTS, wire::Facts};
+use cli_ssh::finding::Finding;
 use overlay_types::Subnet;
 
-use super::{dns, dockerd, finding::Finding, inspected::InspectedHost, ports, tunnel};
-use crate::cluster::protocol::{files, packages::Software, wire::Facts};
+use super::{dns, inspected::InspectedHost, tunnel};
 
 /// The free disk space that the store needs, in MiB.
 const MIN_FREE_MIB: u64 = 768;
@@ -26,7 +27,7 @@ const SLOW_SUDO: Duration = Duration::from_secs(5);
 const NETWORKS: [[u8; 2]; 6] = [[172, 17], [10, 77], [10, 78], [172, 29], [10, 177], [192, 168]];
 
 /// Checks that a host still has its recorded address.
-pub fn check_address(host: &Host, inspected: &InspectedHost) -> Option<Finding> {
+pub(crate) fn check_address(host: &Host, inspected: &InspectedHost) -> Option<Finding> {
     if inspected.facts.addresses.iter().any(|address| address.ip == host.address) {
         return None;
     }
@@ -46,7 +47,7 @@ pub fn check_address(host: &Host, inspected: &InspectedHost) -> Option<Finding> 
 }
 
 /// Checks each host by itself, and the clocks against each other.
-pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
+pub(crate) fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (host, inspected) in hosts {
         let InspectedHost { facts, time_to_root, .. } = inspected;
@@ -66,7 +67,8 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
             );
         }
 
-        let is_needed = |port| ports::ALL[..2].contains(port) || inspected.tunnel_ports.ports.contains(port);
+        let is_needed =
+            |port| CLUSTER_PORTS[..2].contains(port) || inspected.tunnel_ports.ports.contains(port);
         if !is_managed && facts.conflicting_services.is_empty() {
             for (port, program) in facts.ports_in_use.iter().filter(|(port, _)| is_needed(port)) {
                 let text = format!(
@@ -400,8 +402,9 @@ pub(crate) fn replaceable(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
 mod tests {
     use std::net::Ipv4Addr;
 
+    use cli_protocol::cluster::wire::{Address, Docker, Installed, Port};
+
     use super::*;
-    use crate::cluster::protocol::wire::{Address, Docker, Installed, Port};
 
     fn inspected(name: &str, addresses: &[(&str, &str)]) -> InspectedHost {
         let address = |(interface, cidr): &(&str, &str)| {

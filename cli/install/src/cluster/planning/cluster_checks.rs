@@ -5,15 +5,15 @@ use cli_common::{
     hosts::{self, Entry, Host, LeavingHost},
     output::quoted,
 };
+use cli_protocol::cluster::{files, store_wire::Member};
+use cli_ssh::finding::Finding;
 
 use super::{
-    finding::Finding,
     inspected::InspectedHost,
     layout::{Layout, Status},
     recognize::{Survey, has_host_address},
     target::Target,
 };
-use crate::cluster::protocol::{files, store_wire::Member};
 
 /// Checks that every host has a unique name, address and machine id.
 pub(crate) fn identities(layout: &Layout) -> Vec<Finding> {
@@ -331,10 +331,10 @@ pub(crate) fn pending(layout: &Layout, is_overprivileged: impl Fn(&Target) -> bo
 
 #[cfg(test)]
 mod tests {
+    use cli_protocol::cluster::wire::{Address, Facts};
     use overlay_types::Subnet;
 
     use super::*;
-    use crate::cluster::protocol::wire::{Address, Facts};
 
     fn machine(name: &str, id: &str, last_octet: u8) -> InspectedHost {
         let ip = std::net::Ipv4Addr::new(10, 0, 0, last_octet);

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use cli_common::hosts::Entry;
+use cli_protocol::cluster::files;
 use pki::{
     identity::{CertificateIdentity, HostId, KeyHash, Revocation},
     inspect::Certificate,
@@ -11,7 +12,6 @@ use pki::{
 use time::OffsetDateTime;
 
 use super::inspected::{self, InspectedHost};
-use crate::cluster::protocol::files;
 
 /// The CAs that a cluster trusts: normally one, and two during a CA rotation.
 #[derive(Debug, Clone, Default)]

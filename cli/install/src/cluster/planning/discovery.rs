@@ -3,11 +3,12 @@
 //! The label prefixes are a variable in `overlayd.env`, so upgrades and restores keep them, and no host can
 //! make another share more labels. `cli watch-containers` notices a change by itself.
 
+use cli_protocol::cluster::files;
+use cli_ssh::finding::Finding;
 use overlay_api::containers::discovery::VARIABLE;
 
 pub(crate) use super::discovery_setting::Discovery;
-use super::{dns, finding::Finding, inspected::InspectedHost, target::Target};
-use crate::cluster::protocol::files;
+use super::{dns, inspected::InspectedHost, target::Target};
 
 fn setting(machine: &InspectedHost) -> Option<&str> {
     files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), VARIABLE)

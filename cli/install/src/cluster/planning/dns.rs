@@ -2,33 +2,22 @@
 //! what each host supports, and which work remains. This module performs no I/O.
 
 use cli_common::hosts::Host;
+use cli_protocol::cluster::{
+    dockerd,
+    dockerd::Setup,
+    files, settings,
+    settings::{CONTAINER_LIST_UNIT, DNS_VARIABLES, Layout, Settings},
+    wire::Docker,
+};
+use cli_ssh::finding::Finding;
 use overlay_api::runtimes::slices::Runtimes;
 use weft_common::flags;
 
-use super::{
-    dockerd::{self, Setup},
-    finding::Finding,
-    inspected::InspectedHost,
-};
-use crate::cluster::protocol::{
-    files,
-    settings::{self, Layout, Settings},
-    wire::Docker,
-};
-
-/// The variable that makes overlayd publish its host's containers and serve DNS, in the spelling that `cli cluster`
-/// writes. Hosts with release 0.3.0 or earlier know only this one.
-pub const DNS_VARIABLE: &str = "FLANNELD_NAMES";
-/// Both spellings of [`DNS_VARIABLE`], in the order in which overlayd consults them.
-pub const DNS_VARIABLES: [&str; 2] = ["FLANNELD_DNS", DNS_VARIABLE];
-/// The service that lists the host's containers for overlayd.
-pub const CONTAINER_LIST_UNIT: &str = "weft-containers";
-/// The systemd units for DNS and for the network `weft`.
-pub const SERVICES: [&str; 2] = [CONTAINER_LIST_UNIT, settings::UNIT];
+use super::inspected::InspectedHost;
 
 /// Selects the hosts on which DNS and the network `weft` are set up, if they are missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scope {
+pub(crate) enum Scope {
     Nowhere,
     /// Like `WithoutStops`, but existing hosts that never had DNS are left unchanged.
     NewHosts,
@@ -52,17 +41,17 @@ impl Scope {
 /// The remaining DNS and network work on one host, apart from Docker's. The default value means that there is
 /// none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Work {
-    /// Whether overlayd must be restarted with [`DNS_VARIABLE`] set.
-    pub serve: bool,
+pub(crate) struct Work {
+    /// Whether overlayd must be restarted with [`settings::DNS_VARIABLE`] set.
+    pub(crate) serve: bool,
     /// The services that are to be started.
-    pub start: Vec<&'static str>,
+    pub(crate) start: Vec<&'static str>,
     /// New settings, if they change. They are written, and rolled back, together with Docker's.
-    pub settings: Option<Settings>,
+    pub(crate) settings: Option<Settings>,
 }
 
 impl Work {
-    pub fn new(inspected: &InspectedHost, scope: Scope) -> Self {
+    pub(crate) fn new(inspected: &InspectedHost, scope: Scope) -> Self {
         let is_left_out = match scope {
             Scope::Nowhere => true,
             Scope::NewHosts => inspected.file(files::HOSTS).is_some() && dns_setting(inspected).is_none(),
@@ -128,7 +117,7 @@ fn is_supported(inspected: &InspectedHost) -> bool {
     inspected.facts.weft.supports_dns || inspected.needs_binaries()
 }
 
-/// Returns the value of [`DNS_VARIABLE`] in overlayd's settings, whether this command or the operator set it.
+/// Returns the value of [`settings::DNS_VARIABLE`] in overlayd's settings, whether this command or the operator set it.
 fn dns_setting(inspected: &InspectedHost) -> Option<bool> {
     let env_file = inspected.facts.weft.file(files::OVERLAYD_ENV);
     DNS_VARIABLES.iter().find_map(|name| flags::parse_bool(files::variable(env_file, name)?))
@@ -206,7 +195,7 @@ pub(crate) const NEEDS_UPGRADE: &str =
     "its binaries support neither DNS nor the network weft: run `cli cluster upgrade`, then `cli cluster up`";
 
 /// Returns warnings that explain why a host cannot have DNS or the network `weft`.
-pub fn warnings(inspected: &InspectedHost) -> Vec<String> {
+pub(crate) fn warnings(inspected: &InspectedHost) -> Vec<String> {
     if !has_runtime(inspected) || is_declined(inspected) {
         return Vec::new();
     }
@@ -282,11 +271,13 @@ pub(crate) fn describe_teardown(host: &str, inspected: &InspectedHost) -> String
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use super::*;
-    use crate::cluster::{
-        planning::docker,
-        protocol::wire::{Container, DockerOption},
+    use cli_protocol::cluster::{
+        settings::{DNS_VARIABLE, SERVICES},
+        wire::{Container, DockerOption},
     };
+
+    use super::*;
+    use crate::cluster::planning::docker;
 
     /// Builds a host that has just been upgraded from a release without DNS, with one running container.
     fn host() -> InspectedHost {

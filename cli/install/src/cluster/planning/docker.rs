@@ -6,15 +6,15 @@
 
 use std::fmt::Write as _;
 
-use super::{
-    dockerd::{self, DROP_IN, Setup},
-    inspected::InspectedHost,
-};
-use crate::cluster::protocol::{
+use cli_protocol::cluster::{
+    dockerd,
+    dockerd::{DROP_IN, Setup},
     files,
     settings::Settings,
     wire::{Container, Docker, RestartOutcome},
 };
+
+use super::inspected::InspectedHost;
 
 /// The remaining Docker work on one host. The default value means that there is none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -138,8 +138,9 @@ fn describe_stopped(containers: &[Container]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use cli_protocol::cluster::wire::DockerOption;
+
     use super::*;
-    use crate::cluster::protocol::wire::DockerOption;
 
     #[test]
     fn docker_is_restarted_until_it_runs_with_the_subnet_and_its_own_settings() {

@@ -3,16 +3,19 @@
 use std::{collections::BTreeSet, fmt::Write as _, net::Ipv4Addr};
 
 use cli_common::{hosts::Host, section::grouped};
+use cli_protocol::cluster::{
+    ports::{PEER, format_source},
+    wire::{AllowRule, Firewall, Port},
+};
+use cli_ssh::finding::Finding;
 use overlay_types::{Family, Subnet};
 
 use super::{
     address,
-    finding::Finding,
     layout::{Layout, Status},
     maintenance, ports,
     target::Target,
 };
-use crate::cluster::protocol::wire::{AllowRule, Firewall, Port};
 
 /// Adds the changes of each target's firewall to its work. Without `--open-ports`, returns warnings with the commands
 /// to run instead. `networks` are the container networks.
@@ -99,7 +102,7 @@ fn wanted_rules(layout: &Layout, target: &Target, networks: &[Subnet], metrics: 
 /// Returns the hosts that connect to a port of `target`, once for each of their source addresses.
 fn senders(layout: &Layout, target: &Target, port: Port) -> Vec<Host> {
     let mut senders = Vec::new();
-    for entry in layout.roster.hosts.iter().filter(|entry| entry.host.is_store || port != ports::PEER) {
+    for entry in layout.roster.hosts.iter().filter(|entry| entry.host.is_store || port != PEER) {
         let host = &entry.host;
         // A store host behind 1:1 NAT reaches its own member through its public address.
         if entry.id == target.id && !(host.is_store && host.public.is_some()) {
@@ -135,7 +138,7 @@ pub(super) fn describe(Target { host, machine, work, .. }: &Target) -> String {
     for (verb, rules) in [("open", &work.firewall_rules), ("remove the rule that opens", &work.stale_rules)] {
         let by_port = grouped(rules.iter().filter_map(|rule| match *rule {
             AllowRule::Port(port) => Some((port, "all sources".to_owned())),
-            AllowRule::PortFrom(port, source) => Some((port, ports::format_source(source))),
+            AllowRule::PortFrom(port, source) => Some((port, format_source(source))),
             AllowRule::Network(_) => None,
         }));
         let by_sources = grouped(

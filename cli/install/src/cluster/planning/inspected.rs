@@ -3,36 +3,36 @@
 
 use std::{net::Ipv4Addr, time::Duration};
 
+use cli_protocol::cluster::{
+    files, settings,
+    settings::Settings,
+    wire::{Facts, Firewall, Installed},
+};
 use pki::inspect::{self, Item};
 use time::OffsetDateTime;
 
 use super::tunnel::TunnelPorts;
-use crate::cluster::protocol::{
-    files,
-    settings::{self, Settings},
-    wire::{Facts, Firewall, Installed},
-};
 
 /// A machine that was logged in to and inspected.
 #[derive(Debug, Clone, Default)]
-pub struct InspectedHost {
+pub(crate) struct InspectedHost {
     /// The SSH destination.
-    pub ssh: String,
-    pub facts: Facts,
+    pub(crate) ssh: String,
+    pub(crate) facts: Facts,
     /// How far the host's clock is ahead of the local clock.
-    pub clock_skew_ms: i64,
+    pub(crate) clock_skew_ms: i64,
     /// How long it took to become root there.
-    pub time_to_root: Duration,
+    pub(crate) time_to_root: Duration,
     /// Whether the machine has leftover files from a cluster that it used to belong to.
-    pub has_stale_files: bool,
+    pub(crate) has_stale_files: bool,
     /// The firewall in which this command will open the cluster's ports, if any.
-    pub firewall_to_open: Option<Firewall>,
-    pub tunnel_ports: TunnelPorts,
+    pub(crate) firewall_to_open: Option<Firewall>,
+    pub(crate) tunnel_ports: TunnelPorts,
     /// The public address from the SSH destination, if the host is behind NAT: the other hosts reach none of
     /// its own addresses.
-    pub nat: Option<Ipv4Addr>,
+    pub(crate) nat: Option<Ipv4Addr>,
     /// The site of a new host that can only open connections.
-    pub site: Option<String>,
+    pub(crate) site: Option<String>,
 }
 
 impl InspectedHost {
@@ -61,7 +61,7 @@ impl InspectedHost {
 
     /// Returns the overlayd variable that writes a CNI config for containerd or podman on a host without
     /// Docker. Returns `None` if the operator has already set that variable, even to an empty value.
-    pub fn cni_setting(&self) -> Option<(&'static str, String)> {
+    pub(crate) fn cni_setting(&self) -> Option<(&'static str, String)> {
         let [name, file] = files::CNI_CONF;
         let is_chosen = files::variable(self.facts.weft.file(files::OVERLAYD_ENV), name).is_some();
         (self.facts.docker.is_none() && self.facts.has_other_runtime && !is_chosen)

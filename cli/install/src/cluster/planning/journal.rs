@@ -7,17 +7,17 @@
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
 use cli_common::hosts::{self, Entry, LeavingHost, Roster};
+use cli_protocol::cluster::{files, store_wire::Enforcement};
+use cli_ssh::finding::Finding;
 use overlay_api::{dns::records::Records, protection::Acknowledgements, services::Registry};
 use pki::identity::{KeyHash, Revocation};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    finding::Finding,
     layout::Layout,
     recognize::{Machine, Survey},
     restored_network::NetworkSettings,
 };
-use crate::cluster::protocol::{files, store_wire::Enforcement};
 
 /// The cluster state that is carried over into the restored store.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

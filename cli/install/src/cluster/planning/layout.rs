@@ -6,20 +6,20 @@
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use cli_common::hosts::{self, Entry, Host, LeavingHost, Roster};
+use cli_protocol::cluster::{files, store_wire::StoreState};
+use cli_ssh::finding::Finding;
 use pki::identity::HostId;
 
 use super::{
     address,
     change::{Change, NetworkOptions},
     credentials::{Credentials, TrustedCas},
-    finding::Finding,
     inspected::InspectedHost,
     logins,
     recognize::{Machine, Match, Relation, Survey, has_host_address, member_on},
     stores::StoreRequest,
     target::Target,
 };
-use crate::cluster::protocol::{files, store_wire::StoreState};
 
 /// The message for a host that the command cannot work on.
 pub(crate) const NOT_IN_CLUSTER: &str =

@@ -4,12 +4,10 @@
 use std::collections::BTreeMap;
 
 use cli_common::hosts::{Entry, Host, Roster};
+use cli_protocol::cluster::wire::LOCKED;
+use cli_ssh::finding::Finding;
 
-use super::{
-    finding::Finding,
-    recognize::{Match, Survey},
-};
-use crate::cluster::protocol::wire::LOCKED;
+use super::recognize::{Match, Survey};
 
 const NEW_ADDRESS: &str = "If it has another address or SSH user, run `cli cluster up root@NEW`";
 

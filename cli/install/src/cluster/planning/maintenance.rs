@@ -4,16 +4,15 @@
 use std::fmt::Write as _;
 
 use cli_common::{backup::rotation, hosts::Host};
-
-use super::{
-    finding::Finding,
-    inspected::InspectedHost,
+use cli_protocol::cluster::{
+    files,
+    files::{COMPACTION, HEALTH_IP, HEALTH_PORT, METRICS_URLS},
     ports::{OVERLAYD_METRICS, STORE_METRICS},
-};
-use crate::cluster::protocol::{
-    files::{self, COMPACTION, HEALTH_IP, HEALTH_PORT, METRICS_URLS},
     wire::{Port, Service},
 };
+use cli_ssh::finding::Finding;
+
+use super::inspected::InspectedHost;
 
 /// The auto-compaction retention. Every status report and DNS record adds to the store's history. A
 /// Kubernetes API server compacts after minutes by itself, so it needs no revisions this old.

@@ -9,22 +9,20 @@
 //! |---|---|
 //! | Matching machines to hosts | [`inspected`], [`recognize`], [`credentials`] |
 //! | Computing the desired state of the cluster | [`layout`], [`stores`], [`address`], [`nat`], [`sites`], [`moves`], [`change`], [`network`], [`journal`], [`restored_network`] |
-//! | Preflight checks | [`checks`], [`cluster_checks`], [`logins`], [`ports`], [`dockerd`], [`finding`] |
+//! | Preflight checks | [`checks`], [`cluster_checks`], [`logins`], [`ports`] |
 //! | Computing the remaining work on each host | [`plan`], [`target`], [`firewall`], [`docker`], [`dns`], [`discovery`], [`tunnel`], [`maintenance`] |
 
 pub(super) mod address;
 pub(super) mod change;
-pub mod checks;
+pub(super) mod checks;
 pub(super) mod cluster_checks;
 pub(super) mod credentials;
 pub(super) mod discovery;
 mod discovery_setting;
-pub mod dns;
+pub(super) mod dns;
 pub(super) mod docker;
-pub mod dockerd;
-pub(super) mod finding;
 pub(super) mod firewall;
-pub mod inspected;
+pub(super) mod inspected;
 pub(super) mod journal;
 pub(super) mod layout;
 mod logins;
@@ -33,7 +31,7 @@ pub(super) mod moves;
 pub(super) mod nat;
 pub(super) mod network;
 pub(super) mod plan;
-pub mod ports;
+pub(super) mod ports;
 pub(super) mod recognize;
 pub(super) mod restored_network;
 pub(super) mod sites;

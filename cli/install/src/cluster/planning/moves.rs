@@ -4,17 +4,17 @@
 use std::net::Ipv4Addr;
 
 use cli_common::hosts::{Entry, Host};
+use cli_protocol::cluster::{files, wire::AllowRule};
+use cli_ssh::finding::Finding;
 use overlay_types::Subnet;
 
 use super::{
     address, checks, cluster_checks,
-    finding::Finding,
     inspected::InspectedHost,
     layout::Layout,
     recognize::{Machine, has_host_address, member_on},
     target::Target,
 };
-use crate::cluster::protocol::{files, wire::AllowRule};
 
 /// A host and its previous address.
 #[derive(Debug, Clone)]

@@ -7,13 +7,13 @@
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
 use cli_common::hosts::Host;
+use cli_protocol::cluster::wire::Address;
 
 use super::{
     address::{external_addresses, find_address, ssh_address},
     inspected::InspectedHost,
     tunnel::is_public,
 };
-use crate::cluster::protocol::wire::Address;
 
 /// A machine that is a host of the cluster, or is about to join it.
 pub(crate) struct Participant<'a> {

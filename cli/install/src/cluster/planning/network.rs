@@ -5,6 +5,8 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use anyhow::{Context as _, Result, bail};
 use cli_common::{network_config, output::with_causes};
+use cli_protocol::cluster::{dockerd::Setup, files, wire::Port};
+use cli_ssh::finding::Finding;
 use overlay_api::{
     config::network::{BackendConfig, NetworkConfig},
     protection::{Protection, Protections},
@@ -15,13 +17,10 @@ use serde::Deserialize;
 use super::{
     change::{Change, NetworkOptions, Path, RollbackPoint},
     checks,
-    dockerd::Setup,
-    finding::Finding,
     inspected::InspectedHost,
     layout::{Layout, Status},
     tunnel::TunnelPorts,
 };
-use crate::cluster::protocol::{files, wire::Port};
 
 /// Returns the network config that the host's running overlayd uses.
 pub(crate) fn in_use(machine: &InspectedHost) -> Option<&str> {

@@ -4,25 +4,26 @@
 use std::fmt::Write as _;
 
 use cli_common::hosts::{self, Entry, Host, LeavingHost};
+use cli_protocol::cluster::{dockerd, dockerd::Setup, files, wire::Docker};
+use cli_ssh::finding::Finding;
 use overlay_api::{config::network::NetworkConfig, wire::env::SubnetFile};
 use overlay_types::Subnet;
 
 use super::{
-    discovery::{self, Discovery},
-    dns::{self, Scope},
-    docker,
-    dockerd::{self, Setup},
-    finding::Finding,
-    firewall,
+    discovery,
+    discovery::Discovery,
+    dns,
+    dns::Scope,
+    docker, firewall,
     inspected::InspectedHost,
     layout::{Layout, Status},
-    maintenance::{self, MaintenanceOptions},
+    maintenance,
+    maintenance::MaintenanceOptions,
     moves,
     recognize::{Machine, member_on},
     target::{Target, Work},
     tunnel,
 };
-use crate::cluster::protocol::{files, wire::Docker};
 
 /// The version of this binary, and of the binaries that it installs.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -1,5 +1,5 @@
-//! Defines the ports that must be open between hosts, turns failed port and MTU probes into findings, and
-//! builds the ufw and firewalld commands that open the ports. This module performs no I/O.
+//! Selects the ports that must be open between hosts, and turns failed port and MTU probes into findings.
+//! This module performs no I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,30 +7,22 @@ use std::{
 };
 
 use cli_common::hosts::Host;
-use overlay_api::{vpn, wire::mesh};
+use cli_protocol::cluster::{
+    ports::{CLUSTER_PORTS, commands},
+    wire::{AllowRule, Firewall, Port, Reachability},
+};
+use cli_ssh::finding::Finding;
+use overlay_api::vpn;
 use overlay_types::Subnet;
 
-use super::{
-    finding::Finding,
-    inspected::InspectedHost,
-    tunnel::{OVERLAY, is_public},
-};
-use crate::cluster::protocol::wire::{AllowRule, Firewall, Port, Reachability};
+use super::{inspected::InspectedHost, tunnel::is_public};
 
 /// An MTU that nearly every network carries.
 const SAFE_MTU: u16 = 1280;
 
-/// The store's peer port, to which only members connect.
-pub(crate) const PEER: Port = Port::Tcp(2380);
-/// The store's client and peer ports, and the overlay's port.
-pub const ALL: [Port; 3] = [Port::Tcp(2379), PEER, OVERLAY];
-pub(crate) const STORE_METRICS: u16 = 2381;
-pub(crate) const OVERLAYD_METRICS: u16 = 2382;
-pub const METRICS: [Port; 2] = [Port::Tcp(STORE_METRICS), Port::Tcp(OVERLAYD_METRICS)];
-
 /// Returns the ports on this host that other hosts must be able to reach.
 pub(crate) fn required(host: &Host, machine: &InspectedHost) -> Vec<Port> {
-    let store_ports = &ALL[..2];
+    let store_ports = &CLUSTER_PORTS[..2];
     [if host.is_store { store_ports } else { &[] }, &machine.tunnel_ports.ports].concat()
 }
 
@@ -200,56 +192,10 @@ pub(crate) fn rules_for<'a>(
     rules.unwrap_or_else(|| vec![AllowRule::Port(port)])
 }
 
-/// Returns the commands that permanently add a firewall rule, or remove it if `is_open` is false. An argument
-/// that contains spaces is the last one, and is in single quotes.
-pub fn commands(firewall: Firewall, rule: AllowRule, is_open: bool) -> Vec<String> {
-    let (ufw, change) = if is_open { ("ufw allow", "add") } else { ("ufw delete allow", "remove") };
-    // Change both the permanent and the runtime config. A reload would drop runtime changes made by others.
-    let permanent_and_runtime =
-        |change| vec![format!("firewall-cmd --permanent {change}"), format!("firewall-cmd {change}")];
-    match (firewall, rule) {
-        (Firewall::Ufw, AllowRule::Port(port)) => vec![format!("{ufw} {port}")],
-        (Firewall::Ufw, AllowRule::PortFrom(port, source)) => {
-            let (number, protocol) = port.parts();
-            vec![format!("{ufw} from {} to any port {number} proto {protocol}", format_source(source))]
-        }
-        (Firewall::Firewalld, AllowRule::PortFrom(port, source)) => {
-            let (number, protocol) = port.parts();
-            let family = if source.base().is_ipv4() { "ipv4" } else { "ipv6" };
-            permanent_and_runtime(format!(
-                "--{change}-rich-rule 'rule family={family} source address={source} port port={number} protocol={protocol} accept'"
-            ))
-        }
-        // Where `cli ping-mesh` cannot send as a container, it probes overlayd itself, through the tunnel.
-        (Firewall::Ufw, AllowRule::Network(it)) => {
-            vec![format!("{ufw} from {it} to any port {} proto udp", mesh::PORT)]
-        }
-        (Firewall::Firewalld, AllowRule::Port(port)) => {
-            permanent_and_runtime(format!("--{change}-port={port}"))
-        }
-        // Without this rule, firewalld would reject container traffic.
-        (Firewall::Firewalld, AllowRule::Network(it)) => {
-            permanent_and_runtime(format!("--zone=trusted --{change}-source={it}"))
-        }
-    }
-}
-
 /// Returns one shell command line that adds these rules, for the operator to run.
 pub(crate) fn allow_command(firewall: Firewall, rules: &[AllowRule]) -> String {
     let commands = rules.iter().flat_map(|it| commands(firewall, *it, true));
     commands.collect::<Vec<_>>().join(" && ")
-}
-
-/// Splits one of the [`commands`] into its arguments.
-pub fn arguments(command: &str) -> Vec<&str> {
-    let mut parts = command.split('\'');
-    let unquoted = parts.next().unwrap_or_default();
-    unquoted.split_whitespace().chain(parts.next()).collect()
-}
-
-/// Formats a source as ufw lists it.
-pub(super) fn format_source(source: Subnet) -> String {
-    if source == Subnet::host(source.base()) { source.base().to_string() } else { source.to_string() }
 }
 
 pub(super) fn list(ports: &[Port]) -> String {
@@ -258,8 +204,12 @@ pub(super) fn list(ports: &[Port]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use cli_protocol::cluster::{
+        ports::{OVERLAY, arguments},
+        wire::ProbeTarget,
+    };
+
     use super::*;
-    use crate::cluster::protocol::wire::ProbeTarget;
 
     #[test]
     fn blocked_ports_are_reported_once_with_all_senders() {
@@ -345,7 +295,7 @@ mod tests {
 
     #[test]
     fn probes_that_a_vpn_captures_are_not_reported_as_closed_ports() {
-        let probes = ALL.map(|port| {
+        let probes = CLUSTER_PORTS.map(|port| {
             let target = ProbeTarget { address: Ipv4Addr::new(10, 0, 0, 1), port };
             let captured_by = Some(vpn::Vpn::Tailscale);
             let reached = Reachability { target, arrives: false, path_mtu: None, hangs: false, captured_by };

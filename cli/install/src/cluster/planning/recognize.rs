@@ -4,15 +4,15 @@
 use std::{collections::BTreeMap, net::Ipv4Addr};
 
 use cli_common::hosts::{self, Entry, Host, Roster};
+use cli_protocol::cluster::{
+    files,
+    store_wire::{Member, StoreState},
+};
 use pki::identity::{HostId, KeyHash};
 
 use super::{
     credentials::{Credentials, TrustedCas},
     inspected::InspectedHost,
-};
-use crate::cluster::protocol::{
-    files,
-    store_wire::{Member, StoreState},
 };
 
 /// Everything that a command has learned before it changes anything.

@@ -4,6 +4,7 @@
 use std::fmt::Write as _;
 
 use cli_common::network_config::{self, Setting};
+use cli_protocol::cluster::files;
 use overlay_api::config::network::NetworkConfig;
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +13,6 @@ use super::{
     layout::Layout,
     network,
 };
-use crate::cluster::protocol::files;
 
 /// The network settings that replace those of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

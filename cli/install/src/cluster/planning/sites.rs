@@ -1,11 +1,11 @@
 //! Plans what hosts behind NAT need from the rest of the cluster, and describes that. This module performs no I/O.
 
 use cli_common::hosts::Host;
+use cli_ssh::finding::Finding;
 use overlay_api::config::network::{BackendConfig, NetworkConfig};
 
 use super::{
     change::NetworkOptions,
-    finding::Finding,
     layout::{Layout, Status},
 };
 

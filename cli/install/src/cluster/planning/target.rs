@@ -2,13 +2,13 @@
 //! fills in the work, and the apply steps carry it out. This module performs no I/O.
 
 use cli_common::hosts::{Entry, Host};
+use cli_protocol::cluster::{dockerd, files, wire::AllowRule};
 use pki::identity::HostId;
 
 use super::{
-    credentials::Credentials, discovery_setting::Discovery, dns, docker, dockerd, inspected::InspectedHost,
+    credentials::Credentials, discovery_setting::Discovery, dns, docker, inspected::InspectedHost,
     maintenance,
 };
-use crate::cluster::protocol::{files, wire::AllowRule};
 
 /// A host of the cluster, with the machine that matches it.
 #[derive(Debug, Clone)]

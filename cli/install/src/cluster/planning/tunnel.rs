@@ -7,20 +7,16 @@
 use std::net::Ipv4Addr;
 
 use cli_common::hosts::Host;
-use overlay_api::{vpn, wire::env::SubnetFile};
-
-use crate::cluster::protocol::{
+use cli_protocol::cluster::{
     files,
+    ports::OVERLAY,
     wire::{Facts, Port, Tunnel},
 };
-
-pub(crate) const OVERLAY: Port = Port::Udp(DEFAULT_TUNNEL_PORT);
-/// The port of a new network's tunnel.
-pub(crate) const DEFAULT_TUNNEL_PORT: u16 = 8472;
+use overlay_api::{vpn, wire::env::SubnetFile};
 
 /// The ports that the network config gives the tunnel.
 #[derive(Debug, Clone)]
-pub struct TunnelPorts {
+pub(crate) struct TunnelPorts {
     pub(crate) ports: Vec<Port>,
     /// Whether the host's running overlayd is about to use a port that it does not use yet.
     pub(crate) is_new: bool,

@@ -3,18 +3,15 @@
 
 use anyhow::{Context as _, Result};
 use cli_common::hosts::Host;
-
-use super::{binaries::Release, connection::Connection, probes};
-use crate::cluster::{
-    planning::inspected::InspectedHost,
-    protocol::{
-        files,
-        settings::Settings,
-        wire::{OptionalLine, PartialFailures, Request, STEP_TIMEOUT, Service, VerifiedFeatures},
-    },
-    remote::Operation,
-    screen::Screen,
+use cli_protocol::cluster::{
+    files, requests,
+    settings::Settings,
+    wire::{OptionalLine, PartialFailures, STEP_TIMEOUT, Service, VerifiedFeatures},
 };
+use cli_ssh::{binaries::Release, connection::Connection, screen::Screen};
+
+use super::probes;
+use crate::cluster::{planning::inspected::InspectedHost, remote::Operation};
 
 /// Carries out operations on one host.
 pub(crate) struct Executor<'a> {
@@ -28,29 +25,31 @@ impl Executor<'_> {
     pub(crate) async fn apply(&self, connection: &mut Connection, operation: Operation<'_>) -> Result<()> {
         match operation {
             Operation::OpenPorts(firewall, openings) => connection
-                .request(Request::OpenPorts { firewall, openings: openings.to_vec() })
+                .request(requests::OpenPorts { firewall, openings: openings.to_vec() })
                 .await
                 .context("its ports were not opened"),
             Operation::ClosePorts => {
-                self.report(&connection.request(Request::ClosePorts).await?);
+                self.report(&connection.request(requests::ClosePorts).await?);
                 Ok(())
             }
             Operation::RemoveRules(rules) => {
-                self.report(&connection.request(Request::RemoveRules { rules: rules.to_vec() }).await?);
+                self.report(&connection.request(requests::RemoveRules { rules: rules.to_vec() }).await?);
                 Ok(())
             }
             Operation::Install => self.install(connection).await,
             Operation::Write { path, mode, contents } => {
                 connection.write(path, mode, contents.as_bytes()).await
             }
-            Operation::Delete { path } => connection.request(Request::Delete { path: path.to_owned() }).await,
+            Operation::Delete { path } => {
+                connection.request(requests::Delete { path: path.to_owned() }).await
+            }
             Operation::StartStore => {
-                connection.request(Request::Restart { service: Service::Store, limit_s: None }).await
+                connection.request(requests::Restart { service: Service::Store, limit_s: None }).await
             }
             Operation::Restart(service) => {
-                connection.request(Request::Restart { service, limit_s: Some(STEP_TIMEOUT.as_secs()) }).await
+                connection.request(requests::Restart { service, limit_s: Some(STEP_TIMEOUT.as_secs()) }).await
             }
-            Operation::StopOverlayd => connection.request(Request::StopOverlayd).await,
+            Operation::StopOverlayd => connection.request(requests::StopOverlayd).await,
             Operation::VerifyTunnel => {
                 probes::verify_tunnel(connection, self.host, &self.machine.facts).await
             }
@@ -62,7 +61,7 @@ impl Executor<'_> {
                     let settings = work.settings.map(Settings::render);
                     self.report(
                         &connection
-                            .request(Request::ConfigureDocker { restart: work.restart, settings })
+                            .request(requests::ConfigureDocker { restart: work.restart, settings })
                             .await?,
                     );
                 }
@@ -73,15 +72,15 @@ impl Executor<'_> {
             }
             Operation::StartDns(work) => {
                 let services = work.start.iter().map(ToString::to_string).collect();
-                let VerifiedFeatures(working) = connection.request(Request::StartNames { services }).await?;
+                let VerifiedFeatures(working) = connection.request(requests::StartNames { services }).await?;
                 if !working.is_empty() {
                     self.screen.step(&format!("{}: {working}", self.host.name));
                 }
                 Ok(())
             }
-            Operation::DrainDns => connection.request(Request::WithdrawNames).await,
+            Operation::DrainDns => connection.request(requests::WithdrawNames).await,
             Operation::StartBackups => {
-                if let OptionalLine(Some(why)) = connection.request(Request::StartBackups).await? {
+                if let OptionalLine(Some(why)) = connection.request(requests::StartBackups).await? {
                     self.screen.step(&format!(
                         "{}: the backup has failed, and is tried again every hour: {why}",
                         self.host.name
@@ -89,9 +88,9 @@ impl Executor<'_> {
                 }
                 Ok(())
             }
-            Operation::DisableStore => connection.request(Request::DisableMember).await,
+            Operation::DisableStore => connection.request(requests::DisableMember).await,
             Operation::MoveDataAside => {
-                if let OptionalLine(Some(aside)) = connection.request(Request::MoveDataAside).await? {
+                if let OptionalLine(Some(aside)) = connection.request(requests::MoveDataAside).await? {
                     self.screen.step(&format!(
                         "{}: the old member is stopped, and its data is in {aside}",
                         self.host.name
@@ -104,15 +103,15 @@ impl Executor<'_> {
                 connection.copy(files::RESTORE, 0o600, file).await?;
                 let name = self.host.name.clone();
                 let url = files::peer_url(self.host.reached_at());
-                connection.request(Request::StageBackup { name, url, token: token.to_owned(), bump }).await
+                connection.request(requests::StageBackup { name, url, token: token.to_owned(), bump }).await
             }
-            Operation::UseBackup => connection.request(Request::UseBackup).await,
+            Operation::UseBackup => connection.request(requests::UseBackup).await,
             Operation::Purge => {
-                self.report(&connection.request(Request::Purge).await?);
+                self.report(&connection.request(requests::Purge).await?);
                 Ok(())
             }
             Operation::TearDown => {
-                self.report(&connection.request(Request::TearDown).await?);
+                self.report(&connection.request(requests::TearDown).await?);
                 Ok(())
             }
         }
@@ -138,6 +137,6 @@ impl Executor<'_> {
         for (path, contents) in files::package_files(systemd) {
             connection.write(path, 0o644, contents.as_bytes()).await?;
         }
-        connection.request(Request::CompleteInstallation { systemd, sums: sums.to_vec() }).await
+        connection.request(requests::CompleteInstallation { systemd, sums: sums.to_vec() }).await
     }
 }

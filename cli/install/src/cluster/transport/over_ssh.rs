@@ -22,27 +22,26 @@ use cli_common::{
     run::Output,
     store_binary,
 };
+use cli_protocol::cluster::{
+    files, requests,
+    store_wire::{StoreChange, StoreState},
+    wire::{Diagnosis, OpenedBackup, OptionalLine, Port, ProbeTarget},
+};
+use cli_ssh::{
+    binaries::Binaries,
+    connection::Connection,
+    screen::Screen,
+    ssh::{Login, LoginError, Ssh},
+};
 use futures_util::{StreamExt as _, stream};
 use overlay_types::Subnet;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use weft_common::progress::Progress;
 
-use super::{
-    binaries::Binaries,
-    connection::Connection,
-    operations::Executor,
-    probes,
-    ssh::{Login, LoginError, Ssh},
-};
+use super::{operations::Executor, probes};
 use crate::cluster::{
     planning::{inspected::InspectedHost, ports::ProbeResult},
-    protocol::{
-        files,
-        store_wire::{StoreChange, StoreState},
-        wire::{Diagnosis, Facts, OpenedBackup, OptionalLine, Port, ProbeTarget, Reachability, Request},
-    },
     remote::{BackupSummary, Operation, Remote},
-    screen::Screen,
 };
 
 /// The maximum number of concurrent logins.
@@ -78,7 +77,7 @@ impl<'a> OverSsh<'a> {
             self.logins.borrow_mut().insert(destination.to_owned(), Arc::new(Mutex::new(login)));
         }
         let Login { connection, time_to_root, client_address, .. } = &mut *self.login(destination).await?;
-        let mut facts: Facts = connection.request(Request::Inspect).await?;
+        let mut facts = connection.request(requests::Inspect).await?;
         // Reserve the operator's address: a container network that includes it would break the login.
         facts.networks.extend(
             client_address.map(|ip| (Subnet::host(ip), format!("{ip}, from where you have logged in"))),
@@ -105,7 +104,7 @@ async fn download(from: &mut Connection, file: &Path) -> Result<()> {
     let mut out = File::options().write(true).truncate(true).open(file)?;
     let progress = Progress::start("fetching the backup");
     loop {
-        let chunk: String = from.request(Request::ReadBackup).await?;
+        let chunk = from.request(requests::ReadBackup).await?;
         if chunk.is_empty() {
             return Ok(());
         }
@@ -218,8 +217,7 @@ impl Remote for OverSsh<'_> {
             return Ok(false);
         }
         let targets = [22, 2379, 2380].map(|port| ProbeTarget { address, port: Port::Tcp(port) }).to_vec();
-        let reached: Vec<Reachability> =
-            self.login(&from.ssh).await?.connection.request(Request::Reach { targets }).await?;
+        let reached = self.login(&from.ssh).await?.connection.request(requests::Reach { targets }).await?;
         Ok(reached.iter().any(|reached| reached.arrives))
     }
 
@@ -235,11 +233,11 @@ impl Remote for OverSsh<'_> {
     }
 
     async fn signing_request(&self, machine: &InspectedHost, key: &str) -> Result<String> {
-        self.login(&machine.ssh).await?.connection.request(Request::Key { path: key.into() }).await
+        self.login(&machine.ssh).await?.connection.request(requests::Key { path: key.into() }).await
     }
 
     async fn read_store(&self, through: &InspectedHost, endpoints: &[String]) -> Result<StoreState> {
-        let request = Request::ReadStore { endpoints: endpoints.to_vec() };
+        let request = requests::ReadStore { endpoints: endpoints.to_vec() };
         self.login(&through.ssh).await?.connection.request(request).await
     }
 
@@ -249,28 +247,27 @@ impl Remote for OverSsh<'_> {
         endpoints: &[String],
         change: &StoreChange,
     ) -> Result<bool> {
-        let request = Request::ChangeStore { endpoints: endpoints.to_vec(), change: change.clone() };
+        let request = requests::ChangeStore { endpoints: endpoints.to_vec(), change: change.clone() };
         self.login(&through.ssh).await?.connection.request(request).await
     }
 
     async fn back_up(&self, through: &InspectedHost, endpoints: &[String]) -> Result<String> {
         let connection = &mut self.login(&through.ssh).await?.connection;
-        let saved = connection.request(Request::KeepBackup { endpoints: endpoints.to_vec() }).await;
+        let saved = connection.request(requests::KeepBackup { endpoints: endpoints.to_vec() }).await;
         let OptionalLine(file) = saved.context("the store's keys cannot be saved")?;
         Ok(file.unwrap_or_default())
     }
 
     async fn fetch_backup(&self, through: &InspectedHost, endpoints: &[String], file: &Path) -> Result<bool> {
         let connection = &mut self.login(&through.ssh).await?.connection;
-        let is_current: bool =
-            connection.request(Request::SaveBackup { endpoints: endpoints.to_vec() }).await?;
+        let is_current = connection.request(requests::SaveBackup { endpoints: endpoints.to_vec() }).await?;
         download(connection, file).await.map(|()| is_current)
     }
 
     async fn copy_backup(&self, from: &InspectedHost, path: Option<&Path>, file: &Path) -> Result<String> {
         let connection = &mut self.login(&from.ssh).await?.connection;
         let OpenedBackup { path, skipped } =
-            connection.request(Request::OpenBackup { path: path.map(Path::to_owned) }).await?;
+            connection.request(requests::OpenBackup { path: path.map(Path::to_owned) }).await?;
         for line in skipped {
             self.screen.print(&format!("{}:{line}", from.facts.name));
         }
@@ -292,7 +289,7 @@ impl Remote for OverSsh<'_> {
         self.login(&through.ssh)
             .await?
             .connection
-            .request(Request::Diagnose { endpoints: endpoints.to_vec(), what })
+            .request(requests::Diagnose { endpoints: endpoints.to_vec(), what })
             .await
     }
 

@@ -4,18 +4,22 @@ use std::{net::Ipv4Addr, time::Duration};
 
 use anyhow::{Result, bail, ensure};
 use cli_common::hosts::Host;
+use cli_protocol::cluster::{
+    ports::{OVERLAY, PEER},
+    requests,
+    wire::{Facts, Port, ProbeTarget, Reachability, Tunnel},
+};
+use cli_ssh::connection::Connection;
 use futures_util::future::{join_all, try_join_all};
 
-use super::connection::Connection;
-use crate::cluster::{
-    planning::{
-        address::{external_addresses, find_address, ssh_address},
-        inspected::InspectedHost,
-        nat::{self, Arrivals, Participant},
-        ports::{self, ProbeResult},
-        tunnel::{self, OVERLAY},
-    },
-    protocol::wire::{Facts, Port, ProbeTarget, Reachability, Request, Tunnel},
+use crate::cluster::planning::{
+    address::{external_addresses, find_address, ssh_address},
+    inspected::InspectedHost,
+    nat,
+    nat::{Arrivals, Participant},
+    ports,
+    ports::ProbeResult,
+    tunnel,
 };
 
 /// The number of other hosts whose overlay UDP port each host probes.
@@ -34,8 +38,7 @@ pub(crate) async fn test_ports(
         return Ok(Vec::new());
     }
     let answering = join_all(hosts.iter_mut().map(async |(host, machine, connection)| {
-        let free: Vec<Port> =
-            connection.request(Request::Answer { ports: ports::required(host, machine) }).await?;
+        let free = connection.request(requests::Answer { ports: ports::required(host, machine) }).await?;
         // If a TCP port is not free, the running store answers there.
         let answers = |port: &Port| matches!(port, Port::Tcp(_)) || free.contains(port);
         anyhow::Ok(ports::required(host, machine).into_iter().filter(answers).collect())
@@ -53,7 +56,7 @@ pub(crate) async fn test_ports(
         for (nth, (other, address, ports)) in reachable.enumerate() {
             for &port in ports {
                 let is_needed = match port {
-                    Port::Tcp(_) => host.is_store || port != ports::PEER,
+                    Port::Tcp(_) => host.is_store || port != PEER,
                     Port::Udp(_) => nth < UDP_PROBE_PEERS && other.name != host.name,
                 };
                 if is_needed {
@@ -74,16 +77,15 @@ pub(crate) async fn test_ports(
     }));
     let results = results.await.into_iter().collect::<Result<Vec<_>>>()?;
     // Free the ports for the services.
-    let free = hosts
-        .iter_mut()
-        .map(|(.., connection)| connection.request::<Vec<Port>>(Request::Answer { ports: vec![] }));
+    let free =
+        hosts.iter_mut().map(|(.., connection)| connection.request(requests::Answer { ports: vec![] }));
     join_all(free).await.into_iter().collect::<Result<Vec<_>>>()?;
     Ok(results.into_iter().flatten().collect())
 }
 
 /// Makes a host probe these ports.
 async fn reach(from: &mut Connection, targets: Vec<ProbeTarget>) -> Result<Vec<Reachability>> {
-    let reached: Vec<Reachability> = from.request(Request::Reach { targets: targets.clone() }).await?;
+    let reached = from.request(requests::Reach { targets: targets.clone() }).await?;
     ensure!(
         reached.iter().map(|reached| reached.target).eq(targets),
         "a host returned results for ports that it was not asked to probe"
@@ -117,10 +119,10 @@ pub(crate) async fn find_nat(hosts: &mut [(&mut InspectedHost, &mut Connection)]
         let targets_at =
             |&address: &Ipv4Addr| [OVERLAY, Port::Tcp(22)].map(|port| ProbeTarget { address, port });
         let targets: Vec<ProbeTarget> = addresses.iter().flat_map(targets_at).collect();
-        hosts[index].1.request::<Vec<Port>>(Request::Answer { ports: vec![OVERLAY] }).await?;
+        hosts[index].1.request(requests::Answer { ports: vec![OVERLAY] }).await?;
         let senders = hosts.iter_mut().enumerate().filter(|(other, _)| *other != index);
         let results = try_join_all(senders.map(|(_, (_, from))| reach(from, targets.clone()))).await?;
-        hosts[index].1.request::<Vec<Port>>(Request::Answer { ports: Vec::new() }).await?;
+        hosts[index].1.request(requests::Answer { ports: Vec::new() }).await?;
         let is_reached = |ip: &Ipv4Addr| {
             results
                 .iter()
@@ -173,7 +175,7 @@ async fn probe_from_all(
     to: usize,
     arrivals: &mut Arrivals,
 ) -> Result<()> {
-    let mut ports: Vec<Port> = connections[to].request(Request::Answer { ports: vec![OVERLAY] }).await?;
+    let mut ports = connections[to].request(requests::Answer { ports: vec![OVERLAY] }).await?;
     ports.push(Port::Tcp(if all[to].machine.runs("store") { 2379 } else { 22 }));
 
     let probes =
@@ -193,7 +195,7 @@ async fn probe_from_all(
             }
         }
     }
-    connections[to].request::<Vec<Port>>(Request::Answer { ports: Vec::new() }).await.map(drop)
+    connections[to].request(requests::Answer { ports: Vec::new() }).await.map(drop)
 }
 
 /// Verifies that a newly started overlayd uses the host's address. `facts` are from before the start.
@@ -205,7 +207,7 @@ pub(crate) async fn verify_tunnel(connection: &mut Connection, host: &Host, fact
     }
     let mut mismatch = None;
     for _ in 0..ATTEMPTS {
-        let current: Tunnel = connection.request(Request::Tunnel).await?;
+        let current = connection.request(requests::Tunnel).await?;
         mismatch = tunnel::mismatched_address(host, current);
         if mismatch.is_none() && current != Tunnel::default() {
             return Ok(());

@@ -12,6 +12,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Parser;
 use cli_common::json::{fields, items};
+use cli_protocol::projects::{AGENT, Config, MIRROR, Resolved, requests};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use weft_tests::{command, prepared, programs};
@@ -23,7 +24,6 @@ use crate::{
         resolve::{Compose, Shell},
         source::Source,
     },
-    protocol::{AGENT, Config, MIRROR, Request, Resolved},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -70,7 +70,7 @@ impl Compose for Host {
         agent.args(["host", AGENT]).env_clear().envs(HOST_VARIABLES);
         agent.env("HOME", HOME).env("PATH", self.programs.path());
 
-        let input = format!("{}\n{}\n", json!(Request::Describe), json!(Request::Config(config)));
+        let input = format!("{}\n{}\n", json!(requests::Describe), json!(requests::Config(config)));
         let output = command::run_with(&mut agent, input.as_bytes(), TIMEOUT)?;
         let mut response: Value = serde_json::from_str(output.ok()?.lines().last().unwrap_or_default())?;
         if let Some(error) = response["failed"].as_str() {

@@ -8,13 +8,11 @@ use std::{env, fs, path::PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use cli_common::output::print_stderr;
 use cli_compose::Files;
+use cli_protocol::projects::{Config, Resolved};
 use serde_json::json;
 
 use self::comparison::{HOME, Host, Invocation, Sample};
-use crate::{
-    project::resolve::Compose,
-    protocol::{Config, Resolved},
-};
+use crate::project::resolve::Compose;
 
 const NEWEST: &str = "compose";
 const OLD: &str = "compose-old";

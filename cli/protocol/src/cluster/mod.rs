@@ -1,10 +1,15 @@
 //! The protocol between `cli cluster` on the operator's machine and its agent on a host: requests, responses
 //! and the host's files. Responses are validated during deserialization.
 
-pub(super) mod checked;
+mod checked;
+pub mod dockerd;
 pub mod files;
+pub mod host_key;
 pub mod packages;
+pub mod packed;
+pub mod ports;
 pub mod prefix;
+pub mod requests;
 mod service;
 pub mod settings;
 pub mod store_wire;

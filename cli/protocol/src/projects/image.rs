@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 pub use self::{origin::find_origins, reference::check_reference};
-use crate::hash;
+use crate::projects::hash;
 
 /// The registry in pinned tags. The top-level domain is reserved, so nothing is ever pulled from it.
 const REGISTRY: &str = "weft.invalid";
@@ -102,7 +102,7 @@ fn is_in_registry(inspected: &Value) -> Option<bool> {
 }
 
 /// Returns a tag of the project for the contents with this hash. `name` only makes `docker ps` readable.
-pub(crate) fn pinned_tag(project: &str, name: &str, hash: &str) -> String {
+pub fn pinned_tag(project: &str, name: &str, hash: &str) -> String {
     let without_digest = name.split('@').next().unwrap_or(name);
     let last_component = without_digest.rsplit('/').next().unwrap_or(without_digest);
     let repository = last_component.split(':').next().unwrap_or(last_component).to_ascii_lowercase();

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_api::services::deployment::Ledger;
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::LivePath;
+use crate::projects::LivePath;
 
 /// The revision of the containers that `cli deploy` has not created.
 pub const ADOPTED: &str = "adopted";
@@ -15,90 +15,90 @@ pub const ADOPTED: &str = "adopted";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct History {
-    pub(crate) generation: u64,
+    pub generation: u64,
     /// The release of the last deployment that has completed.
-    pub(crate) current: Option<Release>,
-    pub(crate) previous: Option<Release>,
+    pub current: Option<Release>,
+    pub previous: Option<Release>,
     /// Whether a later deployment has begun, and has neither completed nor been undone.
-    pub(crate) is_unfinished: bool,
+    pub is_unfinished: bool,
     /// A copy of the store's ledger, in case the store is lost and returns from an older backup.
-    pub(crate) ledger: Ledger,
+    pub ledger: Ledger,
     /// Whether the current release lists its followed files, which one that release 0.5.0 has written does not.
-    pub(crate) has_followed_files: bool,
+    pub has_followed_files: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Release {
-    pub(crate) services: BTreeMap<String, Service>,
+pub struct Release {
+    pub services: BTreeMap<String, Service>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[expect(clippy::struct_excessive_bools, reason = "independent properties of a service")]
-pub(crate) struct Service {
+pub struct Service {
     /// The hash of the service's definition, which includes its image and its files.
-    pub(crate) revision: String,
-    pub(crate) image: PinnedImage,
+    pub revision: String,
+    pub image: PinnedImage,
     /// The number of replicas on each host.
-    pub(crate) replicas: BTreeMap<String, u32>,
-    pub(crate) depends_on: BTreeMap<String, Dependency>,
+    pub replicas: BTreeMap<String, u32>,
+    pub depends_on: BTreeMap<String, Dependency>,
     /// The services whose namespaces or volumes this one joins.
-    pub(crate) joins: BTreeSet<String>,
-    pub(crate) mounts: Vec<Mount>,
+    pub joins: BTreeSet<String>,
+    pub mounts: Vec<Mount>,
     /// The mounted copies of the operator's files. One that has been written to is also in `mounts`.
-    pub(crate) copies: Vec<Mount>,
-    pub(crate) followed: Vec<Followed>,
+    pub copies: Vec<Mount>,
+    pub followed: Vec<Followed>,
     /// The published ports, such as `80/tcp`.
-    pub(crate) host_ports: BTreeSet<String>,
-    pub(crate) container_name: Option<String>,
+    pub host_ports: BTreeSet<String>,
+    pub container_name: Option<String>,
     /// The reason why an old replica must stop before its successor starts, if there is one.
-    pub(crate) exclusive: Option<Exclusive>,
+    pub exclusive: Option<Exclusive>,
     /// Whether only one instance may receive traffic.
-    pub(crate) is_single: bool,
-    pub(crate) is_in_overlay: bool,
+    pub is_single: bool,
+    pub is_in_overlay: bool,
     /// Whether the service is known to run to completion.
-    pub(crate) is_job: bool,
+    pub is_job: bool,
     /// Whether nothing in the service's settings says that it keeps running, so that it may turn out to be a job.
-    pub(crate) may_be_job: bool,
+    pub may_be_job: bool,
     /// The TCP ports on which the replicas were seen to listen.
-    pub(crate) listening: BTreeSet<u16>,
+    pub listening: BTreeSet<u16>,
     /// The ports that the replicas declare, with `EXPOSE` or `expose`.
-    pub(crate) exposed: BTreeSet<u16>,
+    pub exposed: BTreeSet<u16>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct PinnedImage {
+pub struct PinnedImage {
     /// The name in the Compose file, or the tag of a build.
-    pub(crate) name: String,
-    pub(crate) tag: String,
+    pub name: String,
+    pub tag: String,
     /// Whether the image came from an operator's Docker.
-    pub(crate) was_copied: bool,
+    pub was_copied: bool,
 }
 
 /// A path inside data that follows the operator's files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Followed {
-    pub(crate) target: LivePath,
+pub struct Followed {
+    pub target: LivePath,
     /// The path as the Compose file has it.
-    pub(crate) shown: String,
+    pub shown: String,
     /// The copy with the operator's version.
-    pub(crate) copy: String,
-    pub(crate) is_file: bool,
+    pub copy: String,
+    pub is_file: bool,
     /// Whether the revision covers the copy. Release 0.5.0 has left it out, which holds until the copy changes.
-    pub(crate) is_hashed: bool,
+    pub is_hashed: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Dependency {
-    pub(crate) must_be_healthy: bool,
+pub struct Dependency {
+    pub must_be_healthy: bool,
     /// Whether the dependent service is replaced whenever this one is.
-    pub(crate) restarts: bool,
+    pub restarts: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Exclusive {
+pub enum Exclusive {
     Port,
     Name,
     Address,
@@ -143,7 +143,7 @@ impl Data {
 
 impl Exclusive {
     /// Completes the sentence "It stops first, because ...".
-    pub(crate) fn reason(self) -> &'static str {
+    pub fn reason(self) -> &'static str {
         match self {
             Self::Port => "it uses a port of its host",
             Self::Name => "it has a container_name",
@@ -158,21 +158,21 @@ impl Exclusive {
 }
 
 impl Service {
-    pub(crate) fn total_replicas(&self) -> u32 {
+    pub fn total_replicas(&self) -> u32 {
         self.replicas.values().sum()
     }
 
-    pub(crate) fn written_data(&self) -> impl Iterator<Item = &Data> {
+    pub fn written_data(&self) -> impl Iterator<Item = &Data> {
         self.mounts.iter().filter(|mount| mount.is_writable).map(|mount| &mount.data)
     }
 
     /// Returns whether the service has data that exists only on its hosts.
-    pub(crate) fn has_local_data(&self) -> bool {
+    pub fn has_local_data(&self) -> bool {
         self.written_data().any(|data| !matches!(data, Data::Remote(_)))
     }
 
     /// Returns whether the service's only replica must be recorded as its active instance.
-    pub(crate) fn needs_activation(&self) -> bool {
+    pub fn needs_activation(&self) -> bool {
         let is_single = self.is_single || self.exclusive == Some(Exclusive::SingleInstance);
         is_single && self.is_in_overlay && !self.is_job && self.total_replicas() == 1
     }
@@ -180,11 +180,11 @@ impl Service {
 
 impl Release {
     /// Returns whether both releases run the same revisions on the same hosts.
-    pub(crate) fn is_equivalent(&self, other: &Self) -> bool {
+    pub fn is_equivalent(&self, other: &Self) -> bool {
         self.summary().eq(other.summary())
     }
 
-    pub(crate) fn followed(&self) -> impl Iterator<Item = &Followed> {
+    pub fn followed(&self) -> impl Iterator<Item = &Followed> {
         self.services.values().flat_map(|service| &service.followed)
     }
 
@@ -193,7 +193,7 @@ impl Release {
     }
 
     /// Groups the services so that each comes in a later group than those that it depends on.
-    pub(crate) fn layers(&self) -> Vec<Vec<&str>> {
+    pub fn layers(&self) -> Vec<Vec<&str>> {
         let mut remaining: BTreeSet<&str> = self.services.keys().map(String::as_str).collect();
         let mut layers = Vec::new();
         while !remaining.is_empty() {
@@ -215,7 +215,7 @@ impl Release {
 
 impl History {
     /// Records that `release` now runs.
-    pub(crate) fn complete(&mut self, release: Release) {
+    pub fn complete(&mut self, release: Release) {
         let replaced = self.current.take().filter(|current| !current.is_equivalent(&release));
         if replaced.is_some() {
             self.previous = replaced;
@@ -226,11 +226,11 @@ impl History {
     }
 
     /// Returns the release that `--rollback` restores.
-    pub(crate) fn rollback_target(&self) -> Option<&Release> {
+    pub fn rollback_target(&self) -> Option<&Release> {
         if self.is_unfinished { self.current.as_ref() } else { self.previous.as_ref() }
     }
 
-    pub(crate) fn services(&self) -> impl Iterator<Item = (&String, &Service)> {
+    pub fn services(&self) -> impl Iterator<Item = (&String, &Service)> {
         self.current.iter().chain(&self.previous).flat_map(|release| &release.services)
     }
 }

@@ -7,28 +7,27 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, bail};
-
-use crate::cluster::protocol::files;
+use cli_protocol::cluster::files;
 
 /// The position of the CPU architecture in an ELF header (`e_machine` in elf(5)).
 const ELF_MACHINE: std::ops::Range<usize> = 18..20;
 
 /// The binaries for one CPU architecture.
-pub(crate) struct Release {
+pub struct Release {
     /// The architecture, as printed by `uname -m`.
-    machine: &'static str,
+    pub machine: &'static str,
     /// The local paths, in the order of [`files::BINARIES`].
-    pub(crate) paths: [PathBuf; 3],
-    pub(crate) sums: [String; 3],
+    pub paths: [PathBuf; 3],
+    pub sums: [String; 3],
 }
 
 /// The binaries for all available architectures.
-pub(crate) struct Binaries(Vec<Release>);
+pub struct Binaries(Vec<Release>);
 
 impl Binaries {
     /// Finds the binaries in these directories. If none is given, uses the running binary and the others in
     /// its directory.
-    pub(crate) fn find(dirs: &[PathBuf]) -> Result<Self> {
+    pub fn find(dirs: &[PathBuf]) -> Result<Self> {
         if dirs.is_empty() {
             let cli = env::current_exe()?;
             let dir = cli.parent().context("cannot determine the directory of this binary")?.to_owned();
@@ -43,12 +42,12 @@ impl Binaries {
     }
 
     /// Returns the binaries of the first architecture, for hosts that cannot be inspected.
-    pub(crate) fn first(&self) -> &Release {
+    pub fn first(&self) -> &Release {
         &self.0[0]
     }
 
     /// Returns the binaries for a host whose `uname -m` prints `machine`.
-    pub(crate) fn for_machine(&self, machine: &str) -> Result<&Release> {
+    pub fn for_machine(&self, machine: &str) -> Result<&Release> {
         let found = self.0.iter().find(|release| release.machine == machine);
         found.with_context(|| {
             let available: Vec<&str> = self.0.iter().map(|release| release.machine).collect();
@@ -85,7 +84,7 @@ impl Release {
     }
 
     /// Returns the path and checksum of `cli`.
-    pub(crate) fn cli(&self) -> (&Path, &str) {
+    pub fn cli(&self) -> (&Path, &str) {
         let [.., path] = &self.paths;
         let [.., sum] = &self.sums;
         (path, sum)
@@ -94,17 +93,8 @@ impl Release {
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
-pub(crate) mod tests {
+mod tests {
     use super::*;
-
-    /// Creates fake binaries: scripts that delete themselves, as `cli host` does, and print their arguments.
-    pub(crate) fn fake_binaries(dir: &Path) -> Release {
-        let paths = ["store", "overlayd", "cli"].map(|name| dir.join(name));
-        for path in &paths {
-            std::fs::write(path, "#!/bin/sh\nrm \"$0\"\necho \"$@\"\nexit\n").unwrap();
-        }
-        Release { machine: "", sums: paths.clone().map(|path| files::sha256(&path).unwrap()), paths }
-    }
 
     #[test]
     fn each_host_gets_binaries_for_its_architecture() {

@@ -17,7 +17,7 @@ use self::pattern::Pattern;
 use super::paths::normalize;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Ignore {
+pub struct Ignore {
     rules: Vec<Rule>,
     /// The files that are included whatever the rules say.
     kept: Vec<PathBuf>,
@@ -31,7 +31,7 @@ struct Rule {
 }
 
 impl Ignore {
-    pub(super) fn parse(text: &str) -> Result<Self> {
+    pub fn parse(text: &str) -> Result<Self> {
         let mut ignore = Self::default();
         for line in text.trim_start_matches('\u{feff}').lines().filter(|line| !line.starts_with('#')) {
             let line = line.trim();
@@ -41,7 +41,7 @@ impl Ignore {
     }
 
     /// Includes a file whatever the patterns say.
-    pub(super) fn keep(&mut self, path: PathBuf) {
+    pub fn keep(&mut self, path: PathBuf) {
         self.kept.push(path);
     }
 
@@ -66,7 +66,7 @@ impl Ignore {
     /// Docker walks down from the context's root, and tries a rule only where a match would change the
     /// result. From there on, the rule applies to everything below. After `**/*.log`, the exception `!src`
     /// therefore does not include `src/a.log`, because `src` itself was not excluded.
-    pub(super) fn excludes(&self, path: &Path) -> bool {
+    pub fn excludes(&self, path: &Path) -> bool {
         if self.kept.iter().any(|kept| kept == path) {
             return false;
         }
@@ -92,7 +92,7 @@ impl Ignore {
     }
 
     /// Returns whether an exception may include something in this excluded directory.
-    pub(super) fn may_include_below(&self, directory: &Path) -> bool {
+    pub fn may_include_below(&self, directory: &Path) -> bool {
         if self.kept.iter().any(|kept| kept.starts_with(directory)) {
             return true;
         }

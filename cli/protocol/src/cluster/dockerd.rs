@@ -11,18 +11,18 @@ use std::net::Ipv4Addr;
 use overlay_api::wire::env::SubnetFile;
 use overlay_types::Family;
 
-use crate::cluster::protocol::{
+use crate::cluster::{
     settings::{Layout, Settings},
     wire::{Docker, DockerOption},
 };
 
-/// The first drop-in: a link to [`DOCKER_CONF`](crate::cluster::protocol::files::DOCKER_CONF).
+/// The first drop-in: a link to [`DOCKER_CONF`](crate::cluster::files::DOCKER_CONF).
 pub const DROP_IN: &str = "/etc/systemd/system/docker.service.d/weft.conf";
 /// The second drop-in. systemd reads drop-ins in the order of their names, and the last command line wins.
 pub const COMMAND_DROP_IN: &str = "/etc/systemd/system/docker.service.d/zz-weft.conf";
 
 /// The part of the second drop-in that passes the DNS options. Release 0.1.0 did not write it.
-pub(crate) const DNS: &str = " $DOCKER_DNS";
+pub const DNS: &str = " $DOCKER_DNS";
 
 /// Options that would give containers addresses outside the host's subnet.
 const ADDRESS_OPTIONS: [&str; 4] = ["bip", "bridge", "fixed-cidr", "default-gateway"];
@@ -101,7 +101,7 @@ impl Setup {
 }
 
 /// Returns where the operator has set an option, for use in messages.
-pub(crate) fn option_source(option: &DockerOption) -> &str {
+pub fn option_source(option: &DockerOption) -> &str {
     option.file.as_deref().unwrap_or("its command line (systemctl cat docker)")
 }
 
@@ -122,12 +122,12 @@ pub fn gateway(subnet_env: &str) -> Option<Ipv4Addr> {
 }
 
 /// Whether docker0 has the subnet's gateway address.
-pub(crate) fn has_subnet(docker: &Docker, subnet_env: &str) -> bool {
+pub fn has_subnet(docker: &Docker, subnet_env: &str) -> bool {
     docker.bridge.is_some() && docker.bridge == gateway(subnet_env)
 }
 
 /// Whether Docker runs with the slice of the subnet and the DNS server that these settings give it.
-pub(crate) fn matches_settings(docker: &Docker, settings: Settings, subnet_env: &str) -> bool {
+pub fn matches_settings(docker: &Docker, settings: Settings, subnet_env: &str) -> bool {
     // Settings that cannot be applied are ignored when Docker starts, so a restart would change nothing.
     Layout::new(settings, subnet_env).ok().is_none_or(|Layout { ipv4, .. }| {
         docker.bridge_len == Some(ipv4.slices.docker0.unwrap_or(ipv4.subnet).len())
@@ -136,14 +136,14 @@ pub(crate) fn matches_settings(docker: &Docker, settings: Settings, subnet_env: 
 }
 
 /// Returns whether Docker was started with an MTU other than the overlay's current one.
-pub(crate) fn has_stale_mtu(docker: &Docker, subnet_env: &str) -> bool {
+pub fn has_stale_mtu(docker: &Docker, subnet_env: &str) -> bool {
     let wanted = SubnetFile::parse(subnet_env).mtu().parse::<u16>();
     docker.option("mtu").is_none() && docker.mtu.zip(wanted).is_some_and(|(actual, wanted)| actual != wanted)
 }
 
 /// Returns the reason why Docker cannot use the subnet, or would fail at its next start. `has_drop_in` is
 /// whether the first drop-in is installed.
-pub(crate) fn blocker(docker: &Docker, subnet_env: &str, has_drop_in: bool) -> Option<String> {
+pub fn blocker(docker: &Docker, subnet_env: &str, has_drop_in: bool) -> Option<String> {
     let Setup::Impossible(why) = Setup::determine(docker, subnet_env) else { return None };
     if has_drop_in && conflict(docker, subnet_env).is_some_and(|option| option.file.is_some()) {
         return Some(format!("{why}. Until then Docker cannot start"));
@@ -152,7 +152,7 @@ pub(crate) fn blocker(docker: &Docker, subnet_env: &str, has_drop_in: bool) -> O
 }
 
 /// Returns warnings about Docker's state and settings that do not block the command.
-pub(crate) fn warnings(docker: &Docker, subnet_env: &str) -> Vec<String> {
+pub fn warnings(docker: &Docker, subnet_env: &str) -> Vec<String> {
     let mut messages = Vec::new();
     let unit = docker.other_unit.as_deref().unwrap_or("docker");
     if docker.has_failed {

@@ -16,6 +16,11 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use cli_common::output::{self, last_line, shell_word, to_line};
+use cli_protocol::cluster::{
+    files::CLI,
+    prefix::Prefix,
+    wire::{LOCKED, READY},
+};
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Take},
@@ -28,11 +33,6 @@ use super::{
     binaries::{Binaries, Release},
     connection::Connection,
     error_reader::{ErrorReader, SUDO_PROMPT},
-};
-use crate::cluster::protocol::{
-    files::CLI,
-    prefix::Prefix,
-    wire::{LOCKED, READY},
 };
 
 /// Separates the login shell's output from that of our script.
@@ -76,9 +76,9 @@ pub struct Login {
     /// Whether the login user needs `sudo` to become root.
     pub uses_sudo: bool,
     /// How long it took to become root there.
-    pub(crate) time_to_root: Duration,
+    pub time_to_root: Duration,
     /// The operator's address, as the host sees it.
-    pub(crate) client_address: Option<Ipv4Addr>,
+    pub client_address: Option<Ipv4Addr>,
 }
 
 /// The program that answers the requests on a host.
@@ -231,7 +231,7 @@ impl Ssh {
     }
 
     /// Starts `cli host serve` on a host, after copying it there if need be.
-    pub(crate) async fn connect(&self, destination: &str, binaries: &Binaries) -> Result<Login, LoginError> {
+    pub async fn connect(&self, destination: &str, binaries: &Binaries) -> Result<Login, LoginError> {
         self.start_agent(destination, Agent::Installer(binaries)).await
     }
 

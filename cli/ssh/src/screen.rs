@@ -1,4 +1,4 @@
-//! Terminal output of the installer: check findings, the plan, and one line per step with the elapsed time.
+//! Terminal output of a command that changes hosts: check findings, the plan, and one line per step with the elapsed time.
 //! With `-o json`, the output is collected and printed at the end as one object.
 
 #![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
@@ -18,7 +18,7 @@ use serde::Serialize;
 use serde_json::Value;
 use store_client::Printable;
 
-use super::planning::finding::Finding;
+use crate::finding::Finding;
 
 /// Reports a command's progress as text or JSON, and prompts for confirmation.
 pub struct Screen {
@@ -63,7 +63,7 @@ impl Screen {
         Self { started, report, shows_progress, checks_begun: Mutex::new(started), has_failed }
     }
 
-    pub(crate) fn is_json(&self) -> bool {
+    pub fn is_json(&self) -> bool {
         self.report.is_some()
     }
 
@@ -110,7 +110,7 @@ impl Screen {
         self.has_failed.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn begin_checks(&self) {
+    pub fn begin_checks(&self) {
         *self.checks_begun.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
@@ -127,7 +127,7 @@ impl Screen {
 
     /// Prints the output of a diagnostic command such as `cli health`, or adds it to the JSON report under
     /// `name`.
-    pub(crate) fn print_diagnostic(&self, name: &'static str, text: &str) {
+    pub fn print_diagnostic(&self, name: &'static str, text: &str) {
         let value = || serde_json::from_str(text).unwrap_or_else(|_| text.trim().into());
         self.emit(text.trim_end(), |report| {
             report.answers.insert(name, value());
@@ -154,7 +154,7 @@ impl Screen {
     }
 
     /// Prints the findings, one per line.
-    pub(crate) fn print_findings<'a>(&self, findings: impl IntoIterator<Item = &'a Finding>) {
+    pub fn print_findings<'a>(&self, findings: impl IntoIterator<Item = &'a Finding>) {
         for finding in findings {
             let text = format!("  {}: {}", finding.host, finding.text);
             self.emit(&text, |report| report.findings.push(finding.clone()));
@@ -175,8 +175,7 @@ impl Screen {
     }
 
     /// Takes the lines that the report has gained since the last call.
-    #[cfg(test)]
-    pub(crate) fn take_lines(&self) -> Vec<String> {
+    pub fn take_lines(&self) -> Vec<String> {
         let Some(report) = &self.report else { return Vec::new() };
         let Report { findings, to_do, steps, notes, .. } =
             std::mem::take(&mut *report.lock().unwrap_or_else(PoisonError::into_inner));

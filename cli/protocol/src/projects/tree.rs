@@ -11,10 +11,10 @@ use std::{
 use anyhow::{Context as _, Result};
 
 use super::{ignore::Ignore, paths::join};
-use crate::{
+use crate::projects::{
+    ARCHIVE_ENTRY, Identity,
     hash::Hasher,
     listing::{Attributes, Content, Entry, Listing, Origin},
-    protocol::{ARCHIVE_ENTRY, Identity},
 };
 
 /// The permission bits in the hash of the contents, which must stay as release 0.5.0 has computed it.
@@ -78,35 +78,37 @@ impl Tree {
         Self { root, ignore: Ignore::default(), holes: BTreeSet::new(), placeholders: BTreeMap::new() }
     }
 
-    pub(super) fn ignoring(self, ignore: Ignore) -> Self {
+    #[must_use]
+    pub fn ignoring(self, ignore: Ignore) -> Self {
         Self { ignore, ..self }
     }
 
-    pub(crate) fn without(self, holes: BTreeSet<PathBuf>) -> Self {
+    #[must_use]
+    pub fn without(self, holes: BTreeSet<PathBuf>) -> Self {
         Self { holes, ..self }
     }
 
     /// Replaces a path with an empty one. Docker cannot create a mount point in a read-only directory.
-    pub(super) fn add_mount_point(&mut self, path: &Path, is_file: bool) {
+    pub fn add_mount_point(&mut self, path: &Path, is_file: bool) {
         let missing = path.ancestors().filter(|parent| !self.root.join(parent).exists());
         self.placeholders.extend(missing.map(|parent| (parent.to_owned(), false)));
         self.placeholders.insert(path.to_owned(), is_file);
         self.holes.insert(path.to_owned());
     }
 
-    pub(crate) fn root(&self) -> &Path {
+    pub fn root(&self) -> &Path {
         &self.root
     }
 
     /// Returns whether the tree has nothing but empty files, such as `.gitkeep`.
-    pub(super) fn has_only_placeholders(&self) -> bool {
+    pub fn has_only_placeholders(&self) -> bool {
         let mut stop_at_contents = |_: &Path, _: &Path, metadata: &Metadata| {
             if metadata.is_dir() || metadata.len() == 0 { Ok(()) } else { Err(io::ErrorKind::Other.into()) }
         };
         self.visit(&mut stop_at_contents).is_ok()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         match fs::metadata(&self.root) {
             Ok(metadata) if metadata.is_dir() => {
                 fs::read_dir(&self.root).is_ok_and(|mut entries| entries.next().is_none())
@@ -116,7 +118,7 @@ impl Tree {
         }
     }
 
-    pub(crate) fn origin(&self) -> Origin {
+    pub fn origin(&self) -> Origin {
         self.root.canonicalize().map(|root| origin_of(&root)).unwrap_or_default()
     }
 
@@ -159,7 +161,7 @@ impl Tree {
         self.hash_each(|Attributes { uid, gid, mode }| format!("{uid}:{gid}:{mode}"))
     }
 
-    pub(super) fn hash_modes(&self) -> Result<String> {
+    pub fn hash_modes(&self) -> Result<String> {
         self.hash_each(|attributes| attributes.mode.to_string())
     }
 
@@ -173,7 +175,7 @@ impl Tree {
     }
 
     /// Returns a hash of `name`, and of the tree's names and contents.
-    pub(super) fn hash(&self, name: &str) -> Result<String> {
+    pub fn hash(&self, name: &str) -> Result<String> {
         let mut hasher = Hasher::new();
         hasher.add(name);
         for (path, is_file) in &self.placeholders {

@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 /// The names of the checks that `--ignore` accepts.
-pub(crate) const NAMES: [&str; 20] = [
+pub const NAMES: [&str; 20] = [
     "clones", "address", "system", "taken", "space", "clock", "ports", "length", "network", "version",
     "package", "store", "leaving", "login", "kernel", "docker", "rights", "backup", "names", "timer",
 ];
@@ -12,28 +12,28 @@ pub(crate) const NAMES: [&str; 20] = [
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
     /// The name of the check. For a problem it is one of [`NAMES`].
-    pub(crate) check: &'static str,
+    pub check: &'static str,
     /// The host's name, or a phrase such as "all hosts".
-    pub(crate) host: String,
+    pub host: String,
     /// Whether it stops the command.
     pub is_problem: bool,
     /// Whether it stops the command even with `--ignore`.
     #[serde(skip)]
-    pub(crate) is_fatal: bool,
-    pub(crate) text: String,
+    pub is_fatal: bool,
+    pub text: String,
 }
 
 impl Finding {
-    pub(crate) fn problem(check: &'static str, host: &str, text: impl Into<String>) -> Self {
+    pub fn problem(check: &'static str, host: &str, text: impl Into<String>) -> Self {
         debug_assert!(NAMES.contains(&check), "{check}");
         Self { check, host: host.to_owned(), is_problem: true, is_fatal: false, text: text.into() }
     }
 
-    pub(crate) fn fatal(check: &'static str, host: &str, text: impl Into<String>) -> Self {
+    pub fn fatal(check: &'static str, host: &str, text: impl Into<String>) -> Self {
         Self { is_fatal: true, ..Self::problem(check, host, text) }
     }
 
-    pub(crate) fn warning(check: &'static str, host: &str, text: impl Into<String>) -> Self {
+    pub fn warning(check: &'static str, host: &str, text: impl Into<String>) -> Self {
         Self { check, host: host.to_owned(), is_problem: false, is_fatal: false, text: text.into() }
     }
 }

@@ -12,6 +12,11 @@ use cli_common::{
     hosts::{self, Fingerprints},
     output::shell_word,
 };
+use cli_protocol::cluster::{
+    files,
+    prefix::Prefix,
+    wire::{READY, STEP_TIMEOUT},
+};
 use store_client::Printable;
 use tokio::{
     io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
@@ -19,11 +24,6 @@ use tokio::{
 };
 
 use super::ssh::{RootSession, Ssh};
-use crate::cluster::protocol::{
-    files,
-    prefix::Prefix,
-    wire::{READY, STEP_TIMEOUT},
-};
 
 /// How long a host gets to read from the store, before the next host is preferred.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);

@@ -11,7 +11,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::ROOT;
-use crate::listing::{Listing, Origin};
+use crate::projects::listing::{Listing, Origin};
 
 /// The directory in which a project keeps the copies whose paths contain their hashes.
 pub const FILES: &str = "files";

@@ -1,8 +1,25 @@
-//! The requests that the commands of this crate send to the agent on a host, and the agent's responses. They use
-//! the framing of `cli cluster`: one line of JSON, which a payload may follow. This module performs no I/O.
+//! The protocol between `cli deploy` and its agent, and the code on which both sides must agree.
+//!
+//! | Module | Responsibility | Free of I/O |
+//! |---|---|---|
+//! | [`requests`] | Defines the requests and their responses | Yes |
+//! | [`release`] | Describes what a deployment has put on the hosts | Yes |
+//! | [`mounts`] | Decides which mounts hold data | Yes |
+//! | [`listing`] | Merges the operator's changes into files that containers can write to | Yes |
+//! | [`image`] | Identifies images | |
+//! | [`tree`], [`ignore`], [`hash`], [`paths`] | List, hash and archive files | |
 
 mod config;
 mod files;
+pub mod hash;
+pub mod ignore;
+pub mod image;
+pub mod listing;
+pub mod mounts;
+pub mod paths;
+pub mod release;
+pub mod requests;
+pub mod tree;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,9 +35,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub use self::{config::*, files::*};
-use crate::{
+use crate::projects::{
     image::Image,
-    release::{Data, History, Mount},
+    release::{Data, Mount},
 };
 
 /// The subcommand of `cli host` that starts the agent. An incompatible change of the protocol needs a new name.
@@ -34,160 +51,14 @@ pub const ROOT: &str = "/srv/weft";
 pub const REVISION_LABEL: &str = overlay_api::containers::REVISION;
 /// The label with the image's name in the Compose file.
 pub const IMAGE_LABEL: &str = overlay_api::containers::IMAGE;
-/// The directory that stands for the agent's temporary one in the response to [`Request::Config`].
+/// The directory that stands for the agent's temporary one in the response to [`requests::Config`].
 pub const MIRROR: &str = "/.weft-project";
-/// The name of the only top-level entry of an archive for [`Request::Unpack`].
+/// The name of the only top-level entry of an archive for [`requests::Unpack`].
 pub const ARCHIVE_ENTRY: &str = "content";
 /// The maximum size of a payload, in bytes.
 pub const CHUNK: u64 = 4 << 20;
 /// The maximum number of lines that one response has of one container's log.
 pub const MAX_LOG_LINES: usize = 10_000;
-
-/// A request to a host. Each comment ends with the response in parentheses, unless that is empty.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Request {
-    /// Describes the host ([`Facts`]).
-    Describe,
-    /// Reads the store ([`ClusterState`]). Only a host with a store member can answer.
-    ReadCluster,
-    /// Changes the service registry. Only a host with a store member can do that.
-    ChangeRegistry(RegistryChange),
-    /// Runs `compose config` on copies of the operator's files ([`Resolved`]).
-    Config(Config),
-    /// Lists the containers of one Compose project or of all (a list of [`Container`]).
-    Containers {
-        project: Option<Name>,
-    },
-    /// Inspects a container (a [`Container`], or null if it has been removed).
-    Inspect {
-        container: String,
-    },
-    /// Reads the last lines that a container has logged at or after a time (a list of [`LogLine`]).
-    Logs {
-        container: String,
-        since_ns: i64,
-        tail: usize,
-    },
-    /// Excludes other deployments of the project until the connection ends ([`History`]). All of the following
-    /// requests apply to this project.
-    Lock {
-        project: Name,
-    },
-    /// Inspects the project, and looks for these images, volumes and paths ([`Survey`]).
-    Survey {
-        images: BTreeSet<String>,
-        data: BTreeSet<String>,
-    },
-    SaveHistory(History),
-    /// Resolves the files from which a container was created by hand (the output of `compose config`).
-    ConfigOf {
-        container: String,
-    },
-    /// Saves a revision of a service, and lets Compose validate it.
-    Define {
-        service: String,
-        revision: String,
-        definition: Definition,
-    },
-    /// Adds the payload to the transfer file. With `is_first`, the file is emptied first.
-    Upload {
-        size: u64,
-        is_first: bool,
-    },
-    /// Reads on in the transfer file (the size of the payload, which is 0 at the end).
-    Download,
-    /// Unpacks the archive in the transfer file as `path`, unless that exists.
-    Unpack {
-        path: String,
-        #[serde(default)]
-        provenance: Provenance,
-        /// Whether the path is one of [`Survey::parents`], which gets the entries that it lacks.
-        #[serde(default)]
-        fills: bool,
-    },
-    /// Merges the operator's changes into data ([`crate::listing::Summary`]).
-    Merge(Merge),
-    /// Reads the base of the next merge into a path ([`crate::listing::Listing`]).
-    Base {
-        path: String,
-    },
-    /// Makes `path` a symbolic link to a directory that an adopted container uses.
-    Link {
-        path: String,
-        target: String,
-    },
-    Pull {
-        image: String,
-        platform: Option<String>,
-    },
-    /// Builds the image of the only service in the definition.
-    Build {
-        definition: Definition,
-        pulls: bool,
-    },
-    /// Deletes the inputs of all builds. The agent also does that when the connection ends.
-    EndBuilds,
-    /// Gives an image another tag (whether the host has the image).
-    Tag {
-        image: String,
-        tag: String,
-    },
-    /// Writes an image to the transfer file.
-    SaveImage {
-        image: String,
-    },
-    /// Loads the image in the transfer file.
-    LoadImage,
-    /// Starts replicas of a saved revision (their IDs).
-    Start {
-        service: String,
-        revision: String,
-        launch: Launch,
-        hold: Hold,
-        /// For each new replica, the names of the anonymous volumes that it takes over, by their targets.
-        #[serde(default)]
-        volumes: Vec<BTreeMap<String, String>>,
-    },
-    /// Ends the hold of a container, and waits until the store lists it as ready.
-    Admit {
-        container: String,
-    },
-    /// Drains containers, and waits until the store lists them as drained.
-    Drain {
-        containers: Vec<String>,
-    },
-    /// Stops and removes a container. Its volumes stay.
-    Remove {
-        container: String,
-    },
-    /// Ends the drains and holds that this connection has left. The agent also does that when the connection ends.
-    EndDrains,
-    /// Deletes the definitions, files and pinned tags that neither these revisions nor any container needs.
-    Clean {
-        keep: BTreeSet<(String, String)>,
-        /// The copies that are needed although no definition names them.
-        #[serde(default)]
-        copies: BTreeSet<String>,
-    },
-}
-
-impl Request {
-    /// Returns how long the operator waits for the response.
-    pub(crate) fn timeout(&self) -> Duration {
-        let minutes = match self {
-            Self::Pull { .. } | Self::Build { .. } | Self::SaveImage { .. } | Self::LoadImage => 120,
-            // A container may have a long `stop_grace_period`.
-            Self::Start { .. }
-            | Self::Remove { .. }
-            | Self::Unpack { .. }
-            | Self::Merge(_)
-            | Self::EndDrains => 30,
-            _ => 2,
-        };
-        Duration::from_secs(60 * minutes)
-    }
-}
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Facts {
@@ -333,34 +204,34 @@ impl Container {
         self.state == State::Running
     }
 
-    pub(crate) fn is_ready(&self) -> bool {
+    pub fn is_ready(&self) -> bool {
         self.is_running() && self.health.is_ready() && !self.is_disconnected
     }
 
-    pub(crate) fn keeps_crashing(&self) -> bool {
+    pub fn keeps_crashing(&self) -> bool {
         let uptime = Duration::from_millis(self.uptime_ms);
         crashes::remaining_probation(self.restarts, uptime).is_some()
     }
 
     /// Returns the name of the volume at a target. Compose lets an anonymous volume continue a named one.
-    pub(crate) fn volume_at(&self, target: &str) -> Option<&str> {
+    pub fn volume_at(&self, target: &str) -> Option<&str> {
         match &self.mounts.iter().find(|mount| mount.target == target)?.data {
             Data::Volume(name) => Some(name),
             _ => self.anonymous_volumes.get(target).map(String::as_str),
         }
     }
 
-    pub(crate) fn binds_path(&self, path: &str) -> bool {
+    pub fn binds_path(&self, path: &str) -> bool {
         self.binds.values().any(|source| source == path)
     }
 
     /// Returns whether the container has ever run with write access to data.
-    pub(crate) fn has_opened_data(&self) -> bool {
+    pub fn has_opened_data(&self) -> bool {
         self.state != State::Created
             && (self.borrows_data || self.mounts.iter().any(|mount| mount.is_writable))
     }
 
-    pub(crate) fn has_completed(&self) -> bool {
+    pub fn has_completed(&self) -> bool {
         self.state == State::Exited && self.exit_code == 0
     }
 }
@@ -376,7 +247,7 @@ pub enum Launch {
     Resume(String),
 }
 
-/// Says whether a new replica is drained until [`Request::Admit`], and what becomes of it if the connection ends first.
+/// Says whether a new replica is drained until [`requests::Admit`], and what becomes of it if the connection ends first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Hold {

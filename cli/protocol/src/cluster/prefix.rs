@@ -34,7 +34,7 @@ impl Prefix {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::protocol::files;
+    use crate::cluster::files;
 
     #[test]
     fn relocated_installation_needs_none_of_its_files_in_usr() {

@@ -5,14 +5,17 @@ use std::{fs::File, io::Write as _, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::output::to_line;
-use serde::{Serialize, de::DeserializeOwned};
+use cli_protocol::{
+    Call, Protocol,
+    cluster::{requests, wire::Response},
+    encode,
+};
+use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     process::{Child, ChildStdin, ChildStdout},
     time::timeout,
 };
-
-use crate::cluster::protocol::wire::{Request, Response};
 
 /// The maximum size of a response, in bytes.
 const MAX_RESPONSE: u64 = 32 << 20;
@@ -37,32 +40,26 @@ pub enum Connection {
 }
 
 impl Connection {
-    pub(crate) fn from_ssh(ssh: Child, input: ChildStdin, output: BufReader<ChildStdout>) -> Self {
+    pub fn from_ssh(ssh: Child, input: ChildStdin, output: BufReader<ChildStdout>) -> Self {
         Self::Ssh { _ssh: Box::new(ssh), input, output }
     }
 
     /// Sends a request without a payload, and returns the response.
-    pub(crate) async fn request<T: DeserializeOwned>(&mut self, request: Request) -> Result<T> {
-        self.request_with_payload(request, &[]).await
+    pub async fn request<C: Call>(&mut self, call: C) -> Result<C::Response> {
+        self.request_with_payload(call, &[]).await
     }
 
-    async fn request_with_payload<T: DeserializeOwned>(
-        &mut self,
-        request: Request,
-        contents: &[u8],
-    ) -> Result<T> {
-        self.exchange(&request, contents, request.timeout()).await
+    pub async fn request_with_payload<C: Call>(&mut self, call: C, contents: &[u8]) -> Result<C::Response> {
+        self.exchange(&call.into(), contents).await
     }
 
-    /// Sends a request followed by `contents`, and waits up to `limit` for the response.
-    pub async fn exchange<T: DeserializeOwned>(
-        &mut self,
-        request: &impl Serialize,
-        contents: &[u8],
-        limit: Duration,
-    ) -> Result<T> {
-        let mut line = serde_json::to_string(request)?;
-        line.push('\n');
+    /// Sends a request, and discards the response, which a [`Self::File`] could not supply.
+    pub async fn perform(&mut self, call: impl Call) -> Result<()> {
+        self.exchange::<IgnoredAny>(&call.into(), &[]).await.map(drop)
+    }
+
+    async fn exchange<T: DeserializeOwned>(&mut self, request: &impl Protocol, contents: &[u8]) -> Result<T> {
+        let line = encode(request)?;
         let (input, output) = match self {
             Self::Ssh { input, output, .. } => (input, output),
             Self::Lost => bail!("the connection is lost"),
@@ -76,7 +73,7 @@ impl Connection {
         let response = async {
             send(input, line.as_bytes(), STALL_TIMEOUT).await?;
             send(input, contents, STALL_TIMEOUT).await?;
-            read_response(output, limit).await
+            read_response(output, request.timeout()).await
         };
         let response = response.await.inspect_err(|_| *self = Self::Lost)?;
         match serde_json::from_slice(&response).map_err(|error| anyhow!(without_position(&error)))? {
@@ -104,13 +101,13 @@ impl Connection {
     }
 
     /// Replaces a file of the host.
-    pub(crate) async fn write(&mut self, path: &str, mode: u32, contents: &[u8]) -> Result<()> {
+    pub async fn write(&mut self, path: &str, mode: u32, contents: &[u8]) -> Result<()> {
         let size = contents.len() as u64;
-        self.request_with_payload(Request::Write { path: path.into(), mode, size }, contents).await
+        self.request_with_payload(requests::Write { path: path.into(), mode, size }, contents).await
     }
 
     /// Uploads the local file `from` to `path` on the host.
-    pub(crate) async fn copy(&mut self, path: &str, mode: u32, from: &Path) -> Result<()> {
+    pub async fn copy(&mut self, path: &str, mode: u32, from: &Path) -> Result<()> {
         let contents = std::fs::read(from).with_context(|| from.display().to_string())?;
         self.write(path, mode, &contents).await
     }
@@ -165,7 +162,7 @@ mod tests {
     async fn response_is_bounded_in_size_and_time() {
         let mut endless = shell("read request; exec cat /dev/zero");
         for why in ["its response is larger than 32 MiB", "the connection is lost"] {
-            assert_eq!(endless.request::<()>(Request::Tunnel).await.unwrap_err().to_string(), why);
+            assert_eq!(endless.request(requests::Tunnel).await.unwrap_err().to_string(), why);
         }
         let mut unresponsive = shell("exec sleep 600");
         let Connection::Ssh { input, output, .. } = &mut unresponsive else { unreachable!() };

@@ -18,7 +18,7 @@ pub enum PackageManager {
 
 /// Software that a host may lack.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Software {
+pub enum Software {
     FirewallTool,
     ContainerRuntime,
     CniPlugins,
@@ -43,7 +43,7 @@ impl PackageManager {
 
 impl Software {
     /// Returns the command that installs this software, or an instruction if the package manager is unknown.
-    pub(crate) fn install_advice(self, manager: Option<PackageManager>) -> String {
+    pub fn install_advice(self, manager: Option<PackageManager>) -> String {
         use PackageManager::{Apt, Dnf, Pacman, RpmOstree, TransactionalUpdate, Yum, Zypper};
         let package = match (self, manager) {
             (Self::FirewallTool, Some(Apt | Yum)) => "iptables",

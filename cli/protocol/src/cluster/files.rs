@@ -17,7 +17,7 @@ use overlay_types::Subnet;
 use time::OffsetDateTime;
 
 use super::service::Service;
-use crate::cluster::protocol::settings;
+use crate::cluster::settings;
 
 /// The path of the `cli` binary on a host.
 pub const CLI: &str = "/usr/bin/weft-cli";
@@ -29,9 +29,9 @@ pub const BINARIES: [&str; 3] = ["/usr/bin/store", "/usr/bin/overlayd", CLI];
 pub const DATA: &str = "/var/lib/weft/store";
 
 /// The host's copy of the list of hosts. It exists only on hosts that `cli cluster` manages.
-pub(crate) const HOSTS: &str = hosts::FILE;
+pub const HOSTS: &str = hosts::FILE;
 /// The journal of an unfinished restore.
-pub(crate) const JOURNAL: &str = "/etc/weft/restore.json";
+pub const JOURNAL: &str = "/etc/weft/restore.json";
 /// The path to which a backup is uploaded for a restore.
 pub const RESTORE: &str = "/var/lib/weft/restore.db";
 pub const STORE_ENV: &str = "/etc/weft/store.env";
@@ -51,19 +51,19 @@ pub const SAVED_LEASE: &str = "/var/lib/weft/overlay/subnet.env";
 /// The state from which overlayd starts without the store.
 pub const SNAPSHOT: &str = "/var/lib/weft/overlay/overlayd.snapshot.json";
 /// overlayd's copy of the network config that it has started with.
-pub(crate) const CONFIG_IN_USE: &str = "/var/lib/weft/overlay/overlayd.config.json";
+pub const CONFIG_IN_USE: &str = "/var/lib/weft/overlay/overlayd.config.json";
 /// overlayd's copy of the service registry.
-pub(crate) const SAVED_SERVICES: &str = "/var/lib/weft/overlay/overlayd.services.json";
+pub const SAVED_SERVICES: &str = "/var/lib/weft/overlay/overlayd.services.json";
 /// The directory with the alerts and the dashboard.
-pub(crate) const MONITORING: &str = "/usr/share/weft/monitoring";
+pub const MONITORING: &str = "/usr/share/weft/monitoring";
 pub const BACKUP_TIMER: &str = "weft-backup.timer";
 
-pub(crate) const COMPACTION: &str = "ETCD_AUTO_COMPACTION_RETENTION";
+pub const COMPACTION: &str = "ETCD_AUTO_COMPACTION_RETENTION";
 /// The setting by which members find each other until the store has recorded their new addresses.
-pub(crate) const EXTRA_PEER_URLS: &str = "ETCD_EXTRA_PEER_URLS";
-pub(crate) const METRICS_URLS: &str = "ETCD_LISTEN_METRICS_URLS";
-pub(crate) const HEALTH_IP: &str = "FLANNELD_HEALTHZ_IP";
-pub(crate) const HEALTH_PORT: &str = "FLANNELD_HEALTHZ_PORT";
+pub const EXTRA_PEER_URLS: &str = "ETCD_EXTRA_PEER_URLS";
+pub const METRICS_URLS: &str = "ETCD_LISTEN_METRICS_URLS";
+pub const HEALTH_IP: &str = "FLANNELD_HEALTHZ_IP";
+pub const HEALTH_PORT: &str = "FLANNELD_HEALTHZ_PORT";
 /// The settings that are also read from the running services.
 pub const WATCHED: [(Service, &[&str]); 2] = [
     (Service::Store, &[COMPACTION, METRICS_URLS, EXTRA_PEER_URLS]),
@@ -72,9 +72,9 @@ pub const WATCHED: [(Service, &[&str]); 2] = [
 /// The setting by which overlayd finds the store.
 pub const ENDPOINTS: &str = "FLANNELD_ETCD_ENDPOINTS";
 /// With this variable, overlayd reserves its subnet, so that Docker can start after an outage of any length.
-pub(crate) const RESERVE_SUBNET: &str = "FLANNELD_RESERVE_SUBNET";
+pub const RESERVE_SUBNET: &str = "FLANNELD_RESERVE_SUBNET";
 /// The certificates of a host with a member.
-pub(crate) const CERTIFICATES: [&str; 3] = ["server", "admin", "overlay"];
+pub const CERTIFICATES: [&str; 3] = ["server", "admin", "overlay"];
 
 /// The files that `cli cluster` reads when it inspects a host.
 pub const INSPECTED: [&str; 16] = [
@@ -105,7 +105,7 @@ pub fn sha256(path: &Path) -> io::Result<String> {
     Ok(sum.as_ref().iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}")))
 }
 
-pub(crate) fn env_file(service: Service) -> &'static str {
+pub fn env_file(service: Service) -> &'static str {
     match service {
         Service::Store => STORE_ENV,
         Service::Overlayd => OVERLAYD_ENV,
@@ -121,19 +121,19 @@ pub fn certificate(name: &str) -> [String; 2] {
 pub fn package_files(systemd: u32) -> Vec<(&'static str, &'static str)> {
     let [store, overlayd, filter, dns, container_list] = if systemd < MIN_SYSTEMD_VERSION {
         [
-            include_str!("../../../../../packaging/older-systemd/store.service"),
-            include_str!("../../../../../packaging/older-systemd/overlayd.service"),
-            include_str!("../../../../../packaging/older-systemd/overlayd-filter.service"),
-            include_str!("../../../../../packaging/older-systemd/overlayd-names.service"),
-            include_str!("../../../../../packaging/older-systemd/weft-containers.service"),
+            include_str!("../../../../packaging/older-systemd/store.service"),
+            include_str!("../../../../packaging/older-systemd/overlayd.service"),
+            include_str!("../../../../packaging/older-systemd/overlayd-filter.service"),
+            include_str!("../../../../packaging/older-systemd/overlayd-names.service"),
+            include_str!("../../../../packaging/older-systemd/weft-containers.service"),
         ]
     } else {
         [
-            include_str!("../../../../../packaging/store.service"),
-            include_str!("../../../../../packaging/overlayd.service"),
-            include_str!("../../../../../packaging/overlayd-filter.service"),
-            include_str!("../../../../../packaging/overlayd-names.service"),
-            include_str!("../../../../../packaging/weft-containers.service"),
+            include_str!("../../../../packaging/store.service"),
+            include_str!("../../../../packaging/overlayd.service"),
+            include_str!("../../../../packaging/overlayd-filter.service"),
+            include_str!("../../../../packaging/overlayd-names.service"),
+            include_str!("../../../../packaging/weft-containers.service"),
         ]
     };
     vec![
@@ -143,42 +143,42 @@ pub fn package_files(systemd: u32) -> Vec<(&'static str, &'static str)> {
         ("/usr/lib/systemd/system/overlayd-filter.service", filter),
         (
             "/usr/lib/systemd/system/overlayd-cni.service",
-            include_str!("../../../../../packaging/overlayd-cni.service"),
+            include_str!("../../../../packaging/overlayd-cni.service"),
         ),
         ("/usr/lib/systemd/system/weft-containers.service", container_list),
         (
             "/usr/lib/systemd/system/weft-network.service",
-            include_str!("../../../../../packaging/weft-network.service"),
+            include_str!("../../../../packaging/weft-network.service"),
         ),
         (
             "/usr/lib/systemd/system/weft-drain.service",
-            include_str!("../../../../../packaging/weft-drain.service"),
+            include_str!("../../../../packaging/weft-drain.service"),
         ),
         (
             "/usr/lib/systemd/system/weft-backup.service",
-            include_str!("../../../../../packaging/weft-backup.service"),
+            include_str!("../../../../packaging/weft-backup.service"),
         ),
         (
             "/usr/lib/systemd/system/weft-backup.timer",
-            include_str!("../../../../../packaging/weft-backup.timer"),
+            include_str!("../../../../packaging/weft-backup.timer"),
         ),
         (
             "/usr/share/weft/monitoring/weft-alerts.yml",
-            include_str!("../../../../../packaging/monitoring/weft-alerts.yml"),
+            include_str!("../../../../packaging/monitoring/weft-alerts.yml"),
         ),
         (
             "/usr/share/weft/monitoring/weft-dashboard.json",
-            include_str!("../../../../../packaging/monitoring/weft-dashboard.json"),
+            include_str!("../../../../packaging/monitoring/weft-dashboard.json"),
         ),
-        ("/usr/lib/sysusers.d/weft.conf", include_str!("../../../../../packaging/debian/weft.sysusers")),
-        ("/usr/lib/tmpfiles.d/weft.conf", include_str!("../../../../../packaging/debian/weft.tmpfiles")),
-        (DOCKER_CONF, include_str!("../../../../../packaging/docker.conf")),
-        ("/etc/needrestart/conf.d/weft.conf", include_str!("../../../../../packaging/needrestart/weft.conf")),
+        ("/usr/lib/sysusers.d/weft.conf", include_str!("../../../../packaging/debian/weft.sysusers")),
+        ("/usr/lib/tmpfiles.d/weft.conf", include_str!("../../../../packaging/debian/weft.tmpfiles")),
+        (DOCKER_CONF, include_str!("../../../../packaging/docker.conf")),
+        ("/etc/needrestart/conf.d/weft.conf", include_str!("../../../../packaging/needrestart/weft.conf")),
     ]
 }
 
 /// Returns the names of the certificates that this host needs.
-pub(crate) fn certificates_of(host: &Host) -> &'static [&'static str] {
+pub fn certificates_of(host: &Host) -> &'static [&'static str] {
     if host.is_store { &CERTIFICATES } else { &["overlay"] }
 }
 
@@ -205,14 +205,14 @@ pub const CONFIG_KEY: &str = "/coreos.com/network/config";
 pub const ROLLBACK_KEY: &str = "/weft/network-before";
 
 /// Parses the containers' IPv4 network.
-pub(crate) fn ipv4_network(text: &str) -> anyhow::Result<Subnet> {
+pub fn ipv4_network(text: &str) -> anyhow::Result<Subnet> {
     let network = text.parse()?;
     NetworkConfig::parse(&network_config(network, None, None, false))?;
     Ok(network)
 }
 
 /// Parses the containers' IPv6 network.
-pub(crate) fn ipv6_network(text: &str) -> anyhow::Result<Subnet> {
+pub fn ipv6_network(text: &str) -> anyhow::Result<Subnet> {
     let network = text.parse()?;
     let config = network_config(Subnet::ANY, Some(network), None, false);
     NetworkConfig::parse(&config.replacen('{', "{\"EnableIPv4\": false, ", 1))?;
@@ -223,12 +223,7 @@ pub(crate) fn ipv6_network(text: &str) -> anyhow::Result<Subnet> {
 ///
 /// WireGuard uses VXLAN's port, so that no other port must be opened, and carries both address families in
 /// one tunnel, so that hosts need no IPv6 addresses. `Datapath` enables the eBPF fast path.
-pub(crate) fn network_config(
-    network: Subnet,
-    ipv6: Option<Subnet>,
-    mtu: Option<u16>,
-    encrypt: bool,
-) -> String {
+pub fn network_config(network: Subnet, ipv6: Option<Subnet>, mtu: Option<u16>, encrypt: bool) -> String {
     let backend = match (encrypt, ipv6) {
         (false, _) => r#""vxlan""#,
         (true, None) => r#""wireguard", "ListenPort": 8472"#,
@@ -243,7 +238,7 @@ pub(crate) fn network_config(
 }
 
 /// Returns the settings of a member that has not started yet. `cluster` names all members with their peer URLs.
-pub(crate) fn store_settings(
+pub fn store_settings(
     host: &Host,
     name: &str,
     cluster: &str,
@@ -266,26 +261,26 @@ pub fn crl_settings() -> [(&'static str, String); 2] {
 }
 
 /// Returns the peer URL of the member at `address`.
-pub(crate) fn peer_url(address: Ipv4Addr) -> String {
+pub fn peer_url(address: Ipv4Addr) -> String {
     format!("https://{address}:2380")
 }
 
-pub(crate) fn address_of_peer(url: &str) -> Option<Ipv4Addr> {
+pub fn address_of_peer(url: &str) -> Option<Ipv4Addr> {
     url.strip_prefix("https://")?.strip_suffix(":2380")?.parse().ok()
 }
 
 /// Returns the value of `ETCD_INITIAL_CLUSTER` for these members.
-pub(crate) fn initial_cluster<'a>(members: impl Iterator<Item = &'a Host>) -> String {
+pub fn initial_cluster<'a>(members: impl Iterator<Item = &'a Host>) -> String {
     members.map(|host| format!("{}={}", host.name, peer_url(host.reached_at()))).collect::<Vec<_>>().join(",")
 }
 
 /// Returns the client URLs of the hosts that run a store member.
-pub(crate) fn client_urls(hosts: &[Host]) -> Vec<String> {
+pub fn client_urls(hosts: &[Host]) -> Vec<String> {
     hosts.iter().filter(|host| host.is_store).map(|host| client_url(host.reached_at())).collect()
 }
 
 /// Returns the store's client URLs, separated by commas.
-pub(crate) fn endpoints(hosts: &[Host]) -> String {
+pub fn endpoints(hosts: &[Host]) -> String {
     client_urls(hosts).join(",")
 }
 

@@ -1,8 +1,7 @@
-//! The requests that `cli cluster` sends to its agent on a host (`cli host serve`), and the agent's
-//! responses. Each is one line of JSON, and a file's contents follow its request. Any text that may reach the
-//! operator is sanitized by [`checked`] during deserialization.
+//! The parts of the requests of `cli cluster`, and the responses. Any text that may reach the operator is
+//! sanitized by [`checked`] during deserialization.
 
-use std::{collections::BTreeMap, net::Ipv4Addr, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, net::Ipv4Addr, time::Duration};
 
 use overlay_api::vpn::Vpn;
 use overlay_types::Subnet;
@@ -10,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use weft_common::flags;
 
 pub use super::service::Service;
-use super::{checked, packages::PackageManager, store_wire::StoreChange};
+use super::{checked, packages::PackageManager};
 
 /// The first line that `cli host serve` prints. Output of the login shell may come before it.
 pub const READY: &str = "weft-host 1";
@@ -38,117 +37,6 @@ pub enum Diagnosis {
     StoreLog,
 }
 
-/// A request to a host. Each variant's comment ends with its response in parentheses, where "nothing" means
-/// an empty response.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Request {
-    /// Collects the facts that the checks and the plan need (`Facts`).
-    Inspect,
-    /// Replaces a file with the `size` bytes that follow (nothing).
-    Write { path: PathBuf, mode: u32, size: u64 },
-    /// Deletes a file, if it is there (nothing).
-    Delete { path: String },
-    /// Creates users and directories, installs the running `cli`, and verifies the binaries against these
-    /// checksums (nothing).
-    CompleteInstallation { systemd: u32, sums: Vec<String> },
-    /// Enables and restarts a service. If the timeout `limit_s` is given, waits until the service is ready
-    /// (nothing).
-    Restart { service: Service, limit_s: Option<u64> },
-    /// Stops overlayd until the next restart or boot (nothing).
-    StopOverlayd,
-    /// Keeps the member and its backups from starting at the next boot (nothing).
-    DisableMember,
-    /// Enables the daily backups, and saves one if it is due (`OptionalLine`: the reason if that backup
-    /// failed).
-    StartBackups,
-    /// Stops the member, and renames its data directory (`OptionalLine`: the new name).
-    #[serde(rename = "put_data_aside")]
-    MoveDataAside,
-    /// Restores the uploaded backup into a staging directory, as the data of this single member (nothing).
-    StageBackup { name: String, url: String, token: String, bump: i64 },
-    /// Moves the staging directory into place as the member's data directory (nothing).
-    UseBackup,
-    /// Stops the services, removes the network, and renames data, settings and certificates (`PartialFailures`).
-    #[serde(rename = "put_all_aside")]
-    TearDown,
-    /// Deletes the binaries, and everything that has been moved aside (`PartialFailures`).
-    Purge,
-    /// Reports on the cluster (`Output`).
-    Diagnose { endpoints: Vec<String>, what: Diagnosis },
-    /// Generates a private key unless it exists, and creates a signing request for it (PEM).
-    Key { path: PathBuf },
-    /// Opens the host's firewall permanently (nothing).
-    OpenPorts { firewall: Firewall, openings: Vec<AllowRule> },
-    /// Reverts `OpenPorts`, except for ports that were already open before (`PartialFailures`).
-    ClosePorts,
-    /// Works like `ClosePorts`, but only for these rules (`PartialFailures`).
-    RemoveRules { rules: Vec<AllowRule> },
-    /// Prints a line on the host's terminal. Used by the installers that `pack` writes (nothing).
-    Tell { text: String },
-    /// Makes the member reject the certificates that release 0.1.0 revoked on this host. Used by `pack`
-    /// (nothing).
-    KeepRevocations,
-    /// Waits until the store has a quorum. Used by `pack` (nothing).
-    WaitForStore { endpoints: Vec<String> },
-    /// Listens on those of these ports that are free, until the next such request (the free ports).
-    Answer { ports: Vec<Port> },
-    /// Probes each of these ports (`Vec<Reachability>`).
-    Reach { targets: Vec<ProbeTarget> },
-    /// Reports the addresses that overlayd uses (`Tunnel`).
-    Tunnel,
-    /// Configures Docker's unit with the host's subnet. After a restart, verifies that docker0 has it, or
-    /// rolls the change back. Starts the containers that were running (`PartialFailures`).
-    ConfigureDocker {
-        restart: bool,
-        /// New contents for `network.env`, which are rolled back with the rest.
-        #[serde(default)]
-        settings: Option<String>,
-    },
-    /// Starts these services, and waits until DNS and the network `weft` work (`VerifiedFeatures`).
-    StartNames { services: Vec<String> },
-    /// Sets up CNI, DNS and the network as far as the host allows, without restarting overlayd or Docker (nothing).
-    SetUpNames,
-    /// Makes DNS prefer containers on other hosts, and waits for client caches to expire (nothing).
-    WithdrawNames,
-    /// Reads the store at these client URLs, with the host's `admin.pem` (`StoreState`).
-    ReadStore { endpoints: Vec<String> },
-    /// Changes the store (whether the change's condition held).
-    ChangeStore { endpoints: Vec<String>, change: StoreChange },
-    /// Saves the store's keys in a temporary file that lasts as long as the connection (whether a quorum confirmed them).
-    SaveBackup { endpoints: Vec<String> },
-    /// Saves the store's keys in a new file that stays on the host (`OptionalLine`: its path).
-    KeepBackup { endpoints: Vec<String> },
-    /// Opens the backup at `path`, or by default the host's newest intact daily backup (`OpenedBackup`).
-    OpenBackup { path: Option<PathBuf> },
-    /// Reads the next chunk of the backup that was saved or opened (base64, which is empty at the end).
-    ReadBackup,
-}
-
-impl Request {
-    /// Returns how long to wait for the response.
-    pub(crate) fn timeout(&self) -> Duration {
-        match self {
-            Self::Restart { limit_s, .. } => Duration::from_secs(limit_s.unwrap_or(0)) + STEP_TIMEOUT,
-            // Allow time for containers to stop, and for Docker to start twice.
-            Self::ConfigureDocker { .. } | Self::StartNames { .. } | Self::TearDown | Self::Purge => {
-                9 * STEP_TIMEOUT
-            }
-            // Each host needs its own rules, and ufw can take a second for each.
-            Self::OpenPorts { .. } | Self::ClosePorts | Self::RemoveRules { .. } => 5 * STEP_TIMEOUT,
-            Self::SaveBackup { .. }
-            | Self::KeepBackup { .. }
-            | Self::OpenBackup { .. }
-            | Self::StageBackup { .. }
-            | Self::StartBackups => BACKUP_TIMEOUT + STEP_TIMEOUT,
-            Self::CompleteInstallation { .. } | Self::MoveDataAside | Self::Diagnose { .. } => {
-                2 * STEP_TIMEOUT
-            }
-            _ => STEP_TIMEOUT,
-        }
-    }
-}
-
 /// The response to a request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -167,7 +55,7 @@ pub enum Port {
 
 impl Port {
     /// Returns the number and the protocol's name.
-    pub(crate) fn parts(self) -> (u16, &'static str) {
+    pub fn parts(self) -> (u16, &'static str) {
         match self {
             Self::Tcp(number) => (number, "tcp"),
             Self::Udp(number) => (number, "udp"),
@@ -315,14 +203,12 @@ pub struct DnsFacts {
 }
 
 /// A description of what was verified to work.
-#[derive(Debug, Deserialize)]
-pub(crate) struct VerifiedFeatures(#[serde(deserialize_with = "checked::line")] pub(crate) String);
+#[derive(Debug, Serialize, Deserialize)]
+pub struct VerifiedFeatures(#[serde(deserialize_with = "checked::line")] pub String);
 
 /// A response that consists of an optional, sanitized line of text.
-#[derive(Debug, Deserialize)]
-pub(crate) struct OptionalLine(
-    #[serde(deserialize_with = "checked::optional_line")] pub(crate) Option<String>,
-);
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OptionalLine(#[serde(deserialize_with = "checked::optional_line")] pub Option<String>);
 
 /// A backup on a host that is ready to be read.
 #[derive(Debug, Serialize, Deserialize)]
@@ -376,7 +262,7 @@ pub enum AllowRule {
 }
 
 impl AllowRule {
-    pub(crate) fn port(self) -> Option<Port> {
+    pub fn port(self) -> Option<Port> {
         match self {
             Self::Port(port) | Self::PortFrom(port, _) => Some(port),
             Self::Network(_) => None,
@@ -444,7 +330,7 @@ pub enum RestartOutcome {
 }
 
 impl Docker {
-    pub(crate) fn option(&self, name: &str) -> Option<&DockerOption> {
+    pub fn option(&self, name: &str) -> Option<&DockerOption> {
         self.options.iter().rfind(|option| option.name == name)
     }
 

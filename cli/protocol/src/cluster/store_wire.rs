@@ -132,23 +132,23 @@ pub enum StoreChange {
 
 impl StoreState {
     /// Returns the member that has this peer URL.
-    pub(crate) fn member_at(&self, peer_url: &str) -> Option<&Member> {
+    pub fn member_at(&self, peer_url: &str) -> Option<&Member> {
         self.members.iter().find(|member| member.peer_urls.iter().any(|url| url == peer_url))
     }
 
     /// Returns whether any member enforces this revocation.
-    pub(crate) fn has_revoked(&self, revocation: &Revocation) -> bool {
+    pub fn has_revoked(&self, revocation: &Revocation) -> bool {
         self.members.iter().any(|member| member.refuses(revocation))
     }
 
     /// Returns whether any member runs a release that does not support revocations.
-    pub(crate) fn has_old_member(&self) -> bool {
+    pub fn has_old_member(&self) -> bool {
         self.members.iter().any(|member| member.enforces == Enforcement::TooOld)
     }
 }
 
 impl Member {
-    pub(crate) fn refuses(&self, revocation: &Revocation) -> bool {
+    pub fn refuses(&self, revocation: &Revocation) -> bool {
         matches!(&self.enforces, Enforcement::Revocations(all) if all.contains(revocation))
     }
 }

@@ -42,7 +42,7 @@ impl io::Write for Hasher {
 }
 
 /// Hashes a JSON value. The keys of its objects are sorted, so their order in the source does not matter.
-pub(crate) fn of_json(value: &serde_json::Value) -> String {
+pub fn of_json(value: &serde_json::Value) -> String {
     let mut sorted = value.clone();
     sorted.sort_all_objects();
 

@@ -1,0 +1,117 @@
+//! The requests that `cli cluster` sends to `cli host serve`, each with the type of its response.
+
+use std::{path::PathBuf, time::Duration};
+
+use cli_common::run::Output;
+
+use super::{
+    store_wire::{StoreChange, StoreState},
+    wire::{
+        self, AllowRule, BACKUP_TIMEOUT, Diagnosis, Facts, Firewall, OpenedBackup, OptionalLine,
+        PartialFailures, Port, ProbeTarget, Reachability, STEP_TIMEOUT, Service, VerifiedFeatures,
+    },
+};
+use crate::{Protocol, call::requests};
+
+requests! {
+    /// Collects the facts that the checks and the plan need.
+    Inspect -> Facts;
+    /// Replaces a file with the `size` bytes that follow.
+    Write { path: PathBuf, mode: u32, size: u64 } -> ();
+    /// Deletes a file, if it is there.
+    Delete { path: String } -> ();
+    /// Creates users and directories, installs the running `cli`, and verifies the binaries against these
+    /// checksums.
+    CompleteInstallation { systemd: u32, sums: Vec<String> } -> ();
+    /// Enables and restarts a service. If the timeout `limit_s` is given, waits until the service is ready.
+    Restart { service: Service, limit_s: Option<u64> } -> ();
+    /// Stops overlayd until the next restart or boot.
+    StopOverlayd -> ();
+    /// Keeps the member and its backups from starting at the next boot.
+    DisableMember -> ();
+    /// Enables the daily backups, and saves one if it is due. Returns the reason if that backup has failed.
+    StartBackups -> OptionalLine;
+    /// Stops the member, and renames its data directory. Returns the new name.
+    MoveDataAside as "put_data_aside" -> OptionalLine;
+    /// Restores the uploaded backup into a staging directory, as the data of this single member.
+    StageBackup { name: String, url: String, token: String, bump: i64 } -> ();
+    /// Moves the staging directory into place as the member's data directory.
+    UseBackup -> ();
+    /// Stops the services, removes the network, and renames data, settings and certificates.
+    TearDown as "put_all_aside" -> PartialFailures;
+    /// Deletes the binaries, and everything that has been moved aside.
+    Purge -> PartialFailures;
+    /// Reports on the cluster.
+    Diagnose { endpoints: Vec<String>, what: Diagnosis } -> Output;
+    /// Generates a private key unless it exists, and creates a signing request for it. Returns it as PEM.
+    Key { path: PathBuf } -> String;
+    /// Opens the host's firewall permanently.
+    OpenPorts { firewall: Firewall, openings: Vec<AllowRule> } -> ();
+    /// Reverts `OpenPorts`, except for ports that were already open before.
+    ClosePorts -> PartialFailures;
+    /// Works like `ClosePorts`, but only for these rules.
+    RemoveRules { rules: Vec<AllowRule> } -> PartialFailures;
+    /// Prints a line on the host's terminal. Used by the installers that `pack` writes.
+    Tell { text: String } -> ();
+    /// Makes the member reject the certificates that release 0.1.0 revoked on this host. Used by `pack`.
+    KeepRevocations -> ();
+    /// Waits until the store has a quorum. Used by `pack`.
+    WaitForStore { endpoints: Vec<String> } -> ();
+    /// Listens on those of these ports that are free, until the next such request. Returns the free ports.
+    Answer { ports: Vec<Port> } -> Vec<Port>;
+    /// Probes each of these ports.
+    Reach { targets: Vec<ProbeTarget> } -> Vec<Reachability>;
+    /// Reports the addresses that overlayd uses.
+    Tunnel -> wire::Tunnel;
+    /// Configures Docker's unit with the host's subnet. After a restart, verifies that docker0 has it, or
+    /// rolls the change back. Starts the containers that were running.
+    ConfigureDocker {
+        restart: bool,
+        /// New contents for `network.env`, which are rolled back with the rest.
+        #[serde(default)]
+        settings: Option<String>,
+    } -> PartialFailures;
+    /// Starts these services, and waits until DNS and the network `weft` work.
+    StartNames { services: Vec<String> } -> VerifiedFeatures;
+    /// Sets up CNI, DNS and the network as far as the host allows, without restarting overlayd or Docker.
+    SetUpNames -> ();
+    /// Makes DNS prefer containers on other hosts, and waits for client caches to expire.
+    WithdrawNames -> ();
+    /// Reads the store at these client URLs, with the host's `admin.pem`.
+    ReadStore { endpoints: Vec<String> } -> StoreState;
+    /// Changes the store. Returns whether the change's condition held.
+    ChangeStore { endpoints: Vec<String>, change: StoreChange } -> bool;
+    /// Saves the store's keys in a temporary file that lasts as long as the connection. Returns whether a
+    /// quorum has confirmed them.
+    SaveBackup { endpoints: Vec<String> } -> bool;
+    /// Saves the store's keys in a new file that stays on the host. Returns its path.
+    KeepBackup { endpoints: Vec<String> } -> OptionalLine;
+    /// Opens the backup at `path`, or by default the host's newest intact daily backup.
+    OpenBackup { path: Option<PathBuf> } -> OpenedBackup;
+    /// Reads the next chunk of the backup that was saved or opened. Returns base64, which is empty at the
+    /// end.
+    ReadBackup -> String;
+}
+
+impl Protocol for Request {
+    fn timeout(&self) -> Duration {
+        match self {
+            Self::Restart(Restart { limit_s, .. }) => {
+                Duration::from_secs(limit_s.unwrap_or(0)) + STEP_TIMEOUT
+            }
+            // Allow time for containers to stop, and for Docker to start twice.
+            Self::ConfigureDocker(_) | Self::StartNames(_) | Self::TearDown(_) | Self::Purge(_) => {
+                9 * STEP_TIMEOUT
+            }
+            // Each host needs its own rules, and ufw can take a second for each.
+            Self::OpenPorts(_) | Self::ClosePorts(_) | Self::RemoveRules(_) => 5 * STEP_TIMEOUT,
+            Self::SaveBackup(_)
+            | Self::KeepBackup(_)
+            | Self::OpenBackup(_)
+            | Self::StageBackup(_)
+            | Self::StartBackups(_) => BACKUP_TIMEOUT + STEP_TIMEOUT,
+            Self::CompleteInstallation(_) | Self::MoveDataAside(_) | Self::Diagnose(_) => 2 * STEP_TIMEOUT,
+            _ => STEP_TIMEOUT,
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! The requests that `cli deploy` and its related commands send to a host, each with the type of its response.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use overlay_api::containers::Name;
+
+use super::{
+    ClusterState, Container, Definition, Facts, Hold, Launch, LogLine, Provenance, RegistryChange, Resolved,
+    listing::{Listing, Summary},
+    release::History,
+};
+use crate::{Protocol, call::requests};
+
+requests! {
+    /// Describes the host.
+    Describe -> Facts;
+    /// Reads the store. Only a host with a store member can answer.
+    ReadCluster -> ClusterState;
+    /// Changes the service registry. Only a host with a store member can do that.
+    ChangeRegistry(RegistryChange) -> ();
+    /// Runs `compose config` on copies of the operator's files.
+    Config(super::Config) -> Resolved;
+    /// Lists the containers of one Compose project or of all.
+    Containers { project: Option<Name> } -> Vec<Container>;
+    /// Inspects a container. Returns `None` if it has been removed.
+    Inspect { container: String } -> Option<Container>;
+    /// Reads the last lines that a container has logged at or after a time.
+    Logs { container: String, since_ns: i64, tail: usize } -> Vec<LogLine>;
+    /// Excludes other deployments of the project until the connection ends. All of the following requests
+    /// apply to this project.
+    Lock { project: Name } -> History;
+    /// Inspects the project, and looks for these images, volumes and paths.
+    Survey { images: BTreeSet<String>, data: BTreeSet<String> } -> super::Survey;
+    SaveHistory(History) -> ();
+    /// Resolves the files from which a container was created by hand. Returns the output of `compose config`.
+    ConfigOf { container: String } -> String;
+    /// Saves a revision of a service, and lets Compose validate it.
+    Define { service: String, revision: String, definition: Definition } -> ();
+    /// Adds the payload to the transfer file. With `is_first`, the file is emptied first.
+    Upload { size: u64, is_first: bool } -> ();
+    /// Reads on in the transfer file. Returns the size of the payload, which is 0 at the end.
+    Download -> u64;
+    /// Unpacks the archive in the transfer file as `path`, unless that exists.
+    Unpack {
+        path: String,
+        #[serde(default)]
+        provenance: Provenance,
+        /// Whether the path is one of [`super::Survey::parents`], which gets the entries that it lacks.
+        #[serde(default)]
+        fills: bool,
+    } -> ();
+    /// Merges the operator's changes into data.
+    Merge(super::Merge) -> Summary;
+    /// Reads the base of the next merge into a path.
+    Base { path: String } -> Listing;
+    /// Makes `path` a symbolic link to a directory that an adopted container uses.
+    Link { path: String, target: String } -> ();
+    Pull { image: String, platform: Option<String> } -> ();
+    /// Builds the image of the only service in the definition.
+    Build { definition: Definition, pulls: bool } -> ();
+    /// Deletes the inputs of all builds. The agent also does that when the connection ends.
+    EndBuilds -> ();
+    /// Gives an image another tag. Returns whether the host has the image.
+    Tag { image: String, tag: String } -> bool;
+    /// Writes an image to the transfer file.
+    SaveImage { image: String } -> ();
+    /// Loads the image in the transfer file.
+    LoadImage -> ();
+    /// Starts replicas of a saved revision. Returns their IDs.
+    Start {
+        service: String,
+        revision: String,
+        launch: Launch,
+        hold: Hold,
+        /// For each new replica, the names of the anonymous volumes that it takes over, by their targets.
+        #[serde(default)]
+        volumes: Vec<BTreeMap<String, String>>,
+    } -> Vec<String>;
+    /// Ends the hold of a container, and waits until the store lists it as ready.
+    Admit { container: String } -> ();
+    /// Drains containers, and waits until the store lists them as drained.
+    Drain { containers: Vec<String> } -> ();
+    /// Stops and removes a container. Its volumes stay.
+    Remove { container: String } -> ();
+    /// Ends the drains and holds that this connection has left. The agent also does that when the connection
+    /// ends.
+    EndDrains -> ();
+    /// Deletes the definitions, files and pinned tags that neither these revisions nor any container needs.
+    Clean {
+        keep: BTreeSet<(String, String)>,
+        /// The copies that are needed although no definition names them.
+        #[serde(default)]
+        copies: BTreeSet<String>,
+    } -> ();
+}
+
+impl Protocol for Request {
+    fn timeout(&self) -> Duration {
+        let minutes = match self {
+            Self::Pull(_) | Self::Build(_) | Self::SaveImage(_) | Self::LoadImage(_) => 120,
+            // A container may have a long `stop_grace_period`.
+            Self::Start(_) | Self::Remove(_) | Self::Unpack(_) | Self::Merge(_) | Self::EndDrains(_) => 30,
+            _ => 2,
+        };
+        Duration::from_secs(60 * minutes)
+    }
+}
