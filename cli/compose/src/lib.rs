@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | [`files`] | finds the project's files | |
 //! | [`dotenv`] | reads and sets a variable in `.env` | yes |
+//! | `program` | finds Compose | |
 //! | [`resolve`] | lets Compose resolve the project | |
 //! | [`yaml`] | reads the files that need no Compose | yes |
 //! | `syntax` | parses all YAML that Compose reads and prints, for `cli deploy` | yes |
@@ -22,6 +23,7 @@ mod dns;
 mod dotenv;
 mod files;
 mod install;
+mod program;
 mod project;
 mod resolve;
 mod syntax;
@@ -41,6 +43,7 @@ pub use self::{
     deployed::isolate,
     dotenv::get as literal_variable,
     files::Files,
+    program::Program,
     syntax::{decode, parse_documents},
 };
 

@@ -12,6 +12,7 @@ use overlay_api::containers::INTERNAL;
 use serde_json::{Value, json};
 
 use super::files::{Files, Origin};
+use super::program::Program;
 use super::project::Project;
 use super::yaml;
 
@@ -70,15 +71,14 @@ fn normalized(document: &Value) -> Project {
 }
 
 impl<'a> Compose<'a> {
-    /// Finds the Docker plugin or the standalone program. Compose v1 cannot print JSON.
     fn find(files: &'a Files) -> Option<Self> {
-        let is_usable = |command: &&[&str]| {
-            let version = Command::new(command[0]).args(&command[1..]).args(["version", "--short"]).output();
-            version.is_ok_and(|it| it.status.success() && !it.stdout.starts_with(b"1."))
-        };
-        let commands: [&[&str]; 2] = [&["docker", "compose"], &["docker-compose"]];
-        let command = commands.into_iter().filter(|_| files.are_on_disk()).find(is_usable)?;
-        Some(Self { command, files })
+        if !files.are_on_disk() {
+            return None;
+        }
+
+        // Compose v1 cannot print JSON.
+        let program = Program::find([2, 0, 0]).filter(|program| program.is_usable)?;
+        Some(Self { command: program.command_line, files })
     }
 
     fn resolve(self) -> Result<Resolved<'a>> {

@@ -377,11 +377,8 @@ pub(super) async fn release() -> Result<PartialFailures> {
     Ok(PartialFailures(running.restore().await))
 }
 
-/// Asks Docker for its data directory, which depends on `data-root` and `userns-remap`.
 async fn data_root() -> Result<String> {
-    let docker = runtime_api::docker::Docker::connect(Path::new(runtime_api::docker::SOCKET)).await?;
-    let info: Value = docker.get("info").await?;
-    Ok(info["DockerRootDir"].as_str().context("`docker info` shows no root directory")?.to_owned())
+    runtime_api::docker::Docker::connect(Path::new(runtime_api::docker::SOCKET)).await?.data_root().await
 }
 
 /// Returns the networks of Docker's default pool that the host does not use for anything else.

@@ -156,8 +156,7 @@ pub(super) async fn apply(layout: &Layout, socket: &Path, backoff: &mut Backoff)
 /// such an address from a generated one.
 async fn read_members(docker: &Docker<'_>) -> Result<Vec<Member>> {
     let mut members = members(&docker.containers(MEMBERS_QUERY).await?);
-    let info: Value = docker.get("info").await.unwrap_or_default();
-    let Some(root) = info["DockerRootDir"].as_str() else { return Ok(members) };
+    let Ok(root) = docker.data_root().await else { return Ok(members) };
     for member in &mut members {
         let saved = fs::read(format!("{root}/containers/{}/config.v2.json", member.id)).unwrap_or_default();
         let saved: Value = serde_json::from_slice(&saved).unwrap_or_default();

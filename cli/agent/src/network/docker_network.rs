@@ -54,13 +54,15 @@ const DEFAULT_MTU: u32 = 1500;
 /// A network, as `docker network inspect` prints it.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Network {
+pub(crate) struct Network {
     #[serde(default)]
     pub(super) id: String,
     #[serde(default)]
-    pub(super) name: String,
+    pub(crate) name: String,
     #[serde(default)]
-    pub(super) driver: String,
+    pub(crate) driver: String,
+    #[serde(default)]
+    pub(crate) internal: bool,
     labels: Option<BTreeMap<String, String>>,
     #[serde(rename = "IPAM")]
     ipam: Ipam,

@@ -11,7 +11,7 @@
 //! | [`reconciler`] | reapplies the networks and those files after every change | |
 
 pub(crate) mod docker;
-mod docker_network;
+pub(crate) mod docker_network;
 mod internal_marker;
 pub(crate) mod podman;
 mod reconciler;

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use overlay_api::containers::engine::{self, ApiVersion, FullId};
 use overlay_api::containers::inspect::InspectedContainer;
-use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::{Value, json};
 
 use super::{Api, ApiError};
 
@@ -17,6 +17,32 @@ use super::{Api, ApiError};
 pub(crate) const SOCKET: &str = "/run/docker.sock";
 /// The timeout for mutating requests. Containers may take a long time to start and to stop.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct Version {
+    api_version: ApiVersion,
+    #[serde(default)]
+    pub(crate) arch: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Info {
+    docker_root_dir: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Created {
+    id: FullId,
+}
+
+/// Returns the query that selects objects by one property.
+pub(crate) fn filter(key: &str, value: &str) -> String {
+    let json = json!({key: [value]}).to_string();
+    form_urlencoded::Serializer::new(String::new()).append_pair("filters", &json).finish()
+}
 
 pub(crate) struct Docker<'a> {
     api: Api<'a>,
@@ -32,7 +58,7 @@ impl<'a> Docker<'a> {
 
     /// Returns a client for the server's newest API version. Its responses may have formats that we do not know.
     pub(crate) async fn with_newest_api(&self) -> Result<Self> {
-        let version = serde_json::from_value(self.get::<Value>("version").await?["ApiVersion"].take())?;
+        let version = self.get::<Version>("version").await?.api_version;
         Ok(Self { api: Api::new(self.api.socket), version })
     }
 
@@ -65,11 +91,49 @@ impl<'a> Docker<'a> {
     }
 
     pub(crate) async fn post(&self, path: &str, body: Option<&Value>) -> Result<(), ApiError> {
-        self.api.change(Method::POST, &format!("/v{}/{path}", self.version), body, CHANGE_TIMEOUT).await
+        self.api
+            .change(Method::POST, &format!("/v{}/{path}", self.version), body, CHANGE_TIMEOUT)
+            .await
+            .map(drop)
+    }
+
+    /// Works like [`Self::post`] for a request whose duration is up to a container, such as its grace period.
+    pub(crate) async fn post_and_wait(&self, path: &str, body: Option<&Value>) -> Result<Vec<u8>, ApiError> {
+        self.api.change(Method::POST, &format!("/v{}/{path}", self.version), body, Duration::MAX).await
+    }
+
+    /// Runs a command in a container, and waits for its end.
+    pub(crate) async fn exec(&self, container: &str, mut settings: Value) -> Result<()> {
+        // Docker waits for the command only if it has an output to forward.
+        settings["AttachStdout"] = true.into();
+        settings["AttachStderr"] = true.into();
+
+        let created = self.post_and_wait(&format!("containers/{container}/exec"), Some(&settings)).await?;
+        let Created { id } = serde_json::from_slice(&created)?;
+        self.post_and_wait(&format!("exec/{}/start", id.as_str()), Some(&json!({}))).await?;
+        Ok(())
+    }
+
+    /// Returns Docker's data directory, which depends on `data-root` and `userns-remap`.
+    pub(crate) async fn data_root(&self) -> Result<String> {
+        self.get::<Info>("info").await?.docker_root_dir.context("`docker info` shows no root directory")
     }
 
     pub(crate) async fn delete(&self, path: &str) -> Result<(), ApiError> {
-        self.api.change(Method::DELETE, &format!("/v{}/{path}", self.version), None, CHANGE_TIMEOUT).await
+        self.api
+            .change(Method::DELETE, &format!("/v{}/{path}", self.version), None, CHANGE_TIMEOUT)
+            .await
+            .map(drop)
+    }
+
+    /// Removes a container, unless it is gone already. A large one can take long.
+    pub(crate) async fn remove(&self, container: &str) -> Result<()> {
+        let id = FullId::try_from(container.to_owned())?;
+        let path = format!("/v{}/containers/{container}?force=1", self.version);
+        match self.api.change(Method::DELETE, &path, None, Duration::MAX).await {
+            Err(error) if self.container(&id).await?.is_some() => Err(error.into()),
+            _ => Ok(()),
+        }
     }
 
     /// Inspects a container. Returns `None` if it has been removed.

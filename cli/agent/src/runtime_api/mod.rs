@@ -1,5 +1,6 @@
-//! A client for the HTTP API on the Unix socket of Docker or podman. All requests from `cli` to Docker go
-//! through it.
+//! A client for the HTTP API on the Unix socket of Docker or podman. The agents inspect and change Docker's
+//! objects through it. Besides Compose, only the transfers of images use Docker's command line, which has the
+//! logins to registries.
 //!
 //! [`activation`] keeps a request from starting a stopped Docker, and [`docker`] is the typed client for
 //! Docker's containers and networks.
@@ -86,14 +87,14 @@ impl<'a> Api<'a> {
     }
 
     /// Sends a mutating request. It is never retried, so it always uses a new connection. `304 Not Modified`
-    /// counts as success.
+    /// counts as success. Returns the beginning of the response, once all of it has arrived.
     async fn change(
         &self,
         method: Method,
         path: &str,
         body: Option<&serde_json::Value>,
         limit: Duration,
-    ) -> Result<(), ApiError> {
+    ) -> Result<Vec<u8>, ApiError> {
         let request = Request::builder().method(method).uri(path).header(header::HOST, "localhost");
         let request = request.header(header::CONTENT_TYPE, "application/json");
         let request = request.body(body.map(ToString::to_string).unwrap_or_default().into());
@@ -103,12 +104,16 @@ impl<'a> Api<'a> {
             let mut connection = self.connect().await?;
             let response = connection.send_request(request).await.map_err(|_| ApiError::Closed)?;
             let status = response.status();
+
+            let (mut frames, mut body) = (response.into_body(), Vec::new());
+            while let Some(Ok(frame)) = frames.frame().await {
+                body.extend_from_slice(&frame.into_data().unwrap_or_default());
+                body.truncate(MAX_LINE_BYTES);
+            }
             if status.is_success() || status == StatusCode::NOT_MODIFIED {
-                return Ok(());
+                return Ok(body);
             }
 
-            let body = Limited::new(response.into_body(), MAX_LINE_BYTES).collect().await;
-            let body = body.map_err(|_| ApiError::Incomplete)?.to_bytes();
             let error_body: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
             match error_body["message"].as_str() {
                 Some(message) => Err(ApiError::Failed(to_line(message))),

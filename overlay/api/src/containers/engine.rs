@@ -233,6 +233,7 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
         host_config,
         mounts,
         network_settings,
+        ..
     } = parse(json, "a container")?;
     let health = match (state.status.as_str(), state.health.and_then(|health| health.status).as_deref()) {
         ("paused", _) | ("running", Some("unhealthy")) => Health::Unhealthy,
@@ -242,7 +243,7 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
         ("running" | "stopping", _) => Health::Unchecked,
         _ => return Ok(None),
     };
-    let Config { hostname, healthcheck, env, labels, exposed_ports, stop_signal } =
+    let Config { hostname, healthcheck, env, labels, exposed_ports, stop_signal, .. } =
         config.unwrap_or_default();
     let mut labels = labels.unwrap_or_default();
     let ports = exposed_ports.iter().chain(network_settings.iter().flat_map(|settings| &settings.ports));

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::engine::FullId;
-use super::mounts::Mount;
+pub use super::mounts::Mount;
 
 /// A container, running or not. It does not implement `Debug`, because its environment may contain secrets.
 #[derive(Deserialize)]
@@ -18,12 +18,14 @@ pub struct InspectedContainer {
     pub(super) name: String,
     pub(super) created: Option<String>,
     pub(super) args: Option<Vec<String>>,
+    #[serde(rename = "Image")]
+    pub image_id: Option<String>,
     pub state: State,
     #[serde(default)]
-    pub(super) restart_count: u64,
-    pub(super) config: Option<Config>,
-    pub(super) host_config: Option<HostConfig>,
-    pub(super) mounts: Option<Vec<Mount>>,
+    pub restart_count: u64,
+    pub config: Option<Config>,
+    pub host_config: Option<HostConfig>,
+    pub mounts: Option<Vec<Mount>>,
     pub(super) network_settings: Option<NetworkSettings>,
 }
 
@@ -35,14 +37,21 @@ pub struct State {
     pub exit_code: i64,
     #[serde(default)]
     pub(super) pid: u32,
-    pub(super) started_at: Option<String>,
-    pub(super) health: Option<HealthCheck>,
+    pub started_at: Option<String>,
+    pub health: Option<HealthCheck>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct HealthCheck {
-    pub(super) status: Option<String>,
+pub struct HealthCheck {
+    pub status: Option<String>,
+    pub log: Option<Vec<CheckResult>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct CheckResult {
+    pub output: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -53,25 +62,45 @@ pub(super) struct HealthCheckConfig {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Config {
+pub struct Config {
     pub(super) healthcheck: Option<HealthCheckConfig>,
     /// The environment may contain secrets, and must not be passed on.
     pub(super) env: Option<Vec<String>>,
     pub(super) hostname: Option<String>,
-    pub(super) labels: Option<BTreeMap<String, String>>,
-    pub(super) exposed_ports: Option<BTreeMap<String, Value>>,
+    pub image: Option<String>,
+    pub volumes: Option<BTreeMap<String, Value>>,
+    pub labels: Option<BTreeMap<String, String>>,
+    pub exposed_ports: Option<BTreeMap<String, Value>>,
     #[serde(default)]
     pub(super) stop_signal: Value,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(super) struct HostConfig {
-    pub(super) network_mode: Option<String>,
+pub struct HostConfig {
+    pub network_mode: Option<String>,
+    pub ipc_mode: Option<String>,
+    pub pid_mode: Option<String>,
+    pub binds: Option<Vec<String>>,
+    pub mounts: Option<Vec<RequestedMount>>,
+    pub volumes_from: Option<Vec<String>>,
     pub(super) dns: Option<Vec<String>>,
     pub(super) auto_remove: bool,
     pub(super) restart_policy: Value,
-    port_bindings: Option<BTreeMap<String, Option<Vec<Value>>>>,
+    pub port_bindings: Option<BTreeMap<String, Option<Vec<PortBinding>>>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RequestedMount {
+    pub target: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PortBinding {
+    host_ip: String,
+    pub host_port: String,
 }
 
 #[derive(Deserialize)]
@@ -112,6 +141,10 @@ impl InspectedContainer {
         self.name.trim_start_matches('/')
     }
 
+    pub fn label(&self, name: &str) -> Option<&str> {
+        self.config.as_ref()?.labels.as_ref()?.get(name).map(String::as_str)
+    }
+
     pub fn is_running(&self) -> bool {
         self.state.status == "running" || self.is_paused()
     }
@@ -143,7 +176,7 @@ impl InspectedContainer {
         let Some(config) = &self.host_config else { return false };
 
         let ports = config.port_bindings.iter().flat_map(BTreeMap::values);
-        ports.flatten().flatten().any(|binding| !address.is_empty() && binding["HostIp"] == address)
+        ports.flatten().flatten().any(|binding| !address.is_empty() && binding.host_ip == address)
     }
 
     /// Returns the paths on the host that the container mounts.

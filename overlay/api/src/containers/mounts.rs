@@ -11,13 +11,14 @@ const DATA_DIRECTORIES: [&str; 3] = ["/var/lib", "/data", "/bitnami"];
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(super) struct Mount {
-    r#type: String,
+pub struct Mount {
+    pub r#type: String,
+    pub name: String,
     driver: String,
-    pub(super) source: String,
-    destination: String,
+    pub source: String,
+    pub destination: String,
     #[serde(rename = "RW")]
-    is_writable: bool,
+    pub is_writable: bool,
 }
 
 impl Mount {

@@ -1,9 +1,8 @@
-//! Runs Compose and Docker's command line. Secrets reach them in files and environment variables, never in arguments.
+//! Runs Compose. Secrets reach it in files and environment variables, never in arguments.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     env,
-    ffi::OsStr,
     fs::{self, Permissions},
     os::unix::fs::PermissionsExt as _,
     path::{Component, Path, PathBuf},
@@ -11,8 +10,10 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
+use cli_compose::Program;
 use cli_protocol::projects::{Config, MIRROR, Resolved};
-use tokio::process::Command;
+use overlay_api::containers::inspect::InspectedContainer;
+use tokio::{process::Command, task::spawn_blocking};
 
 use super::directory::SavedDefinition;
 
@@ -39,31 +40,13 @@ pub(super) struct Compose {
 }
 
 impl Compose {
-    /// Finds the Docker plugin or the standalone program.
     pub(super) async fn find() -> Result<Self> {
-        let mut outdated = None;
-        for command_line in [&["docker", "compose"][..], &["docker-compose"]] {
-            let compose = Self { command_line, is_version_2: false };
-            let Ok(version) = output(compose.command().args(["version", "--short"])).await else { continue };
-            let version = version.trim().trim_start_matches('v');
-            let numbers = version
-                .split(|letter: char| !letter.is_ascii_digit())
-                .map_while(|number| number.parse::<u32>().ok());
-
-            // A development build has no number.
-            if !version.starts_with(|first: char| first.is_ascii_digit()) || numbers.ge(MIN_VERSION) {
-                return Ok(Self { is_version_2: version.starts_with("2."), ..compose });
-            }
-            outdated = Some(version.to_owned());
-        }
+        let program = spawn_blocking(|| Program::find(MIN_VERSION)).await?.context(MISSING)?;
+        let Program { command_line, version, is_usable } = program;
 
         let [major, minor, patch] = MIN_VERSION;
-        match outdated {
-            Some(version) => {
-                bail!("its Docker Compose is {version}: install {major}.{minor}.{patch} or later")
-            }
-            None => bail!(MISSING),
-        }
+        ensure!(is_usable, "its Docker Compose is {version}: install {major}.{minor}.{patch} or later");
+        Ok(Self { command_line, is_version_2: version.starts_with("2.") })
     }
 
     fn command(self) -> Command {
@@ -144,9 +127,9 @@ impl Compose {
         }
     }
 
-    /// Resolves the files from which Compose has created a container with these labels.
-    pub(super) async fn config_of(self, labels: &BTreeMap<String, String>) -> Result<String> {
-        let label = |name: &str| labels.get(&format!("com.docker.compose.{name}")).map_or("", String::as_str);
+    /// Resolves the files from which Compose has created a container.
+    pub(super) async fn config_of(self, container: &InspectedContainer) -> Result<String> {
+        let label = |name: &str| container.label(&format!("com.docker.compose.{name}")).unwrap_or_default();
         let paths = |name: &str| {
             label(name).split(',').filter(|path| !path.is_empty()).map(PathBuf::from).collect::<Vec<_>>()
         };
@@ -196,13 +179,6 @@ fn unset_variables(warnings: &str) -> BTreeSet<String> {
         Some(before.rsplit(' ').next()?.trim_matches(['\\', '"']).to_owned())
     };
     warnings.lines().filter_map(name).collect()
-}
-
-/// Returns a command of Docker's command line.
-pub(super) fn docker(arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Command {
-    let mut command = Command::new("docker");
-    command.args(arguments).stdin(Stdio::null());
-    command
 }
 
 /// Runs a program, and returns its standard output. If it fails, the end of its messages becomes the error.

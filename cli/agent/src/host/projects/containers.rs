@@ -2,139 +2,113 @@
 
 #![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-    time::SystemTime,
-};
+use std::{collections::BTreeSet, path::Path, time::SystemTime};
 
-use anyhow::{Context as _, Result};
-use cli_common::json::{fields, items};
+use anyhow::Result;
 use cli_protocol::projects::{
     Container, IMAGE_LABEL, REVISION_LABEL, State, is_copy,
     mounts::holds_data,
     release::{ADOPTED, Data, Mount},
 };
-use overlay_api::containers::{Health, NETWORK, NETWORKS, Name, engine::FullId};
-use serde_json::Value;
+use overlay_api::containers::{
+    Health, NETWORK, NETWORKS, Name,
+    engine::FullId,
+    inspect::{self, Config, HostConfig, InspectedContainer},
+};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use super::sockets::Processes;
-use crate::runtime_api::docker::Docker;
+use crate::runtime_api::docker::{Docker, filter};
 
 /// Lists the replicas of one project or of all, in any state.
 pub(super) async fn list(docker: &Docker<'_>, project: Option<&Name>) -> Result<Vec<Container>> {
-    // The filter is `{"label":["com.docker.compose.project=NAME"]}`.
-    let name = project.map(|name| format!("%3D{name}")).unwrap_or_default();
-    let query = format!(
-        "containers/json?all=1&filters=%7B%22label%22%3A%5B%22com.docker.compose.project{name}%22%5D%7D"
-    );
-    let listed: Vec<Value> = docker.get(&query).await?;
-
+    let inspected = docker.containers(&format!("all=1&{}", project_filter(project))).await?;
     let processes = Processes::scan();
-    let mut containers = Vec::new();
-    for id in listed.iter().filter_map(|container| container["Id"].as_str()) {
-        containers.extend(raw(docker, id).await?.and_then(|inspected| parse(&inspected, &processes)));
-    }
-    Ok(containers)
+    Ok(inspected.iter().filter_map(|inspected| parse(inspected, &processes)).collect())
+}
+
+/// Returns the query that selects the objects of one Compose project or of all.
+pub(super) fn project_filter(project: Option<&Name>) -> String {
+    let value = project.map(|name| format!("={name}")).unwrap_or_default();
+    filter("label", &format!("com.docker.compose.project{value}"))
 }
 
 pub(super) async fn inspect(docker: &Docker<'_>, id: &str) -> Result<Option<Container>> {
-    Ok(raw(docker, id).await?.and_then(|inspected| parse(&inspected, &Processes::scan())))
-}
-
-pub(super) async fn labels(docker: &Docker<'_>, id: &str) -> Result<BTreeMap<String, String>> {
-    let mut inspected = raw(docker, id).await?.context("the container has been removed")?;
-    Ok(serde_json::from_value(inspected["Config"]["Labels"].take())?)
-}
-
-async fn raw(docker: &Docker<'_>, id: &str) -> Result<Option<Value>> {
-    let id = FullId::try_from(id.to_owned())?;
-    docker.get_if_exists(&format!("containers/{}/json", id.as_str())).await
+    let inspected = docker.container(&id.to_owned().try_into()?).await?;
+    Ok(inspected.and_then(|inspected| parse(&inspected, &Processes::scan())))
 }
 
 /// Returns `None` for a container that is no replica, such as one of `compose run`.
-fn parse(inspected: &Value, processes: &Processes) -> Option<Container> {
-    let (state, config, host_config) = (&inspected["State"], &inspected["Config"], &inspected["HostConfig"]);
-    let label = |name: &str| config["Labels"][name].as_str();
+fn parse(inspected: &InspectedContainer, processes: &Processes) -> Option<Container> {
+    let (state, config, host_config) =
+        (&inspected.state, inspected.config.as_ref()?, inspected.host_config.as_ref()?);
+    let label = |name| inspected.label(name);
     label("com.docker.compose.container-number")?;
     if label("com.docker.compose.oneoff").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
         return None;
     }
 
-    let id = inspected["Id"].as_str()?;
-    let time = |value: &Value| OffsetDateTime::parse(value.as_str()?, &Rfc3339).ok().map(SystemTime::from);
-    let uptime = time(&state["StartedAt"]).and_then(|started| SystemTime::now().duration_since(started).ok());
-    let last_check = items(&state["Health"]["Log"]).last().and_then(|check| check["Output"].as_str());
-    let modes = ["NetworkMode", "IpcMode", "PidMode"].into_iter().filter_map(|key| host_config[key].as_str());
-    let exposed =
-        fields(&config["ExposedPorts"]).filter_map(|(port, _)| port.strip_suffix("/tcp")?.parse().ok());
+    let started = state.started_at.as_ref().and_then(|time| OffsetDateTime::parse(time, &Rfc3339).ok());
+    let uptime = started.and_then(|started| SystemTime::now().duration_since(started.into()).ok());
+    let health = state.health.as_ref().and_then(|health| health.status.as_deref());
+    let last_check = state.health.as_ref().and_then(|health| health.log.as_ref()?.last());
+    let modes =
+        [&host_config.network_mode, &host_config.ipc_mode, &host_config.pid_mode].into_iter().flatten();
+    let exposed = config.exposed_ports.iter().flatten();
 
-    let (borrowed, own): (Vec<&Value>, Vec<&Value>) =
-        items(&inspected["Mounts"]).partition(|mount| is_borrowed(mount, inspected));
-    let by_target = |mount: &Value, field: &str| {
-        Some((mount["Destination"].as_str()?.to_owned(), mount[field].as_str()?.to_owned()))
-    };
-    let binds = own.iter().filter(|mount| mount["Type"] == "bind");
+    let (borrowed, own): (Vec<_>, Vec<_>) =
+        inspected.mounts.iter().flatten().partition(|mount| is_borrowed(mount, config, host_config));
+    let binds = own.iter().filter(|mount| mount.r#type == "bind");
     let anonymous = own.iter().filter(|own| mount(own).is_some_and(|mount| mount.data == Data::Anonymous));
 
     Some(Container {
-        id: id.to_owned(),
-        name: inspected["Name"].as_str()?.trim_start_matches('/').to_owned(),
+        id: inspected.id.as_str().to_owned(),
+        name: inspected.name().to_owned(),
         project: label("com.docker.compose.project")?.to_owned(),
         service: label("com.docker.compose.service")?.to_owned(),
         revision: label(REVISION_LABEL).unwrap_or(ADOPTED).to_owned(),
-        image: label(IMAGE_LABEL).or(config["Image"].as_str())?.to_owned(),
-        image_id: inspected["Image"].as_str()?.to_owned(),
-        state: match state["Status"].as_str()? {
-            "created" => State::Created,
-            "running" => State::Running,
-            "paused" => State::Paused,
-            "restarting" => State::Restarting,
-            _ => State::Exited,
-        },
-        exit_code: state["ExitCode"].as_i64().unwrap_or_default(),
-        health: serde_json::from_value::<Health>(state["Health"]["Status"].clone()).unwrap_or_default(),
-        health_output: last_check.unwrap_or_default().to_owned(),
-        restarts: inspected["RestartCount"].as_u64().unwrap_or_default(),
+        image: label(IMAGE_LABEL).or(config.image.as_deref())?.to_owned(),
+        image_id: inspected.image_id.clone()?,
+        state: serde_json::from_value(state.status.as_str().into()).unwrap_or(State::Exited),
+        exit_code: state.exit_code,
+        health: serde_json::from_value::<Health>(health.into()).unwrap_or_default(),
+        health_output: last_check.map(|check| check.output.clone()).unwrap_or_default(),
+        restarts: inspected.restart_count,
         uptime_ms: uptime.map_or(0, |uptime| uptime.as_millis().try_into().unwrap_or(u64::MAX)),
         mounts: own.iter().copied().filter_map(mount).collect(),
-        binds: binds.filter_map(|mount| by_target(mount, "Source")).collect(),
-        anonymous_volumes: anonymous.filter_map(|mount| by_target(mount, "Name")).collect(),
+        binds: binds.map(|mount| (mount.destination.clone(), mount.source.clone())).collect(),
+        anonymous_volumes: anonymous.map(|mount| (mount.destination.clone(), mount.name.clone())).collect(),
         borrows_data: borrowed.into_iter().filter_map(mount).any(|mount| mount.is_writable),
         directory: label("com.docker.compose.project.working_dir").unwrap_or_default().to_owned(),
-        host_ports: host_ports(&host_config["PortBindings"]),
-        listening: processes.listening_ports(id),
-        exposed: exposed.collect(),
+        host_ports: host_ports(host_config),
+        listening: processes.listening_ports(inspected.id.as_str()),
+        exposed: exposed.filter_map(|(port, _)| port.strip_suffix("/tcp")?.parse().ok()).collect(),
         joins: modes.filter_map(|mode| mode.strip_prefix("container:")).map(str::to_owned).collect(),
-        is_disconnected: is_disconnected(inspected),
+        is_disconnected: is_disconnected(inspected, host_config),
     })
 }
 
 /// Returns whether a member of logical networks lacks the network `weft`. A service with `network_mode` never joins it.
-fn is_disconnected(inspected: &Value) -> bool {
-    let mode = inspected["HostConfig"]["NetworkMode"].as_str().unwrap_or_default();
+fn is_disconnected(inspected: &InspectedContainer, host_config: &HostConfig) -> bool {
+    let mode = host_config.network_mode.as_deref().unwrap_or_default();
     if mode.starts_with("container:") || ["bridge", "default", "host", "none"].contains(&mode) {
         return false;
     }
 
-    inspected["Config"]["Labels"][NETWORKS].is_string()
-        && inspected["NetworkSettings"]["Networks"][NETWORK].is_null()
+    inspected.label(NETWORKS).is_some() && inspected.endpoint(NETWORK).is_none()
 }
 
 /// Returns whether a container has a mount only through `volumes_from`.
-fn is_borrowed(mount: &Value, inspected: &Value) -> bool {
-    let host_config = &inspected["HostConfig"];
-    if items(&host_config["VolumesFrom"]).next().is_none() {
+fn is_borrowed(mount: &inspect::Mount, config: &Config, host_config: &HostConfig) -> bool {
+    if host_config.volumes_from.as_ref().is_none_or(Vec::is_empty) {
         return false;
     }
 
-    let is_target = |target: &str| Some(Path::new(target)) == mount["Destination"].as_str().map(Path::new);
-    let binds = items(&host_config["Binds"]).filter_map(|bind| bind.as_str()?.split(':').nth(1));
-    let mounts = items(&host_config["Mounts"]).filter_map(|own| own["Target"].as_str());
-    let is_anonymous = mount["Name"].as_str().is_some_and(is_anonymous);
+    let is_target = |target: &str| Path::new(target) == Path::new(&mount.destination);
+    let binds = host_config.binds.iter().flatten().filter_map(|bind| bind.split(':').nth(1));
+    let mounts = host_config.mounts.iter().flatten().map(|own| own.target.as_str());
     let is_images =
-        is_anonymous && fields(&inspected["Config"]["Volumes"]).any(|(target, _)| is_target(target));
+        is_anonymous(&mount.name) && config.volumes.iter().flatten().any(|(target, _)| is_target(target));
     !binds.chain(mounts).any(is_target) && !is_images
 }
 
@@ -150,23 +124,22 @@ fn can_hold_data(path: &str) -> bool {
 }
 
 /// Returns the mount if it can hold data. A survey finds out whether it does.
-fn mount(mount: &Value) -> Option<Mount> {
-    let data = match (mount["Type"].as_str()?, mount["Name"].as_str(), mount["Source"].as_str()) {
-        ("volume", Some(name), _) if is_anonymous(name) => Data::Anonymous,
-        ("volume", Some(name), _) => Data::Volume(name.to_owned()),
-        ("bind", _, Some(path)) if can_hold_data(path) => Data::Path(path.to_owned()),
+fn mount(mount: &inspect::Mount) -> Option<Mount> {
+    let data = match mount.r#type.as_str() {
+        "volume" if is_anonymous(&mount.name) => Data::Anonymous,
+        "volume" => Data::Volume(mount.name.clone()),
+        "bind" if can_hold_data(&mount.source) => Data::Path(mount.source.clone()),
         _ => return None,
     };
-    Some(Mount { target: mount["Destination"].as_str()?.to_owned(), data, is_writable: mount["RW"] == true })
+    Some(Mount { target: mount.destination.clone(), data, is_writable: mount.is_writable })
 }
 
-fn host_ports(bindings: &Value) -> BTreeSet<String> {
+fn host_ports(host_config: &HostConfig) -> BTreeSet<String> {
     let mut ports = BTreeSet::new();
-    for (port, published) in fields(bindings) {
+    for (port, bindings) in host_config.port_bindings.iter().flatten() {
         let protocol = port.rsplit('/').next().unwrap_or_default();
-        let numbers = items(published).filter_map(|binding| binding["HostPort"].as_str());
-        ports
-            .extend(numbers.filter(|number| !number.is_empty()).map(|number| format!("{number}/{protocol}")));
+        let fixed = bindings.iter().flatten().filter(|binding| !binding.host_port.is_empty());
+        ports.extend(fixed.map(|binding| format!("{}/{protocol}", binding.host_port)));
     }
     ports
 }

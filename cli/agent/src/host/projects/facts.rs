@@ -9,13 +9,13 @@ use cli_protocol::{
     projects::{DockerFacts, Facts, PROTOCOL},
 };
 use overlay_api::containers::{NETWORK, UNIT};
-use serde_json::Value;
 use weft_common::host::hostname;
 
 use super::compose::Compose;
 use crate::{
     host::system,
-    runtime_api::docker::{Docker, SOCKET},
+    network::docker_network::Network,
+    runtime_api::docker::{Docker, SOCKET, Version},
 };
 
 pub(super) async fn describe(docker: &Result<Docker<'_>>, compose: &Result<Compose>) -> Facts {
@@ -41,30 +41,25 @@ fn is_docker_installed() -> bool {
 }
 
 async fn docker_facts(docker: &Docker<'_>, compose: &Result<Compose>) -> Result<DockerFacts> {
-    let version: Value = docker.get("version").await?;
-    let info: Value = docker.get("info").await?;
-    let networks: Vec<Value> = docker.get("networks").await?;
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let networks: Vec<Network> = docker.get("networks").await?;
 
     let needed = ["overlayd.service", UNIT];
     let active = system::active(&needed).await;
     let overlay_problem =
         if let Some(unit) = needed.iter().find(|unit| !active.iter().any(|name| name == *unit)) {
             Some(format!("{unit} is not running: start it, or run `cli cluster up`"))
-        } else if networks.iter().all(|network| network["Name"] != NETWORK) {
+        } else if networks.iter().all(|network| network.name != NETWORK) {
             Some(format!("Docker has no network {NETWORK}: run `cli cluster up`"))
         } else {
             None
         };
 
-    let is_special = |network: &&Value| {
-        network["Internal"] == true
-            || !["bridge", "overlay"].contains(&network["Driver"].as_str().unwrap_or_default())
-    };
+    let is_special =
+        |network: &Network| network.internal || !["bridge", "overlay"].contains(&network.driver.as_str());
     Ok(DockerFacts {
-        architecture: text(&version["Arch"]),
-        data_root: text(&info["DockerRootDir"]),
-        special_networks: networks.iter().filter(is_special).map(|network| text(&network["Name"])).collect(),
+        architecture: docker.get::<Version>("version").await?.arch,
+        data_root: docker.data_root().await?,
+        special_networks: networks.into_iter().filter(is_special).map(|network| network.name).collect(),
         compose_problem: compose.as_ref().err().map(with_causes),
         overlay_problem,
     })

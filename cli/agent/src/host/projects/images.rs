@@ -3,16 +3,31 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
+    process::Stdio,
 };
 
 use anyhow::{Context as _, Result};
-use cli_common::json::items;
 use cli_protocol::projects::image::{Image, check_reference, find_origins, is_pinned_tag};
 use overlay_api::containers::Name;
+use serde::Deserialize;
 use serde_json::Value;
+use tokio::process::Command;
 
-use super::compose::{docker, finish, output};
-use crate::runtime_api::docker::Docker;
+use super::compose::{finish, output};
+use crate::runtime_api::docker::{Docker, filter};
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ListedImage {
+    repo_tags: Option<Vec<String>>,
+}
+
+/// Returns a command of Docker's command line, for a transfer.
+fn docker<const N: usize>(arguments: [&str; N]) -> Command {
+    let mut command = Command::new("docker");
+    command.args(arguments).stdin(Stdio::null());
+    command
+}
 
 async fn inspect(api: &Docker<'_>, name: &str) -> Result<Option<Image>> {
     // A valid reference needs no escaping in the path.
@@ -26,11 +41,10 @@ async fn inspect(api: &Docker<'_>, name: &str) -> Result<Option<Image>> {
 }
 
 async fn pinned_tags(api: &Docker<'_>, project: &Name) -> Result<Vec<String>> {
-    // The filter is `{"reference":["*/*:PROJECT.*"]}`.
-    let query = format!("images/json?filters=%7B%22reference%22%3A%5B%22*%2F*%3A{project}.*%22%5D%7D");
-    let images: Vec<Value> = api.get(&query).await?;
-    let tags = images.iter().flat_map(|image| items(&image["RepoTags"])).filter_map(Value::as_str);
-    Ok(tags.filter(|tag| is_pinned_tag(project.as_str(), tag)).map(str::to_owned).collect())
+    let query = filter("reference", &format!("*/*:{project}.*"));
+    let images: Vec<ListedImage> = api.get(&format!("images/json?{query}")).await?;
+    let tags = images.into_iter().filter_map(|image| image.repo_tags).flatten();
+    Ok(tags.filter(|tag| is_pinned_tag(project.as_str(), tag)).collect())
 }
 
 /// Returns those of the images that exist, and the project's pinned ones.
@@ -63,7 +77,9 @@ pub(super) async fn tag(api: &Docker<'_>, name: &str, tag: &str) -> Result<bool>
         return Ok(false);
     }
     if name != tag {
-        output(&mut docker(["tag", "--", name, tag])).await?;
+        check_reference(tag)?;
+        let (repository, version) = tag.rsplit_once(':').context("the tag has no version")?;
+        api.post(&format!("images/{name}/tag?repo={repository}&tag={version}"), None).await?;
     }
     Ok(true)
 }
@@ -80,7 +96,7 @@ pub(super) async fn load(file: File) -> Result<()> {
 pub(super) async fn clean(api: &Docker<'_>, project: &Name, definitions: &str) -> Result<()> {
     for tag in pinned_tags(api, project).await?.iter().filter(|tag| !definitions.contains(*tag)) {
         // This fails if a container of another project uses the image, which must then stay.
-        let _ = output(&mut docker(["rmi", "--", tag])).await;
+        let _ = api.delete(&format!("images/{tag}")).await;
     }
     Ok(())
 }

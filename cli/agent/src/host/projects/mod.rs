@@ -5,7 +5,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `facts` | Describes the host |
-//! | `compose` | Runs Compose and Docker's command line |
+//! | `compose` | Runs Compose |
 //! | `containers`, `sockets`, `logs` | Inspect containers |
 //! | `directory` | Keeps a project's history, definitions and files |
 //! | `survey` | Finds the project's data |
@@ -151,32 +151,25 @@ impl Agent {
                 self.replicas()?.end_drains().await?;
                 call.respond(self.directory()?.history()?)
             }
-            Request::Survey(call) => call.respond(
-                survey::run(self.docker()?, self.directory()?, call.images.clone(), call.data.clone())
-                    .await?,
-            ),
+            Request::Survey(call) => {
+                call.respond(survey::run(self.docker()?, self.directory()?, &call).await?)
+            }
             Request::SaveHistory(call) => call.respond(self.directory()?.save_history(&call.0)?),
             Request::ConfigOf(call) => {
-                let labels = containers::labels(self.docker()?, &call.container).await?;
-                call.respond(self.compose()?.config_of(&labels).await?)
+                let container = self.docker()?.container(&call.container.clone().try_into()?).await?;
+                let container = container.context("the container has been removed")?;
+                call.respond(self.compose()?.config_of(&container).await?)
             }
             Request::Define(call) => {
                 let saved =
                     self.directory()?.save_definition(&call.service, &call.revision, &call.definition)?;
-                call.respond(
-                    self.compose()?
-                        .run(&saved, &["config", "--quiet"])
-                        .await
-                        .context("Compose rejects the service")?,
-                )
+                let checked = self.compose()?.run(&saved, &["config", "--quiet"]).await;
+                call.respond(checked.context("Compose rejects the service")?)
             }
             Request::Build(call) => {
                 let saved = self.directory()?.save_temporary(call.definition.clone())?;
-                call.respond(
-                    self.compose()?
-                        .run(&saved, if call.pulls { &["build", "--pull"] } else { &["build"] })
-                        .await?,
-                )
+                let arguments: &[&str] = if call.pulls { &["build", "--pull"] } else { &["build"] };
+                call.respond(self.compose()?.run(&saved, arguments).await?)
             }
             Request::EndBuilds(call) => call.respond(self.directory()?.end_builds()?),
             Request::Upload(call) => call.respond(self.upload(call.size, call.is_first, input).await?),
@@ -185,14 +178,8 @@ impl Agent {
                 call.respond(file.take(CHUNK).read_to_end(&mut self.payload)? as u64)
             }
             Request::Unpack(call) => {
-                let archive = self.take_transfer()?;
-                call.respond(unpack::unpack(
-                    self.directory()?,
-                    archive,
-                    Path::new(&call.path),
-                    &call.provenance,
-                    call.fills,
-                )?)
+                let (archive, path) = (self.take_transfer()?, Path::new(&call.path));
+                call.respond(unpack::unpack(self.directory()?, archive, path, &call.provenance, call.fills)?)
             }
             Request::Merge(call) => call.respond(merge::run(self.directory()?, &call.0)?),
             Request::Base(call) => {
@@ -211,11 +198,7 @@ impl Agent {
                 call.respond(())
             }
             Request::LoadImage(call) => call.respond(images::load(self.take_transfer()?).await?),
-            Request::Start(call) => call.respond(
-                self.replicas()?
-                    .start(&call.service, &call.revision, &call.launch, call.hold, call.volumes.clone())
-                    .await?,
-            ),
+            Request::Start(call) => call.respond(self.replicas()?.start(&call).await?),
             Request::Admit(call) => call.respond(self.replicas()?.admit(&call.container).await?),
             Request::Drain(call) => call.respond(self.replicas()?.drain(&call.containers).await?),
             Request::Remove(call) => call.respond(self.replicas()?.remove(&call.container).await?),

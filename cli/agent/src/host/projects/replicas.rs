@@ -7,11 +7,12 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use cli_common::json::{fields, items};
-use cli_protocol::projects::{Container, Definition, Hold, Launch, State};
+use cli_protocol::projects::{Container, Definition, Hold, Launch, State, requests::Start};
+use overlay_api::containers::engine::FullId;
 use serde_json::{Value, json};
 
 use super::{
-    compose::{self, Compose, docker, output},
+    compose::{self, Compose},
     containers,
     directory::{Directory, SavedDefinition},
     drains::Drains,
@@ -34,14 +35,8 @@ impl Replicas<'_> {
     }
 
     /// Starts replicas, and returns their IDs. They are created first, so that they can be drained before they run.
-    pub(super) async fn start(
-        &mut self,
-        service: &str,
-        revision: &str,
-        launch: &Launch,
-        hold: Hold,
-        mut volumes: Vec<BTreeMap<String, String>>,
-    ) -> Result<Vec<String>> {
+    pub(super) async fn start(&mut self, call: &Start) -> Result<Vec<String>> {
+        let Start { ref service, ref revision, ref launch, hold, mut volumes } = call.clone();
         let before = self.of_service(service).await?;
         let (count, mut mode) = match launch {
             Launch::Add(count) => (before.len() + *count as usize, "--no-recreate"),
@@ -105,14 +100,17 @@ impl Replicas<'_> {
     }
 
     async fn resume(&mut self, service: &str, revision: &str, id: &str, hold: Hold) -> Result<Vec<String>> {
+        let path = format!("containers/{}", FullId::try_from(id.to_owned())?.as_str());
         let ids = vec![id.to_owned()];
         self.hold(&ids, hold).await?;
 
         // The steps that move a service's data turn its restart policy off.
         if let Some(policy) = self.directory.settings(service, revision)["restart"].as_str() {
-            output(&mut docker(["update", &format!("--restart={policy}"), "--", id])).await?;
+            let (name, retries) = policy.split_once(':').unwrap_or((policy, "0"));
+            let policy = json!({"Name": name, "MaximumRetryCount": retries.parse::<u32>()?});
+            self.docker.post(&format!("{path}/update"), Some(&json!({"RestartPolicy": policy}))).await?;
         }
-        output(&mut docker(["start", "--", id])).await?;
+        self.docker.post_and_wait(&format!("{path}/start"), None).await?;
         Ok(ids)
     }
 
@@ -142,12 +140,12 @@ impl Replicas<'_> {
                 self.run_pre_stop_hooks(&container).await;
             }
             if container.state == State::Paused {
-                output(&mut docker(["unpause", "--", id])).await?;
+                self.docker.post(&format!("containers/{id}/unpause"), None).await?;
             }
 
             let failed = || format!("cannot remove {}", container.name);
-            output(&mut docker(["stop", "--", id])).await.with_context(failed)?;
-            output(&mut docker(["rm", "--force", "--", id])).await.with_context(failed)?;
+            self.docker.post_and_wait(&format!("containers/{id}/stop"), None).await.with_context(failed)?;
+            self.docker.remove(id).await.with_context(failed)?;
         }
         self.drains.end(self.directory, &[id.to_owned()]).await
     }
@@ -158,26 +156,18 @@ impl Replicas<'_> {
         let text = |value: &Value| value.as_str().map(|text| text.replace("$$", "$"));
 
         for hook in items(&settings["pre_stop"]) {
-            let mut exec = docker(["exec"]);
-            exec.args(text(&hook["user"]).map(|user| format!("--user={user}")));
-            exec.args(text(&hook["working_dir"]).map(|directory| format!("--workdir={directory}")));
-            if hook["privileged"] == true {
-                exec.arg("--privileged");
-            }
-            for (name, value) in fields(&hook["environment"]) {
-                let value = text(value).unwrap_or_default();
-
-                // Every user of the host can read arguments, so values go through the environment, unless they would change the client.
-                if matches!(name.as_str(), "PATH" | "HOME") || name.starts_with("DOCKER_") {
-                    exec.arg(format!("--env={name}={value}"));
-                } else {
-                    exec.arg(format!("--env={name}")).env(name, value);
-                }
-            }
+            let variables = fields(&hook["environment"])
+                .map(|(name, value)| format!("{name}={}", text(value).unwrap_or_default()));
+            let exec = json!({
+                "Cmd": items(&hook["command"]).filter_map(text).collect::<Value>(),
+                "Env": variables.collect::<Value>(),
+                "User": text(&hook["user"]),
+                "WorkingDir": text(&hook["working_dir"]),
+                "Privileged": hook["privileged"] == true,
+            });
 
             // A hook that fails must not keep a replica from being replaced.
-            exec.args(["--", &container.id]).args(items(&hook["command"]).filter_map(text));
-            let _ = output(&mut exec).await;
+            let _ = self.docker.exec(&container.id, exec).await;
         }
     }
 
@@ -201,8 +191,8 @@ impl Replicas<'_> {
         let project = self.directory.project();
         let containers = containers::list(self.docker, Some(project)).await?;
         if containers.is_empty() {
-            let filter = format!("--filter=label=com.docker.compose.project={project}");
-            output(&mut docker(["network", "prune", "--force", &filter])).await?;
+            let filter = containers::project_filter(Some(project));
+            self.docker.post(&format!("networks/prune?{filter}"), None).await?;
         }
 
         keep.extend(containers.into_iter().map(|container| (container.service, container.revision)));

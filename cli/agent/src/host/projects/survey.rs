@@ -15,6 +15,7 @@ use cli_protocol::projects::{
     CopyState, Identity, Survey, is_copy,
     mounts::volume_data,
     release::{ADOPTED, Data},
+    requests,
     tree::{Tree, hash_file},
 };
 use serde::Deserialize;
@@ -57,8 +58,7 @@ impl Volume {
 pub(super) async fn run(
     docker: &Docker<'_>,
     directory: &Directory,
-    images: BTreeSet<String>,
-    mut wanted: BTreeSet<String>,
+    call: &requests::Survey,
 ) -> Result<Survey> {
     // All hosts begin their surveys together, but may take different times.
     let began = SystemTime::now();
@@ -70,7 +70,7 @@ pub(super) async fn run(
 
     let mut survey = Survey {
         containers: containers::list(docker, Some(project)).await?,
-        images: images::find(docker, project, images).await?,
+        images: images::find(docker, project, call.images.clone()).await?,
         revisions: directory.revisions(),
         copies: copies(directory, &received),
         has_volumes: owners.any(|owner| owner == project.as_str()),
@@ -79,6 +79,7 @@ pub(super) async fn run(
     classify_mounts(&mut survey, &volumes);
     hash_adopted_files(&mut survey);
 
+    let mut wanted = call.data.clone();
     for container in &survey.containers {
         wanted.extend(container.mounts.iter().filter_map(|mount| mount.data.local_name()).map(str::to_owned));
         wanted.extend(container.anonymous_volumes.values().cloned());
