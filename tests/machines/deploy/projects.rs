@@ -18,7 +18,7 @@ services:
     links: ["vpn:gateway"]
     secrets: [from_file, from_variable]
     volumes: ["./it's $$conf:/conf:ro", "./uploads:/uploads"]
-    pre_stop: [{command: [sh, -c, "echo stopped >/uploads/hook"]}]
+    pre_stop: [{command: [sh, -c, "sleep 1; echo $$WORD >hook"], working_dir: /uploads, environment: {WORD: stopped}}]
   debug: {image: missing, profiles: [debug]}
 secrets:
   from_file: {file: ./secret.txt}
@@ -38,6 +38,7 @@ fn files_secrets_and_images_reach_the_hosts_that_need_them() -> Result<()> {
     let site = &Site::with_cluster(&fabric)?;
     files_and_secrets(site).context("files and secrets")?;
     changes(site).context("changes")?;
+    addresses(site).context("fixed addresses")?;
     written_file(site).context("a file that a service writes to")?;
     bad_input(site).context("bad input")?;
     images(site).context("images")
@@ -114,6 +115,22 @@ fn changes(site: &Site<'_>) -> Result<()> {
     site.on(1, "docker kill odd-late-1")?;
     site.expect("cli ps late.odd", 0, "0 of 1  web2  odd-late-1  exited (code 137)")?;
     site.expect(DEPLOY, 0, "late: start 1 replica on web2").map(drop)
+}
+
+fn addresses(site: &Site<'_>) -> Result<()> {
+    let list = "docker inspect -f '{{.NetworkSettings.Networks.weft.IPAddress}}' odd-app-1 odd-late-1";
+    let before = site.on(1, list)?;
+    let last_octets: Vec<&str> = before.lines().filter_map(|address| address.rsplit('.').next()).collect();
+    ensure!(last_octets == ["253", "252"], "{before}");
+
+    // With dynamic addresses, the stranger would get that of a stopped replica.
+    site.on(1, "docker update --restart=no odd-app-1; docker kill odd-app-1 odd-late-1")?;
+    site.on(1, "docker run -d --name stranger --network weft busybox sleep 9999")?;
+    site.ok(DEPLOY)?;
+    ensure!(site.on(1, list)? == before, "a replica has changed its address");
+
+    site.on(1, "docker inspect -f '{{.HostConfig.RestartPolicy.Name}}' odd-app-1 | grep -x always")?;
+    site.on(1, "docker rm -f stranger").map(drop)
 }
 
 fn written_file(site: &Site<'_>) -> Result<()> {

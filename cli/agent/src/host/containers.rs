@@ -84,10 +84,11 @@ impl RunningContainers {
                 RestartOutcome::ComesBack
             },
             is_in_weft: container.endpoint(network::NAME).is_some(),
-            has_fixed_address: container
-                .endpoint(network::NAME)
-                .and_then(|it| it.fixed.as_ref())
-                .is_some_and(|it| !it.ipv4.is_empty()),
+            has_fixed_address: container.label(cli_protocol::projects::REVISION_LABEL).is_none()
+                && container
+                    .endpoint(network::NAME)
+                    .and_then(|it| it.fixed.as_ref())
+                    .is_some_and(|it| !it.ipv4.is_empty()),
         };
         self.0.iter().map(describe).collect()
     }

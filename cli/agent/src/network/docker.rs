@@ -39,7 +39,7 @@ const LOCK: &str = "/run/weft-network.lock";
 const RETRY_HINT: &str =
     "Weft retries at increasing intervals, or at once after `systemctl restart weft-containers`";
 /// The query for all containers in the network, including stopped ones. The filter is `{"network":["weft"]}`.
-const MEMBERS_QUERY: &str = "all=1&filters=%7B%22network%22%3A%5B%22weft%22%5D%7D";
+pub(super) const MEMBERS_QUERY: &str = "all=1&filters=%7B%22network%22%3A%5B%22weft%22%5D%7D";
 
 /// Returns the /proc directory of the dockerd in the host's network namespace, ignoring rootless and
 /// containerized ones. It scans /proc because connecting to the socket would start a stopped Docker.
@@ -60,7 +60,7 @@ pub(crate) fn is_stopped(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(ApiError::Stopped))
 }
 
-async fn lock() -> Result<Flock<File>> {
+pub(super) async fn lock() -> Result<Flock<File>> {
     let mut file = File::options().append(true).create(true).mode(0o600).open(LOCK).context(LOCK)?;
     loop {
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
@@ -72,7 +72,7 @@ async fn lock() -> Result<Flock<File>> {
     }
 }
 
-async fn network(docker: &Docker<'_>, name: &str) -> Result<Option<Network>> {
+pub(super) async fn network(docker: &Docker<'_>, name: &str) -> Result<Option<Network>> {
     Ok(docker.get::<Vec<Network>>("networks").await?.into_iter().find(|network| network.name == name))
 }
 
@@ -119,7 +119,7 @@ fn members(containers: &[InspectedContainer]) -> Vec<Member> {
 }
 
 /// Disconnects a container from the network. Errors are ignored, because the next request then fails too.
-async fn disconnect(docker: &Docker<'_>, member: &Member) {
+pub(super) async fn disconnect(docker: &Docker<'_>, member: &Member) {
     let body = json!({"Container": member.id, "Force": true});
     let _ = docker.post(&format!("networks/{NAME}/disconnect"), Some(&body)).await;
 }

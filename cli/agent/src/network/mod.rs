@@ -6,12 +6,16 @@
 //! | [`settings`] | decides which slices of the host's subnet the runtimes get | yes |
 //! | [`docker_network`] | computes the desired state of Docker's network | yes |
 //! | [`docker`], [`podman`] | inspect, create and remove a runtime's network | |
+//! | [`address_owners`] | chooses the fixed addresses of deployed containers | yes |
+//! | [`fixed_addresses`] | assigns those addresses | |
 //! | [`resolv_conf`] | writes the file that makes overlayd a container's only DNS server | |
 //! | [`internal_marker`] | writes the file without which internal services do not start | |
 //! | [`reconciler`] | reapplies the networks and those files after every change | |
 
+mod address_owners;
 pub(crate) mod docker;
 pub(crate) mod docker_network;
+pub(crate) mod fixed_addresses;
 mod internal_marker;
 pub(crate) mod podman;
 mod reconciler;

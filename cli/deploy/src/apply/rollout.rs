@@ -223,6 +223,13 @@ impl<'a> Rollout<'a> {
 
         let state = if container.health == Health::Healthy { "healthy" } else { "running" };
         self.session.screen.step(&format!("{subject} is {state}"));
+        if container.has_dynamic_address {
+            self.session.print_notes(&[format!(
+                "{service} has no fixed address on {}, so another service may get its address after a \
+                 restart",
+                host.name()
+            )]);
+        }
         self.admitted.push((host, container));
         Ok(true)
     }

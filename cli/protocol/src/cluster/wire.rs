@@ -312,7 +312,7 @@ pub struct Container {
     #[serde(rename = "fate")]
     pub restart_outcome: RestartOutcome,
     pub is_in_weft: bool,
-    /// Whether the container has a static address in the network `weft`.
+    /// Whether the user has given the container a static address in the network `weft`.
     pub has_fixed_address: bool,
 }
 

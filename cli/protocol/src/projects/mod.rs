@@ -173,6 +173,9 @@ pub struct Container {
     /// Whether the container belongs in the network `weft`, but has been disconnected from it.
     #[serde(default)]
     pub is_disconnected: bool,
+    /// Whether Docker chooses the container's address in that network at each start.
+    #[serde(default)]
+    pub has_dynamic_address: bool,
     /// The sources of all bind mounts, by their targets.
     #[serde(default)]
     pub binds: BTreeMap<String, String>,

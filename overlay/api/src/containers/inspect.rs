@@ -162,6 +162,11 @@ impl InspectedContainer {
         self.endpoints()?.get(network)
     }
 
+    /// Returns whether the container is in a network, and leaves its address there to the runtime.
+    pub fn has_dynamic_address(&self, network: &str) -> bool {
+        self.endpoint(network).is_some_and(|endpoint| endpoint.fixed_addresses().next().is_none())
+    }
+
     fn endpoints(&self) -> Option<&BTreeMap<String, Endpoint>> {
         self.network_settings.as_ref()?.networks.as_ref()
     }
@@ -186,7 +191,12 @@ impl InspectedContainer {
 }
 
 impl Endpoint {
-    pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+    pub fn fixed_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let texts = self.fixed.iter().flat_map(|fixed| [&fixed.ipv4, &fixed.ipv6]);
+        texts.filter_map(|address| address.parse().ok())
+    }
+
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         let ipv6 = self.other.get("GlobalIPv6Address").and_then(Value::as_str).unwrap_or_default();
         [self.address.as_str(), ipv6].into_iter().filter_map(|address| address.parse().ok())
     }

@@ -84,6 +84,7 @@ fn parse(inspected: &InspectedContainer, processes: &Processes) -> Option<Contai
         listening: processes.listening_ports(inspected.id.as_str()),
         exposed: exposed.filter_map(|(port, _)| port.strip_suffix("/tcp")?.parse().ok()).collect(),
         joins: modes.filter_map(|mode| mode.strip_prefix("container:")).map(str::to_owned).collect(),
+        has_dynamic_address: inspected.has_dynamic_address(NETWORK),
         is_disconnected: is_disconnected(inspected, host_config),
     })
 }

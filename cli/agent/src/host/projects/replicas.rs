@@ -18,7 +18,7 @@ use super::{
     drains::Drains,
     images,
 };
-use crate::runtime_api::docker::Docker;
+use crate::{network::fixed_addresses, runtime_api::docker::Docker};
 
 pub(super) struct Replicas<'a> {
     pub(super) docker: &'a Docker<'static>,
@@ -85,6 +85,7 @@ impl Replicas<'_> {
         let ids: Vec<String> = created.into_iter().map(|container| container.id).collect();
         ensure!(!ids.is_empty(), "Compose has created no container");
         self.hold(&ids, hold).await?;
+        self.fix_addresses(service, revision, &ids).await?;
 
         compose
             .run(
@@ -103,6 +104,7 @@ impl Replicas<'_> {
         let path = format!("containers/{}", FullId::try_from(id.to_owned())?.as_str());
         let ids = vec![id.to_owned()];
         self.hold(&ids, hold).await?;
+        self.fix_addresses(service, revision, &ids).await?;
 
         // The steps that move a service's data turn its restart policy off.
         if let Some(policy) = self.directory.settings(service, revision)["restart"].as_str() {
@@ -112,6 +114,21 @@ impl Replicas<'_> {
         }
         self.docker.post_and_wait(&format!("{path}/start"), None).await?;
         Ok(ids)
+    }
+
+    async fn fix_addresses(&self, service: &str, revision: &str, ids: &[String]) -> Result<()> {
+        // Older versions of Docker lose a MAC address when they reconnect a container.
+        let settings = self.directory.settings(service, revision);
+        let mut places = fields(&settings["networks"]).map(|(_, network)| network).chain([&settings]);
+        if places.any(|place| place["mac_address"].is_string()) {
+            return Ok(());
+        }
+
+        let owner = format!("{service}.{}", self.directory.project());
+        for id in ids {
+            fixed_addresses::assign(self.docker, id, &owner).await.context("cannot assign an address")?;
+        }
+        Ok(())
     }
 
     async fn hold(&mut self, ids: &[String], hold: Hold) -> Result<()> {
