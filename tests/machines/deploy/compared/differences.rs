@@ -10,13 +10,14 @@ use super::view::{Container, Entry};
 const BELONGS_TO_HOST: &str = "belongs to its host";
 const ALSO_CHANGED: &str = "has also changed on";
 const KEEPS_OWNERS: &str = "keeps its owners and modes on";
+const MISSING: &str = "does not exist on this machine";
 pub(super) const SEPARATE_COPY: &str = "is a separate copy for";
 pub(super) const STARTS_EMPTY: &str = "starts empty on";
 pub(super) const STARTS_AS_COPY: &str = "starts as a copy of this machine's on";
 pub(super) const VOLUME_RETURNS: &str = "gets its anonymous volume back";
 pub(super) const VOLUME_IS_EMPTY: &str = "gets an empty anonymous volume at";
 pub(super) const LEFT: &str = "is left as it is, because";
-pub(super) const PHRASES: [&str; 9] = [
+pub(super) const PHRASES: [&str; 10] = [
     BELONGS_TO_HOST,
     ALSO_CHANGED,
     KEEPS_OWNERS,
@@ -26,6 +27,7 @@ pub(super) const PHRASES: [&str; 9] = [
     VOLUME_RETURNS,
     VOLUME_IS_EMPTY,
     LEFT,
+    MISSING,
 ];
 
 /// Returns the paths or services about which the output says `phrase`.
@@ -34,7 +36,7 @@ pub(super) fn named<'o>(output: &'o str, phrase: &str) -> Vec<&'o str> {
     notes.filter_map(|line| line.split_once(phrase)?.0.split_whitespace().last()).collect()
 }
 
-/// The paths that the operator has changed. No note excuses a difference in any other path.
+/// The paths that the operator has changed or lacks. No note excuses a difference in any other path.
 #[derive(Default)]
 pub(super) struct Edits(BTreeMap<String, Edit>);
 
@@ -56,6 +58,10 @@ impl Edits {
     }
 
     pub(super) fn add_notes(&mut self, output: &str) {
+        for path in named(output, MISSING) {
+            self.0.entry(path.to_owned()).or_default().notes.insert((MISSING, path.to_owned()));
+        }
+
         for phrase in [BELONGS_TO_HOST, ALSO_CHANGED, KEEPS_OWNERS] {
             for subject in named(output, phrase) {
                 for (_, edit) in self.0.iter_mut().filter(|(path, _)| contains(subject, path)) {
@@ -152,6 +158,11 @@ impl Comparison<'_> {
     /// Returns the phrase of a note which says that the operator's change to a path is not deployed.
     fn excuse(&self, path: &str, entries: [Option<&Entry>; 2]) -> Option<&'static str> {
         let edit = self.edits.0.get(path)?;
+        let lacks_directory = matches!(entries, [Some(expected), None] if expected.is_directory);
+        if lacks_directory && edit.notes.contains(&(MISSING, path.to_owned())) {
+            return Some(MISSING);
+        }
+
         let (mut contents_differ, mut permissions_differ) = (true, false);
         if let [Some(expected), Some(seen)] = entries {
             if (expected.is_directory, expected.is_writable) != (seen.is_directory, seen.is_writable) {

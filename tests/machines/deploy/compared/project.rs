@@ -208,7 +208,10 @@ impl Project {
                     volume(name)
                 }
                 Source::Anonymous => ("volumes", json!(target)),
-                Source::Tmpfs => ("volumes", json!({"type": "tmpfs", "target": target})),
+                // With any other mode, runc gives a restarted container another one than a new container.
+                Source::Tmpfs => {
+                    ("volumes", json!({"type": "tmpfs", "target": target, "tmpfs": {"mode": 0o755}}))
+                }
                 Source::Absolute => volume(&format!("/mnt/{}/absolute", self.name)),
             };
             lists.entry(section).or_default().push(item);
