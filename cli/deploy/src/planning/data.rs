@@ -7,7 +7,7 @@
 //! | Mounts something new in place of existing data | A renamed volume, or a renamed service with an anonymous one |
 //! | No longer mounts existing data | A deleted line, or a new copy of a file that the service has written to |
 //!
-//! `--accept-data` overrides each of them, except a move to a copy that is known to be outdated.
+//! `--accept-data` overrides each of them, except a move that leaves any service with an outdated copy.
 
 use std::collections::BTreeSet;
 
@@ -92,7 +92,7 @@ pub(super) fn check(
             // Consent to one service's move does not cover the anonymous volumes of another.
             let is_accepted = is_accepted && (accepted.contains(name) || !check.loses_volumes(name));
             let why = if is_accepted { check.outdated_move() } else { check.any_problem() };
-            Some(format!("{name}: {}", why?))
+            Some(format!("{name}: {}", check.omitted_user().or(why)?))
         }));
     }
     problems
@@ -124,6 +124,26 @@ impl Check<'_> {
     /// Returns the reachable hosts on which the service is to run.
     fn wanted_hosts(&self) -> impl Iterator<Item = (&String, &HostState)> {
         self.world.hosts.iter().filter(|(host, _)| self.service.replicas.contains_key(*host))
+    }
+
+    /// A service whose profile is not enabled would stay behind with the outdated copy.
+    fn omitted_user(&self) -> Option<String> {
+        let stays_behind = |(host, container): &(&String, &Container)| {
+            let Some(other) = self.world.current_service(&container.service) else { return false };
+            let shares_data =
+                groups::shares_data(self.service, other) || groups::shares_data(other, self.service);
+            self.world.disabled.contains(&container.service)
+                && !other.is_job
+                && shares_data
+                && !self.service.replicas.contains_key(*host)
+        };
+
+        let (host, container) = self.world.containers().find(stays_behind)?;
+        Some(format!(
+            "it shares its data with {}, which would stay on {host}. Enable that service's profile with \
+             --profile, or remove the container {} there",
+            container.service, container.name
+        ))
     }
 
     /// The ledger cannot know what someone has done with Compose since the service was removed.

@@ -14,7 +14,7 @@ use super::{
     ledger,
     steps::{self, Action, Step},
 };
-use crate::project::{Project, paths};
+use crate::project::{Project, missing_note, paths};
 
 /// Returns the lines of the plan. A rollback has no `project`.
 pub(crate) fn describe(plan: &Plan, world: &World, project: Option<&Project>) -> String {
@@ -204,6 +204,9 @@ fn new_data(project: &Project, plan: &Plan, world: &World) -> Vec<String> {
         let is_missing = |path: &String| !state.survey.data.contains(path);
         let is_new = state.replicas(name).next().is_none();
 
+        for path in files.missing.iter().filter(|path| is_missing(path)) {
+            notes.push(missing_note(&files.seeds[path].shown));
+        }
         for (path, writable) in &project.writable {
             let is_seeded = files.seeds.keys().any(|seed| groups::is_within(seed, path)) && is_missing(path);
             let mut copies = files.copies.iter().filter(|(_, upload)| upload.shown == writable.shown);

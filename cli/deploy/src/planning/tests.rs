@@ -186,6 +186,19 @@ fn undeployed_project_returns_to_its_data_or_starts_afresh_without_it() {
 }
 
 #[test]
+fn data_does_not_move_away_from_a_service_whose_profile_is_omitted() {
+    let mut services = database("data", json!("web1"));
+    services["backup"] = services["db"].clone();
+    let mut model = Model::new();
+    model.deploy(services, &Options::default());
+    model.world.disabled.insert("backup".to_owned());
+
+    try_plan(&model, database("data", json!("web1")), &Options::default()).unwrap();
+    let problem = try_plan(&model, database("data", json!("web2")), &accepting("db")).unwrap_err();
+    assert!(problem.contains("backup, which would stay on web1"), "{problem}");
+}
+
+#[test]
 fn volume_of_the_image_counts_as_data() {
     let mut model = Model::new();
     for host in model.world.hosts.values_mut() {

@@ -37,6 +37,8 @@ pub(crate) struct Files {
     pub(crate) copies: Uploads,
     /// The first contents of the paths in the tree of data.
     pub(crate) seeds: Uploads,
+    /// The read-only paths among those that the operator does not have.
+    pub(crate) missing: BTreeSet<String>,
     /// The data that belongs to its host, and gets only the operator's `chown` and `chmod`, by its paths.
     pub(crate) host_owned: BTreeMap<String, (LivePath, Upload)>,
     pub(crate) followed: BTreeMap<String, Followed>,
@@ -167,9 +169,7 @@ impl<'a> Rewriter<'a> {
             self.source.require(local)?;
         }
 
-        self.files
-            .notes
-            .insert(format!("{shown} does not exist on this machine, so it is an empty directory"));
+        self.files.notes.insert(missing_note(&shown));
         Ok(())
     }
 
@@ -262,8 +262,14 @@ impl<'a> Rewriter<'a> {
 
         let (target, upload) = describe(real, holes);
         let path = target.path.clone();
-        if !self.files.host_owned.contains_key(&path) && real.exists() {
+        if self.files.host_owned.contains_key(&path) {
+            return Ok(View { path, nested });
+        }
+
+        if real.exists() {
             self.follow(target, upload);
+        } else {
+            self.files.missing.insert(path.clone());
         }
         Ok(View { path, nested })
     }
@@ -348,6 +354,10 @@ impl<'a> Rewriter<'a> {
         self.files.copies.insert(path.clone(), upload);
         Ok(path)
     }
+}
+
+pub(crate) fn missing_note(shown: &str) -> String {
+    format!("{shown} does not exist on this machine, so it is an empty directory")
 }
 
 pub(super) fn section<'a>(parent: &'a mut Value, key: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {

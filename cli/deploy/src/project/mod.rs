@@ -50,6 +50,7 @@ use self::{
 pub(crate) use self::{
     copies::{Upload, Uploads},
     existing::Existing,
+    files::missing_note,
     resolve::Compose,
     settings::{Hosts, Wishes},
     source::{Source, name},

@@ -158,7 +158,7 @@ impl Comparison<'_> {
     /// Returns the phrase of a note which says that the operator's change to a path is not deployed.
     fn excuse(&self, path: &str, entries: [Option<&Entry>; 2]) -> Option<&'static str> {
         let edit = self.edits.0.get(path)?;
-        let lacks_directory = matches!(entries, [Some(expected), None] if expected.is_directory);
+        let lacks_directory = matches!(entries, [Some(only), None] | [None, Some(only)] if only.is_directory);
         if lacks_directory && edit.notes.contains(&(MISSING, path.to_owned())) {
             return Some(MISSING);
         }
