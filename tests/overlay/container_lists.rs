@@ -83,7 +83,7 @@ impl Host {
                 list.unreachable.iter().map(|runtime| format!("no {runtime}")).collect();
             for container in &list.containers {
                 summary.extend(container.names().keys().map(ToString::to_string));
-                summary.extend(container.is_withdrawn.then(|| "withdrawn".to_owned()));
+                summary.extend(container.condition.is_withdrawn.then(|| "withdrawn".to_owned()));
                 summary.extend(container.addresses().map(|address| address.to_string()));
             }
             let name = |it: &Container| it.own_name().map(|name| name.to_string()).unwrap_or_default();

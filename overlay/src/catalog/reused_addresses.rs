@@ -6,10 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_api::containers::{Container, Health, List, Name, Runtime};
+use overlay_api::containers::{Container, List, Name, Runtime};
 use tokio::time::Instant;
 
 /// How long a proxy may keep using an address after its container has gone. This covers the update of its routes
@@ -72,16 +71,9 @@ impl ReusedAddresses {
         let owners: BTreeSet<_> = labelled_guests.map(|(owner, _)| owner.id.clone()).collect();
         for container in list.containers.iter_mut().filter(|it| it.allow.is_some() || owners.contains(&it.id))
         {
-            if !assignments(container).any(|it| self.is_reused(&it)) {
-                continue;
-            }
-            container.has_reused_address = true;
-            // The container refuses the proxy for now, so the proxy must use its other replicas.
-            if !container.listings.is_empty() && container.health.is_ready() {
-                container.health = Health::Starting;
-            }
-            for listing in container.listings.iter_mut().filter(|it| it.health.is_ready()) {
-                Arc::make_mut(listing).health = Health::Starting;
+            if assignments(container).any(|it| self.is_reused(&it)) {
+                container.has_reused_address = true;
+                container.condition.is_cooling_down = !container.listings.is_empty();
             }
         }
     }
@@ -102,9 +94,11 @@ impl ReusedAddresses {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use overlay_api::dns::records;
     use serde_json::json;
 
     use super::*;
+    use crate::dns::tests::lease;
 
     /// Lists one container of `project`, always at the same address, and returns whether it is held back.
     fn is_held(addresses: &mut ReusedAddresses, project: &str, now: Instant) -> bool {
@@ -120,8 +114,11 @@ mod tests {
             List { containers: vec![serde_json::from_value(container).unwrap()], ..List::default() };
         addresses.expire(now);
         addresses.mark(&mut list, now);
-        let Container { has_reused_address, health, listings, .. } = &list.containers[0];
-        assert_eq!([health.is_ready(), listings[0].health.is_ready()], [!has_reused_address; 2]);
+
+        let published =
+            records::hosts(&records::for_host(&lease(1), "host", Some(&list))).remove(0).list.unwrap();
+        let Container { has_reused_address, condition, listings, .. } = &published.containers[0];
+        assert_eq!([condition.is_ready(), listings[0].health.is_ready()], [!has_reused_address; 2]);
         *has_reused_address
     }
 

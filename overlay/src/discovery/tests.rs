@@ -179,9 +179,9 @@ fn drained_container_leaves_only_for_a_healthy_replacement() {
     reader.publish(2, Some(&blue));
     assert!(reader.view.find("blue", reader.now)[0].listing.health.is_ready());
     let mut green = list(3, 1, PREFIXES, &[("green", "shop", 2)]);
-    green.containers[0].health = Health::Starting;
+    green.containers[0].condition.health = Health::Starting;
     assert_eq!(reader.publish(3, Some(&green)).len(), 2);
-    green.containers[0].health = Health::Healthy;
+    green.containers[0].condition.health = Health::Healthy;
     assert_eq!(reader.publish(3, Some(&green)), ["green 10.1.3.2"]);
 }
 

@@ -126,7 +126,7 @@ impl TrackedHost {
                 Some(known) if known.record == *record => known.entries,
                 _ => Entry::all_of(record, *subnet, self.name.as_ref(), prefixes),
             };
-            let standing = if record.is_withdrawn { Standing::Drained } else { Standing::Serving };
+            let standing = if record.condition.is_withdrawn { Standing::Drained } else { Standing::Serving };
             let record = Arc::clone(record);
             let tracked =
                 Tracked { record, subnet: *subnet, entries, standing, is_hidden: false, missing_since: None };
@@ -158,7 +158,7 @@ impl TrackedHost {
             let is_denied = same.is_some_and(|it| it.liveness == Liveness::Gone);
             let has_lost_address = is_current && found.is_some() && same.is_none()
                 || known.record.addresses().any(|address| taken.contains(&address));
-            if is_current && same.is_some_and(|it| it.record.is_withdrawn) {
+            if is_current && same.is_some_and(|it| it.record.condition.is_withdrawn) {
                 known.standing = known.standing.max(Standing::Drained);
             }
             if !is_unlisted && !has_lost_address && known.retain(is_denied, now) {

@@ -83,8 +83,10 @@ impl Entry {
                 Arc::make_mut(&mut listing).labels.retain(|key, _| prefixes.matches(key));
             }
             // Liveness checks update the record's health even while the store is down.
-            if listing.id == record.id && listing.health != record.checked_health() {
-                Arc::make_mut(&mut listing).health = record.checked_health();
+            let checked = if listing.id == record.id { record.condition.health } else { listing.health };
+            let health = record.condition.with_cooldown(checked);
+            if listing.health != health {
+                Arc::make_mut(&mut listing).health = health;
             }
             // Compose gives the replicas on all hosts the same names. Other containers keep their names,
             // because Traefik derives its service from them.

@@ -56,7 +56,11 @@ fn assert_complete(table: &Table, content: &Value, release: &str) {
             Some(_) if !records::is_persistent(key) => json!(records::container(key, value).unwrap().1),
             _ => continue,
         };
-        assert_eq!(parsed, value.parse::<Value>().unwrap(), "{release}: {key}");
+        let mut expected: Value = value.parse().unwrap();
+        if release == "0.3.0" && expected["is_withdrawn"] == true {
+            expected["own_health"] = json!("unchecked");
+        }
+        assert_eq!(parsed, expected, "{release}: {key}");
     }
 }
 

@@ -112,7 +112,7 @@ fn query_waits_until_a_new_service_has_its_address() {
 
 #[test]
 fn starting_replica_finds_itself_before_its_peers() {
-    let mut own = Container { health: Health::Starting, ..db(1) };
+    let mut own = Container { condition: Health::Starting.into(), ..db(1) };
     own.local.checked_names.insert("db".parse().unwrap(), OwnName::First);
     let table = table(&[client(), own], vec![(2, vec![db(2)]), (3, vec![db(3)])]);
     expect(&table, REPLICA, "db", "10.1.1.3 10.1.2.3 10.1.3.3");

@@ -414,7 +414,7 @@ fn containers_outside_the_overlay_get_only_the_zone() {
 
 #[test]
 fn only_shared_names_omit_unhealthy_containers() {
-    let unhealthy = |container| Container { health: Health::Unhealthy, ..container };
+    let unhealthy = |container| Container { condition: Health::Unhealthy.into(), ..container };
     let containers = vec![
         replica("shop", "db", 1, "10.1.2.2"),
         unhealthy(replica("shop", "db", 2, "10.1.2.3")),
@@ -701,7 +701,7 @@ fn container_start_is_one_change_and_large_lists_are_batched() {
 fn any_containers() -> impl Strategy<Value = Vec<Container>> {
     let one = ("[ab]", "[xy]", 1..3u32, 2..4u8, 2..5u8, any::<bool>()).prop_map(
         |(project, service, n, host, last, is_unhealthy)| Container {
-            health: if is_unhealthy { Health::Unhealthy } else { Health::Healthy },
+            condition: if is_unhealthy { Health::Unhealthy } else { Health::Healthy }.into(),
             ..replica(&project, &service, n, &format!("10.1.{host}.{last}"))
         },
     );

@@ -132,7 +132,7 @@ impl History {
             let is_published = table.records().contains_key(&format!("{}/{}", host.key, instance.id));
             return (is_published && running.iter().all(|it| it.0 != *active)).then(|| instance.clone());
         }
-        let ready = candidates.filter(|(_, replica)| replica.container.checked_health().is_ready());
+        let ready = candidates.filter(|(_, replica)| replica.container.condition.serving_health().is_ready());
         let (is_duplicate, successor) = ready
             .map(|(instance, _)| (single.duplicates.contains(&instance.slot()), instance))
             .min_by_key(|&(is_duplicate, it)| (is_duplicate, it.hostname != active.hostname, it))?;

@@ -134,8 +134,7 @@ impl Cluster {
             Drain(host) => self.hosts[host].container.iter_mut().for_each(Container::withdraw),
             Healthy(host, is_healthy) => {
                 if let Some(container) = &mut self.hosts[host].container {
-                    container.is_withdrawn = false;
-                    container.health = if is_healthy { Health::Healthy } else { Health::Unhealthy };
+                    container.condition = if is_healthy { Health::Healthy } else { Health::Unhealthy }.into();
                 }
             }
             Power(host, is_on) => self.hosts[host].is_off = !is_on,

@@ -45,7 +45,7 @@ pub(super) fn check_prefixes(inventory: &Inventory, problems: &mut Problems) {
 pub(super) fn check_labels(entries: &[Entry<'_>], problems: &mut Problems) -> Vec<String> {
     let mut objects = BTreeMap::<Object, Variants<'_>>::new();
     let mut services = BTreeMap::<_, Variants<'_>>::new();
-    for entry in entries.iter().filter(|it| it.inside.is_some() && !it.container.is_withdrawn) {
+    for entry in entries.iter().filter(|it| it.inside.is_some() && !it.container.condition.is_withdrawn) {
         for listing in entry.container.listings.iter().filter(|it| it.health.is_ready()) {
             for (object, options) in definitions(listing) {
                 objects.entry(object).or_default().entry(options).or_default().push((entry.host, listing));

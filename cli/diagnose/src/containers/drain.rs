@@ -105,8 +105,11 @@ async fn run_async(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exi
     let (containers, without_replica) = loop {
         let current = read_inventory(&network).await?;
         let (selected, others): (Vec<_>, Vec<_>) = current.entries().into_iter().partition(is_selected);
-        let unconfirmed: Vec<&str> =
-            selected.iter().filter(|it| it.container.is_withdrawn == args.undo).map(Entry::name).collect();
+        let unconfirmed: Vec<&str> = selected
+            .iter()
+            .filter(|it| it.container.condition.is_withdrawn == args.undo)
+            .map(Entry::name)
+            .collect();
         if unconfirmed.is_empty() {
             let without_replica = if args.undo {
                 BTreeSet::new()
@@ -232,7 +235,7 @@ pub(super) fn names_without_replica(
         .iter()
         .filter(is_eligible)
         .filter_map(|it| it.inside.as_ref())
-        .filter(|it| it.health.is_ready());
+        .filter(|it| it.condition.is_ready());
     let served: BTreeSet<Name> = ready.flat_map(|it| it.names().into_keys()).collect();
     let primary_names = drained.iter().filter(is_eligible).filter_map(|entry| {
         let inside = entry.inside.as_ref()?;

@@ -41,11 +41,11 @@ pub(super) fn print_text(out: &mut dyn Write, inventory: &Inventory) -> io::Resu
 }
 
 fn row(entry: &Entry<'_>) -> [String; 4] {
-    let health = match entry.container.health {
+    let health = match entry.container.condition.health {
         _ if entry.host.is_drained() || entry.host.drain.containers.contains(&entry.container.id) => {
             " (drained)"
         }
-        _ if entry.container.is_withdrawn => " (stopping)",
+        _ if entry.container.condition.is_withdrawn => " (stopping)",
         Health::Starting => " (starting)",
         Health::Unhealthy => " (unhealthy)",
         Health::Healthy | Health::Unchecked => "",
@@ -117,8 +117,8 @@ fn container_json<'a>(entry: &Entry<'a>) -> ContainerJson<'a> {
         id: &container.id,
         name: container.name.as_ref(),
         runtime: container.runtime,
-        health: container.health,
-        withdrawn: container.is_withdrawn,
+        health: container.condition.published_health(),
+        withdrawn: container.condition.is_withdrawn,
         project: container.compose.as_ref().map(|compose| &compose.project),
         service: container.compose.as_ref().map(|compose| &compose.service),
         networks: container.networks.iter().map(|network| &network.name).collect(),

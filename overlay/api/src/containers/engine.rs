@@ -15,8 +15,8 @@ use super::discovery::{Metadata, traefik};
 use super::inspect::{Config, Endpoint, HostConfig, InspectedContainer, NetworkSettings, State};
 use super::mounts::Mount;
 use super::{
-    ALLOW, Compose, Container, Health, IMAGE, INTERNAL, LocalNames, NETWORKS, Name, Network, OWN_DNS,
-    REVISION, Runtime, Text, health_check, looks_generated,
+    ALLOW, Compose, Condition, Container, Health, IMAGE, INTERNAL, LocalNames, NETWORKS, Name, Network,
+    OWN_DNS, REVISION, Runtime, Text, health_check, looks_generated,
 };
 use crate::dns::ZONE;
 use crate::wire::mesh::reach::Port;
@@ -291,17 +291,10 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
     let unknown_label = labels.keys().find(|key| is_unknown_label(key) && Some(*key) != misspelt_label);
     let [test, args, env] = [healthcheck.and_then(|it| it.test), args, env].map(Option::unwrap_or_default);
     let mut container = Container {
-        id,
-        runtime,
-        name,
         compose,
-        health,
-        is_withdrawn: state.status == "stopping",
-        has_reused_address: false,
-        own_health: None,
+        condition: Condition { health, is_withdrawn: state.status == "stopping", is_cooling_down: false },
         is_temporary,
         has_crashed: restart_count > 0,
-        keeps_crashing: false,
         has_local_data: mounts.iter().any(Mount::holds_local_data),
         asks_overlayd: mounts.iter().any(Mount::is_our_resolv_conf),
         allow,
@@ -314,9 +307,8 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
         enables_traefik: has_flag(&labels, "traefik.enable"),
         network_of,
         local,
-        networks,
         host_ports,
-        listings: Vec::new(),
+        ..Container::new(id, runtime, name, networks)
     };
     container.local.checked_names = health_check::checked_names(&container, &test, &args, &env);
 

@@ -32,7 +32,7 @@ fn summary(response: &[u8]) -> String {
     assert!(pid > 1);
     let names: Vec<String> = container.names().keys().map(ToString::to_string).collect();
     let addresses: Vec<String> = container.addresses().map(|address| address.to_string()).collect();
-    format!("{} at [{}] {:?}", names.join(" "), addresses.join(" "), container.health)
+    format!("{} at [{}] {:?}", names.join(" "), addresses.join(" "), container.condition.health)
 }
 
 #[test]

@@ -7,6 +7,7 @@
 //! Only [`mod@file`] does I/O.
 
 pub mod allow;
+mod condition;
 pub mod crashes;
 pub mod discovery;
 pub mod engine;
@@ -28,6 +29,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::condition::Condition;
 use self::discovery::{Listing, Summary};
 pub use self::text::{Label, Name, Text};
 pub use self::version::{BootId, ListVersion};
@@ -132,19 +134,12 @@ pub struct Container {
     pub name: Option<Text>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compose: Option<Compose>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub health: Health,
-    /// Whether the container is drained or about to stop. DNS then prefers any other container with the same
-    /// name.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub is_withdrawn: bool,
+    #[serde(flatten)]
+    pub condition: Condition,
     /// Whether a proxy may still send requests for the previous owner of the container's address. Network isolation
     /// then admits only the container's own project.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_reused_address: bool,
-    /// The value that `health` had before the container was withdrawn.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub own_health: Option<Health>,
     /// Whether the container is meant to run only once, so that its names need not be remembered after it
     /// exits.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -251,8 +246,7 @@ pub struct Compose {
 pub enum Health {
     Starting,
     Healthy,
-    /// Also used for paused and withdrawn containers. Hosts that run release 0.2.0 recognize a withdrawal
-    /// only by this state.
+    /// Also used for paused containers.
     Unhealthy,
     #[default]
     #[serde(other)]
@@ -419,10 +413,8 @@ impl Container {
             runtime,
             name,
             compose: None,
-            health: Health::Unchecked,
-            is_withdrawn: false,
+            condition: Condition::default(),
             has_reused_address: false,
-            own_health: None,
             is_temporary: false,
             has_crashed: false,
             keeps_crashing: false,
@@ -444,16 +436,8 @@ impl Container {
         }
     }
 
-    /// Returns the result of the container's health check, even if the container is withdrawn. Releases up to 0.3.0
-    /// do not publish that result for a withdrawn container, which then counts as unchecked.
-    pub fn checked_health(&self) -> Health {
-        if self.is_withdrawn { self.own_health.unwrap_or_default() } else { self.health }
-    }
-
     pub fn withdraw(&mut self) {
-        self.own_health = Some(self.checked_health());
-        self.is_withdrawn = true;
-        self.health = Health::Unhealthy;
+        self.condition.is_withdrawn = true;
     }
 
     /// Returns a copy with only the addresses that match `is_wanted`, and only the networks that have such an

@@ -58,7 +58,7 @@ fn unknown_fields_and_values_are_ignored() {
     let json =
         br#"{"containers": [{"id": "a", "runtime": "lxc", "health": "tired", "ports": []}], "more": 1}"#;
     let container = &List::parse(json).unwrap().containers[0];
-    assert_eq!((container.runtime, container.health), (Runtime::Other, Health::Unchecked));
+    assert_eq!((container.runtime, container.condition.health), (Runtime::Other, Health::Unchecked));
 }
 
 #[test]

@@ -13,6 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
@@ -86,11 +87,16 @@ pub fn for_host(lease: &LeaseName, hostname: &str, list: Option<&List>) -> Recor
     let is_own = |address| lease.ipv6().into_iter().chain([lease.subnet]).any(|it| it.contains(address));
     let is_in_overlay = |container: &Container| container.addresses().any(is_own);
     let container_json = |container: &Container| {
-        if is_in_overlay(container) {
-            json(container)
-        } else {
-            json(&Container { listings: Vec::new(), ..container.clone() })
+        let mut record = container.clone();
+        if !is_in_overlay(container) {
+            record.listings.clear();
         }
+        if record.condition.is_cooling_down {
+            for listing in record.listings.iter_mut().map(Arc::make_mut) {
+                listing.health = record.condition.with_cooldown(listing.health);
+            }
+        }
+        json(&record)
     };
     let summary = |list: &List| {
         let records = list.with_listing().filter(|it| is_in_overlay(it)).count();

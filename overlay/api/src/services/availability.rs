@@ -72,7 +72,7 @@ impl Failure {
             return Some(Self::Restarting);
         }
 
-        match container.checked_health() {
+        match container.condition.serving_health() {
             Health::Unhealthy => Some(Self::Unhealthy),
             Health::Starting if container.has_crashed => Some(Self::Restarting),
             Health::Starting | Health::Healthy | Health::Unchecked => None,

@@ -126,7 +126,7 @@ fn drain_and_health_reach_other_hosts_without_the_store() {
     let healthy = replicas(2, 3);
     let mut changed = healthy.clone();
     changed[0].withdraw();
-    changed[1].health = Health::Unhealthy;
+    changed[1].condition.health = Health::Unhealthy;
     let mut table = table(&[], vec![(2, healthy.clone())]);
     let mut checks = HostChecks::new(lease(2).subnet);
     for (containers, expected) in [(changed, "10.1.2.4"), (healthy, "10.1.2.2 10.1.2.3 10.1.2.4")] {

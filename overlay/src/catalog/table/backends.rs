@@ -35,9 +35,9 @@ enum Readiness {
 fn readiness(replica: &Instance<'_>) -> Option<Readiness> {
     if replica.is_ready() {
         Some(Readiness::Ready)
-    } else if replica.container.checked_health().is_ready() {
+    } else if replica.container.condition.serving_health().is_ready() {
         Some(Readiness::Drained)
-    } else if replica.container.is_withdrawn {
+    } else if replica.container.condition.is_withdrawn {
         None
     } else {
         Some(Readiness::NotHealthy)
@@ -65,7 +65,7 @@ impl Table {
             set.extend(replica.container.addresses().filter(IpAddr::is_ipv4).min());
             set.extend(replica.container.addresses().filter(IpAddr::is_ipv6).min());
 
-            if best.is_some() && !is_eligible && !replica.container.checked_health().is_ready() {
+            if best.is_some() && !is_eligible && !replica.container.condition.serving_health().is_ready() {
                 backends.failing.extend(replica.container.addresses());
             }
         }

@@ -7,7 +7,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use aws_lc_rs::digest::{SHA256, digest};
-use overlay_api::containers::{Container, Health};
+use overlay_api::containers::{Condition, Health};
 
 /// The number of buckets. A reply with one AAAA record for each fits in 512 bytes.
 const BUCKETS: u8 = 16;
@@ -27,42 +27,15 @@ impl Fingerprint {
     }
 }
 
-/// The properties of a running container that decide whether it gets new clients.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Condition {
-    health: Health,
-    is_withdrawn: bool,
-}
-
-impl Condition {
-    pub(super) fn of(container: &Container) -> Self {
-        Self { health: container.checked_health(), is_withdrawn: container.is_withdrawn }
-    }
-
-    pub(super) fn applied_to(self, container: &Container) -> Container {
-        let mut container =
-            Container { health: self.health, own_health: None, is_withdrawn: false, ..container.clone() };
-        if self.is_withdrawn {
-            container.withdraw();
-        }
-        container
-    }
-
-    fn all() -> impl Iterator<Item = Self> {
-        let healths = [Health::Unchecked, Health::Starting, Health::Healthy, Health::Unhealthy].into_iter();
-        healths.flat_map(|health| [false, true].map(|is_withdrawn| Self { health, is_withdrawn }))
-    }
-
-    /// Returns an odd number, so that a multiplication by it loses no bit of a fingerprint.
-    fn factor(self) -> u64 {
-        let factor = match self.health {
-            Health::Unchecked => 1,
-            Health::Starting => 3,
-            Health::Healthy => 5,
-            Health::Unhealthy => 7,
-        };
-        factor + 8 * u64::from(self.is_withdrawn)
-    }
+/// Returns an odd number, so that a multiplication by it loses no bit of a fingerprint.
+fn factor(condition: Condition) -> u64 {
+    let factor = match condition.serving_health() {
+        Health::Unchecked => 1,
+        Health::Starting => 3,
+        Health::Healthy => 5,
+        Health::Unhealthy => 7,
+    };
+    factor + 8 * u64::from(condition.is_withdrawn)
 }
 
 /// The sum of the fingerprints in each bucket, each multiplied by the factor of its container's condition.
@@ -89,7 +62,10 @@ impl Digest {
 
     /// Returns the container's condition, if this is the digest of only the container with this fingerprint.
     pub(crate) fn condition_of(&self, fingerprint: Fingerprint) -> Option<Condition> {
-        Condition::all().find(|condition| Self::from_iter([(fingerprint, *condition)]) == *self)
+        [Health::Unchecked, Health::Starting, Health::Healthy, Health::Unhealthy]
+            .into_iter()
+            .flat_map(|health| [false, true].map(|is_withdrawn| Condition { is_withdrawn, ..health.into() }))
+            .find(|condition| Self::from_iter([(fingerprint, *condition)]) == *self)
     }
 
     /// Encodes each bucket as an IPv6 address, with its number in the upper half and its sum in the lower.
@@ -113,7 +89,7 @@ impl FromIterator<(Fingerprint, Condition)> for Digest {
         let mut digest = Self::default();
         for (fingerprint, condition) in containers {
             let sum = &mut digest.0[fingerprint.bucket()];
-            *sum = sum.wrapping_add(fingerprint.0.wrapping_mul(condition.factor()));
+            *sum = sum.wrapping_add(fingerprint.0.wrapping_mul(factor(condition)));
         }
         digest
     }

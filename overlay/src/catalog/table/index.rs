@@ -82,7 +82,7 @@ impl Index {
         let services = [compose.and_then(Compose::service_name), compose.and_then(Compose::replica_name)];
         let service = container.service_name().map(Arc::new);
         let names = container.names_and_id();
-        let is_ready = !container.is_withdrawn;
+        let is_ready = !container.condition.is_withdrawn;
         for (address, subnet) in container.addresses().filter_map(|it| Some((it, subnet_of(it)?))) {
             let target = Target {
                 claim: Arc::clone(&claim),
@@ -99,7 +99,7 @@ impl Index {
                 self.hosts.entry(claim.host).or_default().insert(key.to_owned(), target.clone());
             }
             for (name, kind) in &names {
-                let is_ready = is_ready && (*kind == NameKind::Own || container.health.is_ready());
+                let is_ready = is_ready && (*kind == NameKind::Own || container.condition.is_ready());
                 let is_service = services.iter().flatten().any(|service| service == name);
                 let targets = self.names.entry(name.clone()).or_insert_with(|| {
                     self.parents.update_parents(name.as_str(), true);

@@ -38,7 +38,7 @@ pub(crate) enum Liveness {
 impl Instance<'_> {
     /// Returns whether the container is healthy and not drained, regardless of its liveness.
     pub(crate) fn is_ready(&self) -> bool {
-        self.container.health.is_ready() && !self.container.is_withdrawn
+        self.container.condition.is_ready()
     }
 }
 

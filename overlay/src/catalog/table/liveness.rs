@@ -15,12 +15,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_api::containers::{Container, List, Text};
+use overlay_api::containers::{Condition, Container, List, Text};
 use overlay_api::dns::records::{self, Change, HostContainers, Records};
 use overlay_api::wire::lease::LeaseName;
 use overlay_types::Subnet;
 
-use super::digest::Condition;
 use super::index::{Claim, Target};
 use super::{Digest, Table, subnets};
 
@@ -80,10 +79,10 @@ impl Table {
     /// whether the condition is new.
     pub(crate) fn set_condition(&mut self, claim: &Claim, condition: Condition) -> bool {
         let target = self.remote.container(claim.host, &claim.key);
-        let outdated = target.filter(|it| *it.claim == *claim && Condition::of(&it.container) != condition);
+        let outdated = target.filter(|it| *it.claim == *claim && it.container.condition != condition);
         let lease = claim.key.split('/').next().and_then(LeaseName::parse);
         let Some((outdated, lease)) = outdated.zip(lease) else { return false };
-        let container = condition.applied_to(&outdated.container);
+        let container = Container { condition, ..Container::clone(&outdated.container) };
         self.remote.remove(&claim.key, &container);
         self.remote.add(&claim.key, &container, &subnets(&lease));
         self.version += 1;
@@ -254,5 +253,5 @@ impl Table {
 }
 
 fn digest<'a>(containers: impl Iterator<Item = &'a Target>) -> Digest {
-    containers.map(|target| (target.claim.fingerprint, Condition::of(&target.container))).collect()
+    containers.map(|target| (target.claim.fingerprint, target.container.condition)).collect()
 }

@@ -106,9 +106,9 @@ impl Drains {
 
             let is_published = record.is_some_and(|(_, container)| {
                 if is_drained {
-                    container.is_withdrawn
+                    container.condition.is_withdrawn
                 } else {
-                    container.health.is_ready() || is_host_drained
+                    container.condition.is_ready() || is_host_drained
                 }
             });
             // A container that has stopped gets no traffic, and its caller finds out about it.

@@ -81,10 +81,10 @@ impl fmt::Display for Replica<'_> {
 pub(super) fn replicas(inventory: &Inventory) -> BTreeMap<Name, Vec<Replica<'_>>> {
     grouped(inventory.entries().into_iter().filter_map(|entry| {
         let container = entry.inside.as_ref()?;
-        let state = match container.checked_health() {
+        let state = match container.condition.serving_health() {
             Health::Starting => State::Starting,
             Health::Unhealthy => State::Unhealthy,
-            _ if container.is_withdrawn => State::Drained,
+            _ if container.condition.is_withdrawn => State::Drained,
             Health::Healthy | Health::Unchecked => State::Ready,
         };
         let replica = Replica {
