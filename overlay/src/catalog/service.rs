@@ -21,7 +21,7 @@ use super::local::{HostFiles, LocalList, POLL_INTERVAL};
 use super::saved::{self, Saver};
 use super::saved_registry::SavedRegistry;
 use super::store::{Publisher, follow, reconcile_services};
-use super::table::Table;
+use super::table::{InstalledReplicas, Table};
 use crate::host::saved_subnet;
 use crate::host::system::state_file;
 
@@ -139,9 +139,10 @@ impl Catalog {
         self.checker.handle()
     }
 
-    /// Returns a handle through which the load balancer records its state in the table.
-    pub(crate) fn table(&self) -> watch::Sender<Table> {
-        self.table.clone()
+    /// Returns a function with which the load balancer reports the replicas that the kernel has.
+    pub(crate) fn installed_reporter(&self) -> impl Fn(InstalledReplicas) + use<> {
+        let table = self.table.clone();
+        move |installed| table.send_modify(|table| table.set_installed(installed))
     }
 
     /// Returns the facts about the load balancer that this host's record includes.

@@ -64,7 +64,7 @@ const ERROR_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(super) struct Server {
-    pub(super) table: watch::Sender<Table>,
+    pub(super) table: watch::Receiver<Table>,
     pub(super) resolvers: watch::Sender<Resolvers>,
     checker: Arc<LivenessChecker>,
     searches: Mutex<SearchTracker>,
@@ -82,7 +82,7 @@ impl Server {
             [WAITING_LIMITS, CONNECTION_LIMITS, UNKNOWN_CLIENT_LIMITS]
                 .map(|(total, per_client)| Quota::new(total, per_client));
         Self {
-            table: catalog.table(),
+            table: catalog.subscribe().1,
             resolvers: watch::Sender::default(),
             checker: catalog.checker(),
             searches: Mutex::default(),
@@ -284,7 +284,7 @@ impl Server {
     }
 
     async fn wait_until(&self, time_limit: Duration, condition: impl FnMut(&Table) -> bool) {
-        let mut table = self.table.subscribe();
+        let mut table = self.table.clone();
         let _ = timeout(time_limit, async { table.wait_for(condition).await.is_ok() }).await;
     }
 }

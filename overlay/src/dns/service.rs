@@ -14,7 +14,7 @@ use overlay_api::dns::resolvers::Resolvers;
 use overlay_api::wire::dns::PORT;
 use overlay_api::wire::problem::Code;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::sleep;
 use tracing::info;
 use weft_common::watchdog::Progress;
 
@@ -82,7 +82,7 @@ struct HostSettings {
 
 impl HostSettings {
     async fn follow(mut self) {
-        let mut table = self.server.table.subscribe();
+        let mut table = self.server.table.clone();
         let mut previous = None;
         let progress = Progress::expect("the configuration of the DNS server");
         loop {
@@ -102,7 +102,10 @@ impl HostSettings {
                 }
             }
 
-            let _ = timeout(POLL_INTERVAL, table.wait_for(|table| table.server_address() != ip)).await;
+            tokio::select! {
+                () = sleep(POLL_INTERVAL) => {}
+                Ok(_) = table.wait_for(|table| table.server_address() != ip) => {}
+            }
         }
     }
 

@@ -49,9 +49,6 @@ pub(super) struct Containers {
     started: Instant,
     /// The number of local container lists received so far.
     lists: u64,
-    /// The cached result of the last search for labels: the table's version, and whether any record had a
-    /// label.
-    label_search: Option<(u64, bool)>,
     /// The reporters for unparsable labels, labels that match nothing, and labels that are not enforced.
     faults: [Problems; 3],
     misspelt_labels: Problems,
@@ -81,7 +78,6 @@ impl Containers {
             internal_file,
             started: Instant::now(),
             lists: 0,
-            label_search: None,
             faults,
             misspelt_labels: Problems::new(Code::Isolation),
         }
@@ -103,8 +99,7 @@ impl Containers {
     pub(super) fn has_labels(&mut self) -> bool {
         self.track_internal_containers();
 
-        let has_labelled_record = self.search_records_for_label();
-        if has_labelled_record
+        if self.table.borrow().has_labelled_record()
             || self.internal_runtimes.is_some()
             || self.inventory.entries().any(Entry::has_label)
         {
@@ -113,24 +108,6 @@ impl Containers {
 
         let LocalList::Present(list) = &*self.list.borrow() else { return false };
         list.containers.iter().any(|container| container.allow.is_some())
-    }
-
-    /// Returns whether a current or stale record has the field `allow`. The result is cached until the table changes.
-    fn search_records_for_label(&mut self) -> bool {
-        /// The field in a record's JSON. Searching the text avoids parsing every record of the cluster.
-        const ALLOW_FIELD: &str = "\"allow\":";
-
-        let table = self.table.borrow();
-        if let Some((version, is_found)) = self.label_search
-            && version == table.version()
-        {
-            return is_found;
-        }
-
-        let is_found =
-            table.records().values().chain(table.stale().values()).any(|record| record.contains(ALLOW_FIELD));
-        self.label_search = Some((table.version(), is_found));
-        is_found
     }
 
     fn track_internal_containers(&mut self) {

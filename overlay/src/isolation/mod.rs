@@ -15,7 +15,7 @@
 //! | `enforcer`, `installed` | writes the tables, and reads them back | |
 //! | `queue` | reads queued packets, and sets their verdicts | |
 //! | `stale_flows` | deletes the conntrack entries of an address's previous owner | |
-//! | `reboots` | ends the connections to the containers of a rebooted host | |
+//! | `vacated` | ends the connections to addresses that their containers have left | |
 //! | this module | starts the tasks and schedules the updates | |
 
 mod announcements;

@@ -19,7 +19,6 @@ mod planner;
 mod registrar;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use futures_util::FutureExt as _;
 use futures_util::future::select_all;
@@ -31,7 +30,7 @@ use tokio::task::JoinSet;
 
 pub(crate) use self::registrar::Registrar;
 use crate::catalog::Catalog;
-use crate::catalog::table::{Origin, Table};
+use crate::catalog::table::{InstalledReplicas, Origin, Table};
 
 /// A handle to the tasks that maintain this host's load balancer. They do not need the store.
 pub(crate) struct Services {
@@ -56,7 +55,8 @@ impl Services {
         });
         let receipts = watch::Sender::default();
         if let Some(catalog) = catalog {
-            tasks.spawn(report_installed(receipts.subscribe(), catalog.table()).boxed());
+            let (_, table) = catalog.subscribe();
+            tasks.spawn(report_installed(receipts.subscribe(), table, catalog.installed_reporter()).boxed());
         }
         tasks.spawn(balancer::run_with_receipts(settings, plans_rx, receipts));
         Self { network }
@@ -68,24 +68,27 @@ impl Services {
 }
 
 /// Tells the DNS server which replicas the kernel has, so that it hands out no address before that address works.
-async fn report_installed(mut receipts: watch::Receiver<balancer::Receipts>, table: watch::Sender<Table>) {
+async fn report_installed(
+    mut receipts: watch::Receiver<balancer::Receipts>,
+    mut table: watch::Receiver<Table>,
+    report: impl Fn(InstalledReplicas),
+) {
     // The kernel may still have the previous process's rules, so queries do not wait while the store is unreachable.
-    let mut changes = table.subscribe();
-    let has_store = async { changes.wait_for(|table| table.origin() == Origin::Store).await.is_ok() };
+    let has_store = async { table.wait_for(|table| table.origin() == Origin::Store).await.is_ok() };
     tokio::select! {
         _ = has_store => {}
         _ = receipts.changed() => {}
     }
     loop {
         let installed = installed_replicas(&receipts.borrow_and_update());
-        table.send_modify(|table| table.set_installed(installed));
+        report(installed);
         if receipts.changed().await.is_err() {
             return;
         }
     }
 }
 
-fn installed_replicas(receipts: &balancer::Receipts) -> BTreeMap<IpAddr, BTreeSet<IpAddr>> {
+fn installed_replicas(receipts: &balancer::Receipts) -> InstalledReplicas {
     let mut installed = BTreeMap::new();
     for (family, plan) in receipts {
         for service in plan.services.values() {

@@ -1,7 +1,7 @@
 //! Indexes containers by name and by address, for forward and reverse DNS lookups. The table has one index
 //! for local containers and one for remote containers. This module performs no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -24,6 +24,8 @@ pub(super) struct Index {
     pub(super) hostnames: BTreeMap<(Text, Name), Vec<Target>>,
     /// The replicas that have logical networks, by their unqualified service name.
     pub(super) network_members: BTreeMap<Name, Vec<Target>>,
+    /// The keys of the containers that have the label `weft.allow`, including those without an address.
+    pub(super) labelled: BTreeSet<String>,
     /// One target for each container, by host and record key.
     hosts: BTreeMap<Subnet, BTreeMap<String, Target>>,
 }
@@ -70,6 +72,10 @@ impl Target {
 impl Index {
     /// Adds the addresses that the container has in `subnets`. Returns its claim, if it has any.
     pub(super) fn add(&mut self, key: &str, container: &Container, subnets: &[Subnet]) -> Option<Arc<Claim>> {
+        if container.allow.is_some() {
+            self.labelled.insert(key.to_owned());
+        }
+
         let subnet_of = |address| subnets.iter().copied().find(|subnet| subnet.contains(address));
         let container = Arc::new(container.filter_addresses(|address| subnet_of(address).is_some())?);
         let address = container.addresses().min()?;
@@ -151,6 +157,7 @@ impl Index {
             values.retain(keep);
             values.is_empty() && map.remove(at).is_some()
         }
+        self.labelled.remove(key);
         if let Some(lease) = key.split('/').next().and_then(LeaseName::parse)
             && let Some(containers) = self.hosts.get_mut(&lease.subnet)
         {

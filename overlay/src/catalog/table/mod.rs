@@ -38,8 +38,8 @@ use self::index::{Index, Target};
 pub(crate) use self::instances::{Instance, Liveness};
 pub(crate) use self::liveness::Verdict;
 use self::lookup::{Precedence, Resolution};
-pub(crate) use self::services::Origin;
 use self::services::ServiceRecords;
+pub(crate) use self::services::{InstalledReplicas, Origin};
 pub(crate) use self::upstreams::Upstream;
 use self::upstreams::Upstreams;
 use super::private::{NetworkId, PrivateNames};
@@ -289,6 +289,11 @@ impl Table {
 
     pub fn records(&self) -> &Records {
         &self.records
+    }
+
+    /// Returns whether a current or stale record has the label `weft.allow`.
+    pub(crate) fn has_labelled_record(&self) -> bool {
+        !self.remote.labelled.is_empty()
     }
 
     pub fn peers(&self) -> &BTreeSet<Subnet> {

@@ -16,6 +16,9 @@ use overlay_types::{Family, Subnet};
 
 use super::Table;
 
+/// The replicas of each stable address in the kernel.
+pub(crate) type InstalledReplicas = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
+
 /// How recent the table's records are.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Origin {
@@ -36,8 +39,8 @@ pub(super) struct ServiceRecords {
     /// The last known name of each host, including the hosts whose records have expired.
     hostnames: BTreeMap<Subnet, Text>,
     origin: Origin,
-    /// The replicas of each stable address in the kernel, or `None` if this process has not taken charge of it.
-    installed: Option<BTreeMap<IpAddr, BTreeSet<IpAddr>>>,
+    /// This is `None` until this process has taken charge of the load balancer.
+    installed: Option<InstalledReplicas>,
 }
 
 impl ServiceRecords {
@@ -113,7 +116,7 @@ impl Table {
             .map(|(name, _)| name)
     }
 
-    pub(crate) fn set_installed(&mut self, installed: BTreeMap<IpAddr, BTreeSet<IpAddr>>) {
+    pub(crate) fn set_installed(&mut self, installed: InstalledReplicas) {
         self.services.installed = Some(installed);
     }
 
