@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 
 use super::discovery::{Metadata, traefik};
 use super::inspect::{Config, Endpoint, HostConfig, InspectedContainer, NetworkSettings, State};
+pub use super::inspect::{FullId, InvalidResponse};
 use super::mounts::Mount;
 use super::{
     ALLOW, Compose, Condition, Container, Health, IMAGE, INTERNAL, LocalNames, NETWORKS, Name, Network,
@@ -28,21 +29,10 @@ const MAX_HOST_PORTS: usize = 32;
 /// The newest API version that this module supports (Docker 29.0).
 const NEWEST: ApiVersion = ApiVersion(1, 52);
 
-/// A response that does not have the expected format. serde's message is omitted, because it may quote a
-/// container's environment.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("its answer is not {0}")]
-pub struct InvalidResponse(&'static str);
-
 /// An Engine API version, as its major and minor number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
 pub struct ApiVersion(u16, u16);
-
-/// A full container ID. It has exactly 64 hexadecimal digits, so it is safe to use in a URL.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-#[serde(try_from = "String")]
-pub struct FullId(String);
 
 /// A running container.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -402,26 +392,6 @@ impl Endpoint {
             addresses: self.addresses().collect(),
             aliases: chosen.filter_map(|alias| alias.parse::<Name>().ok()).collect(),
         }
-    }
-}
-
-impl FullId {
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-
-    /// Returns the short ID that `docker ps` shows.
-    pub fn short(&self) -> &str {
-        &self.0[..12]
-    }
-}
-
-impl TryFrom<String> for FullId {
-    type Error = InvalidResponse;
-
-    fn try_from(text: String) -> Result<Self, InvalidResponse> {
-        let is_id = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        is_id.then_some(Self(text)).ok_or(InvalidResponse("the ID of a container"))
     }
 }
 

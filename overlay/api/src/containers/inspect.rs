@@ -7,8 +7,38 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::engine::FullId;
 pub use super::mounts::Mount;
+
+/// A response that does not have the expected format. serde's message is omitted, because it may quote a
+/// container's environment.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("its answer is not {0}")]
+pub struct InvalidResponse(pub(super) &'static str);
+
+/// A full container ID. It has exactly 64 hexadecimal digits, so it is safe to use in a URL.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(try_from = "String")]
+pub struct FullId(String);
+
+impl FullId {
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Returns the short ID that `docker ps` shows.
+    pub fn short(&self) -> &str {
+        &self.0[..12]
+    }
+}
+
+impl TryFrom<String> for FullId {
+    type Error = InvalidResponse;
+
+    fn try_from(text: String) -> Result<Self, InvalidResponse> {
+        let is_id = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_id.then_some(Self(text)).ok_or(InvalidResponse("the ID of a container"))
+    }
+}
 
 /// A container, running or not. It does not implement `Debug`, because its environment may contain secrets.
 #[derive(Deserialize)]
