@@ -11,10 +11,8 @@ use std::{fs, io};
 
 use netlink_sys::Socket;
 
-use super::bulk::{REQUEST_DUMP, query};
-use super::nftables::table::packet_count;
-use super::nftables::{GET_RULE, GET_TABLE, PROTOCOL, SERVICES, TABLE, batch, means_no_nftables, text};
-use super::responses::{attribute, attributes};
+use super::nftables::instruction::Instruction::Count;
+use super::nftables::{PROTOCOL, SERVICES, means_no_nftables, ruleset};
 
 /// The time without traffic after which a host is idle. It guesses that no request is about to arrive, which nobody can know.
 const IDLE_AFTER: Duration = Duration::from_secs(60);
@@ -69,17 +67,14 @@ fn forwarded_packets(snmp: &str, snmp6: &str) -> Option<u64> {
 
 /// Sums the counters in the load balancer's `output` chains.
 fn own_service_connections(socket: &Socket) -> io::Result<u64> {
-    let read_table = |table: &[u8]| Some((*table.first()?, text(attribute(table, 4, TABLE)?)));
-    let read_counter = |rule: &[u8]| {
-        attributes(attribute(rule, 4, 4)?, 0).find_map(|(_, expression)| packet_count(expression))
-    };
-
     let mut sum = 0;
-    for (family, table) in query(socket, [GET_TABLE, REQUEST_DUMP], 0, &[], read_table)? {
-        if table.starts_with(SERVICES) {
-            let chain = [batch::text(TABLE, &table), batch::text(2, "output")].concat();
-            sum += query(socket, [GET_RULE, REQUEST_DUMP], family, &chain, read_counter)?.iter().sum::<u64>();
-        }
+    for table in ruleset::tables(socket)?.iter().filter(|table| table.name.starts_with(SERVICES)) {
+        let counts = ruleset::rules(socket, table.family, &[&table.name, "output"], |_, rule| {
+            rule.instructions
+                .iter()
+                .find_map(|step| if let Count(count) = step { Some(*count) } else { None })
+        })?;
+        sum += counts.iter().sum::<u64>();
     }
     Ok(sum)
 }

@@ -9,12 +9,11 @@ use std::io;
 
 use netlink_sys::Socket;
 
-use super::bulk::{REQUEST_DUMP, query};
+use super::nftables::instruction::Instruction::{self, Equals, Load, Match, Object, Other, Target};
+use super::nftables::instruction::Operand::Payload;
 use super::nftables::{
-    self, GET_CHAIN, GET_RULE, GET_TABLE, INET, NETDEV, PROBE_TABLE_PREFIX, PROTOCOL, TABLE, family_name,
-    list, text, value,
+    self, GET_CHAIN, INET, NETDEV, PROBE_TABLE_PREFIX, PROTOCOL, TABLE, list, ruleset, text, value,
 };
-use super::requests::append;
 use super::responses::{attribute, attributes};
 use super::traffic_control::TcHook;
 
@@ -58,18 +57,12 @@ impl RuleEffects {
         }
         let is_helper = |object: &[u8]| (value(object.get(4..)?, 3)? == HELPER).then_some(());
         let has_helpers = !list(GET_OBJECT, 0, is_helper)?.is_empty();
-        let tables =
-            list(GET_TABLE, 0, |table| Some((*table.first()?, attribute(table, 4, TABLE)?.to_vec())))?;
-        for (family, table) in tables {
-            if family == NETDEV || SKIPPED_TABLES.contains(&text(&table).as_str()) {
+        for table in ruleset::tables(&socket)? {
+            if table.family == NETDEV || SKIPPED_TABLES.contains(&table.name.as_str()) {
                 continue;
             }
-            let mut request = Vec::new();
-            append(&mut request, &[(TABLE, &table)]);
-            found.rules.extend(query(&socket, [GET_RULE, REQUEST_DUMP], family, &request, |rule| {
-                let effect = effect(attribute(rule, 4, 4)?, has_helpers)?;
-                let chain = attribute(rule, 4, 2)?;
-                Some((effect, format!("{} {} {}", family_name(family)?, text(&table), text(chain))))
+            found.rules.extend(ruleset::rules(&socket, table.family, &[&table.name], |names, rule| {
+                Some((effect(&rule.instructions, has_helpers)?, names.join(" ")))
             })?);
         }
         Ok(found)
@@ -86,31 +79,27 @@ fn devices_of(chain: &[u8]) -> Option<Vec<(String, TcHook)>> {
     (!is_ours).then(|| device_list.chain(attribute(hook, 0, 3)).map(|name| (text(name), direction)).collect())
 }
 
-/// Returns the side effect of a rule with these encoded expressions, if it has one.
-fn effect(expressions: &[u8], has_helpers: bool) -> Option<Effect> {
+/// Returns the side effect of a rule, if it has one.
+fn effect(instructions: &[Instruction], has_helpers: bool) -> Option<Effect> {
     let mut port = None;
     let mut reads_port = false;
-    for (_, expression) in attributes(expressions, 0) {
-        let name = attribute(expression, 0, 1)?;
-        let data = attribute(expression, 0, 2).unwrap_or_default();
-        // For an iptables extension, these attributes hold its name and its C structure.
-        let [extension, info] = [1, 3].map(|kind| attribute(data, 0, kind).unwrap_or_default());
-        match (name, extension) {
-            (b"dup\0", _) | (b"target\0", b"TEE\0") => return Some(Effect::Mirror),
+    for instruction in instructions {
+        match instruction {
+            Other(name) | Target(name, _) if name == "dup" || name == "TEE" => return Some(Effect::Mirror),
             // The helper's name in `struct xt_ct_target_info`.
-            (b"target\0", b"CT\0") if *info.get(12)? != 0 => return Some(Effect::Helper(port)),
-            // A reference through a map has no object type, so assume a helper if any helper exists.
-            (b"objref\0", _) if value(data, 1).map_or(has_helpers, |kind| kind == HELPER) => {
-                return Some(Effect::Helper(port));
+            Target(name, info) if name == "CT" && *info.get(12)? != 0 => return Some(Effect::Helper(port)),
+            Object(Some(HELPER)) => return Some(Effect::Helper(port)),
+            Object(None) if has_helpers => return Some(Effect::Helper(port)),
+            Match { name, info, .. } if name == "tcp" || name == "udp" => {
+                port = destination_port(info).or(port);
             }
-            (b"match\0", b"tcp\0" | b"udp\0") => port = destination_port(info).or(port),
-            (b"cmp\0", _) if reads_port && value(data, 2) == Some(0) => {
-                port = attribute(info, 0, 1)?.first_chunk().copied().map(u16::from_be_bytes);
+            Equals { value, is_inverted: false, .. } if reads_port => {
+                port = value.first_chunk().copied().map(u16::from_be_bytes);
             }
             _ => {}
         }
         // The destination port is the 2 bytes at offset 2 of the transport header.
-        reads_port = name == b"payload\0" && [2, 3, 4].map(|kind| value(data, kind)) == [Some(2); 3];
+        reads_port = matches!(instruction, Load { operand: Payload { header: 2, offset: 2, length: 2 }, .. });
     }
     None
 }

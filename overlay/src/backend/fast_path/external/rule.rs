@@ -44,7 +44,7 @@ pub(super) fn verdicts(
 
     // iptables gives every rule a counter, so only a rule that does nothing else is meant for accounting.
     let mut verdicts = evaluation.verdicts;
-    if verdicts.is_empty() && instructions.contains(&Instruction::Count) {
+    if verdicts.is_empty() && instructions.iter().any(|step| matches!(step, Instruction::Count(_))) {
         return Err(Hazard::Counts);
     }
     if verdicts.is_empty() || matches != Holds::Always {
@@ -96,13 +96,16 @@ impl Evaluation<'_> {
                 }
                 self.set_verdict(Verdict::Continue);
             }
-            Instruction::Count => {}
+            Instruction::Count(_) => {}
+            Instruction::Object(_) => return Err(Hazard::Uses("objref".to_owned())),
             Instruction::Verdict(verdict) => self.set_verdict(verdict.clone()),
-            Instruction::Target(name) if name == "REJECT" => self.set_verdict(Verdict::Final),
-            Instruction::Target(name) if OBSERVABLE_TARGETS.contains(&name.as_str()) => {
+            Instruction::Target(name, _) if name == "REJECT" => self.set_verdict(Verdict::Final),
+            Instruction::Target(name, _) if OBSERVABLE_TARGETS.contains(&name.as_str()) => {
                 self.set_verdict(Verdict::Continue);
             }
-            Instruction::Target(name) | Instruction::Other(name) => return Err(Hazard::Uses(name.clone())),
+            Instruction::Target(name, _) | Instruction::Other(name) => {
+                return Err(Hazard::Uses(name.clone()));
+            }
         }
         Ok(Holds::Always)
     }

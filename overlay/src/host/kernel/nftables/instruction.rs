@@ -50,8 +50,10 @@ pub(crate) enum Instruction {
     SetMark {
         from: Register,
     },
-    /// An anonymous counter.
-    Count,
+    /// An anonymous counter, with its number of packets.
+    Count(u64),
+    /// A reference to a named object of this `NFT_OBJECT_*` type. A reference through a map has no type.
+    Object(Option<u32>),
     Verdict(Verdict),
     /// A match of iptables, with its C structure.
     Match {
@@ -59,8 +61,8 @@ pub(crate) enum Instruction {
         revision: u32,
         info: Vec<u8>,
     },
-    /// A target of iptables.
-    Target(String),
+    /// A target of iptables, with its C structure.
+    Target(String, Vec<u8>),
     /// Any other expression, by its name.
     Other(String),
 }
@@ -109,18 +111,17 @@ pub(super) fn decode_all(expressions: &[u8]) -> Vec<Instruction> {
 }
 
 fn decode(name: &str, data: &[u8]) -> Option<Instruction> {
+    let raw = |kind| attribute(data, 0, kind);
     let number = |kind| value(data, kind);
     let size = |kind| usize::try_from(number(kind)?).ok();
     let register = |kind| size(kind).map(register_offset);
-    let string = |kind| attribute(data, 0, kind).map(text);
-    let bytes = |kind| decode_bytes(attribute(data, 0, kind)?);
+    let string = |kind| raw(kind).map(text);
+    let bytes = |kind| decode_bytes(raw(kind)?);
     // An expression that writes to the packet has no destination register.
     let load = |operand| Some(Instruction::Load { operand, to: register(1)? });
 
     Some(match name {
-        "immediate" if register(1)? == VERDICT_REGISTER => {
-            Instruction::Verdict(decode_verdict(attribute(data, 0, 2)?)?)
-        }
+        "immediate" if register(1)? == VERDICT_REGISTER => Instruction::Verdict(decode_verdict(raw(2)?)?),
         "immediate" => load(Operand::Constant(bytes(2)?))?,
         "payload" => load(Operand::Payload { header: number(2)?, offset: size(3)?, length: size(4)? })?,
         // With flags or another operation, it tests for a header's presence or reads TCP options.
@@ -146,14 +147,11 @@ fn decode(name: &str, data: &[u8]) -> Option<Instruction> {
         "byteorder" => {
             Instruction::ConvertByteOrder { from: register(1)?, to: register(2)?, length: size(4)? }
         }
-        "counter" => Instruction::Count,
+        "counter" => Instruction::Count(u64::from_be_bytes(*raw(2)?.first_chunk()?)),
+        "objref" => Instruction::Object(number(1)),
         "reject" => Instruction::Verdict(Verdict::Final),
-        "match" => Instruction::Match {
-            name: string(1)?,
-            revision: number(2)?,
-            info: attribute(data, 0, 3)?.to_vec(),
-        },
-        "target" => Instruction::Target(string(1)?),
+        "match" => Instruction::Match { name: string(1)?, revision: number(2)?, info: raw(3)?.to_vec() },
+        "target" => Instruction::Target(string(1)?, raw(3)?.to_vec()),
         _ => return None,
     })
 }

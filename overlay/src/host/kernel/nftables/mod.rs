@@ -22,13 +22,15 @@ use netlink_sys::Socket;
 use nix::libc;
 use overlay_types::Family;
 
+use self::instruction::Instruction::{self, Equals, Load, Other, Target};
+use self::instruction::Operand::Constant;
 use super::bulk::{REQUEST_ACK, REQUEST_DUMP, query};
 use super::responses::{attribute, read_u32};
 
 /// `NETLINK_NETFILTER` of `linux/netlink.h`.
 pub(super) const PROTOCOL: isize = 12;
 /// `NFNL_SUBSYS_NFTABLES` and `NFT_MSG_GETRULE`.
-pub(super) const GET_RULE: u16 = (10 << 8) | 7;
+const GET_RULE: u16 = (10 << 8) | 7;
 pub(super) const GET_TABLE: u16 = (10 << 8) | 1;
 pub(super) const GET_CHAIN: u16 = (10 << 8) | 4;
 const GET_SET: u16 = (10 << 8) | 0xa;
@@ -67,12 +69,8 @@ const IPV6: u8 = 10;
 pub(crate) fn rule_position(family: &str, table: &str, chain: &str, handle: u64) -> Option<usize> {
     let family =
         [INET, IPV4, IPV6, ARP, NETDEV, BRIDGE].into_iter().find(|it| family_name(*it) == Some(family))?;
-    // `NFTA_RULE_CHAIN` and `NFTA_RULE_HANDLE`.
-    let rules = list(GET_RULE, family, |rule| {
-        let has_name = |kind, name: &str| attribute(rule, 4, kind).is_some_and(|value| text(value) == name);
-        let handle = <[u8; 8]>::try_from(attribute(rule, 4, 3)?).ok()?;
-        (has_name(TABLE, table) && has_name(2, chain)).then(|| u64::from_be_bytes(handle))
-    });
+    let socket = Socket::new(PROTOCOL).ok()?;
+    let rules = ruleset::rules(&socket, family, &[table, chain], |_, rule| Some(rule.handle));
     rules.ok()?.iter().position(|rule| *rule == handle).map(|before| before + 1)
 }
 
@@ -83,21 +81,22 @@ pub(crate) fn chains_redirecting_to(target: IpAddr) -> io::Result<Vec<[String; 3
         IpAddr::V4(address) => address.octets().to_vec(),
         IpAddr::V6(address) => address.octets().to_vec(),
     };
-    let mut chains = list(GET_RULE, 0, |rule| {
-        // `NFTA_RULE_EXPRESSIONS` has the names and operands of both native expressions and iptables targets.
-        let expressions = attribute(rule, 4, 4)?;
-        let has = |bytes: &[u8]| expressions.windows(bytes.len()).any(|window| window == bytes);
-        let is_dnat = has(&address) && (has(b"nat\0") || has(b"DNAT\0"));
-        let is_ours = attribute(rule, 4, TABLE)?.starts_with(SERVICES.as_bytes());
-        if is_ours || !(is_dnat || has(b"redir\0") || has(b"REDIRECT\0")) {
-            return None;
-        }
-        Some([
-            family_name(*rule.first()?)?.to_owned(),
-            text(attribute(rule, 4, TABLE)?),
-            text(attribute(rule, 4, 2)?),
-        ])
-    })?;
+    let has_address = |instruction: &Instruction| {
+        matches!(instruction,
+            Load { operand: Constant(bytes), .. } | Equals { value: bytes, .. } | Target(_, bytes)
+            if bytes.windows(address.len()).any(|window| window == address))
+    };
+    let select = |names: [String; 3], rule: ruleset::Rule| {
+        let steps = || rule.instructions.iter();
+        let uses = |wanted: &str| {
+            steps().any(|step| matches!(step, Other(name) | Target(name, _) if name == wanted))
+        };
+        let is_dnat = (uses("nat") || uses("DNAT")) && steps().any(has_address);
+        let redirects = is_dnat || uses("redir") || uses("REDIRECT");
+        (redirects && !names[1].starts_with(SERVICES)).then_some(names)
+    };
+
+    let mut chains = empty_without_nftables(ruleset::rules(&Socket::new(PROTOCOL)?, 0, &[], select))?;
     chains.dedup();
     Ok(chains)
 }

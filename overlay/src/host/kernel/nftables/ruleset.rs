@@ -1,4 +1,4 @@
-//! Reads the packet filters of other programs as plain data, including those of `iptables-nft`.
+//! Reads the tables and rules of all programs as plain data, including those of `iptables-nft`.
 //!
 //! The attribute numbers are from `linux/netfilter/nf_tables.h`.
 
@@ -10,7 +10,7 @@ use netlink_sys::Socket;
 use super::instruction::{Instruction, Verdict, decode_all, decode_bytes, decode_verdict};
 use super::{
     ARP, GET_CHAIN, GET_ELEMENTS, GET_RULE, GET_SET, GET_TABLE, NETDEV, PROTOCOL, REQUEST_DUMP, TABLE, batch,
-    list, query, text, value,
+    empty_without_nftables, family_name, list, query, text, value,
 };
 use crate::host::kernel::responses::{attribute, attributes};
 
@@ -28,6 +28,7 @@ pub(crate) struct Table {
     /// An `NFPROTO_*` number.
     pub family: u8,
     pub name: String,
+    is_dormant: bool,
     /// The base chains, except those of the type `nat`, which see only the first packet of a connection.
     pub base_chains: Vec<BaseChain>,
     /// The rules of each chain that has any.
@@ -60,24 +61,53 @@ pub(crate) struct Set {
     pub elements: Vec<(Vec<u8>, Option<Verdict>)>,
 }
 
+/// Lists all tables, without their contents.
+pub(crate) fn tables(socket: &Socket) -> io::Result<Vec<Table>> {
+    empty_without_nftables(query(socket, [GET_TABLE, REQUEST_DUMP], 0, &[], |message| {
+        let table = message.get(HEADER_BYTES..)?;
+        let name = text(attribute(table, 0, TABLE)?);
+        let is_dormant = value(table, 2).is_some_and(|flags| flags & TABLE_DORMANT != 0);
+        Some(Table { family: *message.first()?, name, is_dormant, ..Table::default() })
+    }))
+}
+
+/// Passes each rule to `select`, with the names of its family, table and chain, and keeps only the results.
+/// `path` names a table, a table and a chain, or nothing. The family 0 stands for all families.
+pub(crate) fn rules<T>(
+    socket: &Socket,
+    family: u8,
+    path: &[&str],
+    select: impl Fn([String; 3], Rule) -> Option<T>,
+) -> io::Result<Vec<T>> {
+    let filter: Vec<u8> = (TABLE..).zip(path).flat_map(|(kind, name)| batch::text(kind, name)).collect();
+    query(socket, [GET_RULE, REQUEST_DUMP], family, &filter, |message| {
+        let field = |kind| attribute(message, HEADER_BYTES, kind);
+        let names = [family_name(*message.first()?)?.to_owned(), text(field(TABLE)?), text(field(2)?)];
+        let handle = u64::from_be_bytes(*field(3)?.first_chunk()?);
+        select(names, Rule { handle, instructions: decode_all(field(4)?) })
+    })
+}
+
 /// Returns the active tables that filter IP packets in the host's network stack or in its bridges.
 pub(crate) fn foreign_tables() -> io::Result<Vec<Table>> {
+    let socket = Socket::new(PROTOCOL)?;
     let base_chains = list(GET_CHAIN, 0, decode_base_chain)?;
-    let mut tables = list(GET_TABLE, 0, decode_table)?;
+    let mut tables = tables(&socket)?;
+    tables.retain(|table| ![ARP, NETDEV].contains(&table.family) && !table.name.starts_with(OWN_TABLES));
     for table in &mut tables {
         let own =
             base_chains.iter().filter(|(family, name, _)| *family == table.family && *name == table.name);
         table.base_chains = own.map(|(.., chain)| chain.clone()).collect();
     }
-    tables.retain(|table| !table.base_chains.is_empty());
+    tables.retain(|table| !table.is_dormant && !table.base_chains.is_empty());
 
-    let socket = Socket::new(PROTOCOL)?;
     for table in &mut tables {
-        let filter = batch::text(TABLE, &table.name);
-        for (chain, rule) in query(&socket, [GET_RULE, REQUEST_DUMP], table.family, &filter, decode_rule)? {
+        let with_chain = |[.., chain]: [String; 3], rule| Some((chain, rule));
+        for (chain, rule) in rules(&socket, table.family, &[&table.name], with_chain)? {
             table.rules.entry(chain).or_default().push(rule);
         }
 
+        let filter = batch::text(TABLE, &table.name);
         let copy = |message: &[u8]| message.get(HEADER_BYTES..).map(<[u8]>::to_vec);
         for set in query(&socket, [GET_SET, REQUEST_DUMP], table.family, &filter, copy)? {
             let name = text(attribute(&set, 0, 2).unwrap_or_default());
@@ -86,18 +116,6 @@ pub(crate) fn foreign_tables() -> io::Result<Vec<Table>> {
         }
     }
     Ok(tables)
-}
-
-fn decode_table(message: &[u8]) -> Option<Table> {
-    let family = *message.first()?;
-    let table = message.get(HEADER_BYTES..)?;
-    let name = text(attribute(table, 0, TABLE)?);
-
-    let is_dormant = value(table, 2).is_some_and(|flags| flags & TABLE_DORMANT != 0);
-    if is_dormant || [ARP, NETDEV].contains(&family) || name.starts_with(OWN_TABLES) {
-        return None;
-    }
-    Some(Table { family, name, ..Table::default() })
 }
 
 /// Returns the chain with its table's family and name.
@@ -111,13 +129,6 @@ fn decode_base_chain(message: &[u8]) -> Option<(u8, String, BaseChain)> {
     let chain =
         BaseChain { name: string(3)?, hook: value(hook, 1)?, priority: value(hook, 2)?.cast_signed() };
     Some((*message.first()?, string(TABLE)?, chain))
-}
-
-/// Returns the rule with the name of its chain.
-fn decode_rule(message: &[u8]) -> Option<(String, Rule)> {
-    let field = |kind| attribute(message, HEADER_BYTES, kind);
-    let handle = u64::from_be_bytes(*field(3)?.first_chunk()?);
-    Some((text(field(2)?), Rule { handle, instructions: decode_all(field(4)?) }))
 }
 
 fn read_set(socket: &Socket, table: &Table, name: &str, description: &[u8]) -> io::Result<Set> {

@@ -351,7 +351,7 @@ fn timeout_ms(timeout: Duration) -> u64 {
 }
 
 /// Returns the packet count if the expression is a counter.
-pub(crate) fn packet_count(expression: &[u8]) -> Option<u64> {
+fn packet_count(expression: &[u8]) -> Option<u64> {
     responses::attribute(expression, 0, 1).filter(|name| name == b"counter\0")?;
     let packets = responses::attribute(responses::attribute(expression, 0, 2)?, 0, 2)?;
     packets.try_into().ok().map(u64::from_be_bytes)
