@@ -29,7 +29,7 @@ pub(crate) use self::demand::Scope;
 use self::host::{HostChecks, Response, address_questions, digest_question, record_addresses};
 use self::probe::{Prober, RETRY_INTERVAL};
 use super::table::{Claim, Table};
-use crate::host::kernel::activity::Activity;
+use crate::host::kernel::activity;
 use crate::host::system::mutex::lock;
 use crate::problem::{log_info, log_warn, retract};
 
@@ -126,9 +126,8 @@ impl LivenessChecker {
     }
 
     async fn follow_activity(&self) {
-        let mut activity = Activity::new();
         loop {
-            let is_idle = activity.is_idle();
+            let is_idle = activity::is_idle();
             if is_idle != *self.is_idle.borrow() {
                 self.is_idle.send_replace(is_idle);
             }

@@ -22,7 +22,7 @@ use tracing::{debug, info};
 use super::{Prober, echoes};
 use crate::diagnosis::rounds::monitor::{INTERVAL, MonitoredPath, Pings, Replies, SMALL_PINGS};
 use crate::diagnosis::rounds::round::ProbeRound;
-use crate::host::kernel::activity::Activity;
+use crate::host::kernel::activity;
 use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::icmp;
 use crate::host::system::mutex::lock;
@@ -49,9 +49,8 @@ const MAX_READS: usize = 1024;
 pub(crate) async fn monitor_paths(prober: Arc<Prober>) {
     let mut targets = prober.context.targets.clone();
     let mut has_changed = true;
-    let mut activity = Activity::new();
     loop {
-        lock(&prober.monitor).is_idle = activity.is_idle();
+        lock(&prober.monitor).is_idle = activity::is_idle();
         if has_changed {
             sleep(BATCH_DELAY).await;
             let first_round = Instant::now() + first_round_delay(prober.me.is_encrypted);

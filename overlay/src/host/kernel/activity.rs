@@ -6,6 +6,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
+use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
@@ -13,12 +14,18 @@ use netlink_sys::Socket;
 
 use super::nftables::instruction::Instruction::Count;
 use super::nftables::{PROTOCOL, SERVICES, means_no_nftables, ruleset};
+use crate::host::system::mutex::lock;
 
 /// The time without traffic after which a host is idle. It guesses that no request is about to arrive, which nobody can know.
 const IDLE_AFTER: Duration = Duration::from_secs(60);
 
-#[derive(Debug)]
-pub(crate) struct Activity {
+/// Reads the counters, and returns whether the host is idle. It never is if they cannot be read.
+pub(crate) fn is_idle() -> bool {
+    static ACTIVITY: LazyLock<Mutex<Activity>> = LazyLock::new(|| Mutex::new(Activity::new()));
+    lock(&ACTIVITY).is_idle()
+}
+
+struct Activity {
     /// The socket is kept, because closing it blocks on the kernel's clean-up.
     nftables: Option<Socket>,
     count: Option<u64>,
@@ -26,12 +33,11 @@ pub(crate) struct Activity {
 }
 
 impl Activity {
-    pub(crate) fn new() -> Self {
+    fn new() -> Self {
         Self { nftables: Socket::new(PROTOCOL).ok(), count: None, changed_at: Instant::now() }
     }
 
-    /// Reads the counters, and returns whether the host is idle. It never is if they cannot be read.
-    pub(crate) fn is_idle(&mut self) -> bool {
+    fn is_idle(&mut self) -> bool {
         let [ipv4, ipv6] = ["snmp", "snmp6"]
             .map(|name| fs::read_to_string(format!("/proc/thread-self/net/{name}")).unwrap_or_default());
         let connections = match self.nftables.as_ref().map(own_service_connections) {
