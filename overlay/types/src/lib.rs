@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod site;
+pub mod sockets;
 pub mod vxlan;
 
 use std::fmt;

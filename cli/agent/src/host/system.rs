@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result};
 use cli_common::run::{SUBPROCESS_TIMEOUT, output, try_stdout};
 use cli_protocol::cluster::wire::Port;
 use overlay_datapath::kernel::socket_holder::{SocketHolder, of_inode};
+use overlay_types::sockets;
 
 pub(super) fn read_trimmed(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default().trim().to_owned()
@@ -43,14 +44,13 @@ pub(super) async fn active(services: &[&str]) -> Vec<String> {
 /// Returns the name of the process that listens on `port` at one of `addresses`. An empty list matches any
 /// address.
 pub(super) fn port_owner(port: Port, addresses: &[Ipv4Addr]) -> Option<String> {
-    // In /proc/net, state 0A is `TCP_LISTEN`, and 07 is `TCP_CLOSE`, the state of an unconnected UDP socket.
-    let (files, number, listening) = match port {
-        Port::Tcp(number) => (["tcp", "tcp6"], number, "0A"),
-        Port::Udp(number) => (["udp", "udp6"], number, "07"),
+    let (files, number) = match port {
+        Port::Tcp(number) => (["tcp", "tcp6"], number),
+        Port::Udp(number) => (["udp", "udp6"], number),
     };
     let sockets =
         files.iter().map(|file| read_trimmed(&format!("/proc/net/{file}"))).collect::<Vec<_>>().join("\n");
-    let inode = socket_at(&sockets, addresses, number, listening)?;
+    let inode = socket_at(&sockets, addresses, number)?;
     // A socket that the kernel itself has opened has no inode.
     if inode == "0" {
         return Some("a VXLAN device".to_owned());
@@ -61,22 +61,13 @@ pub(super) fn port_owner(port: Port, addresses: &[Ipv4Addr]) -> Option<String> {
     }
 }
 
-/// Finds the inode of the socket that listens on `port` in a table such as /proc/net/tcp. `listening` is the
-/// state code to match.
-fn socket_at<'a>(table: &'a str, addresses: &[Ipv4Addr], port: u16, listening: &str) -> Option<&'a str> {
-    let port_suffix = format!(":{port:04X}");
-    // `::` also parses as 0, and accepts IPv4 unless its program turns that off.
-    let matches_address = |address: &str| {
-        let number = u128::from_str_radix(address, 16).ok();
-        addresses.is_empty()
-            || addresses.iter().any(|it| number == Some(u32::from_ne_bytes(it.octets()).into()))
-    };
-    table.lines().find_map(|line| {
-        let mut columns = line.split_whitespace();
-        // Counting from 0, column 1 is the local address, column 3 is the state, and column 9 is the inode.
-        let is_match = columns.nth(1)?.strip_suffix(&port_suffix).is_some_and(matches_address)
-            && columns.nth(1)? == listening;
-        is_match.then(|| columns.nth(5)).flatten()
+/// Finds the inode of the socket that listens on `port` in a table such as /proc/net/tcp.
+fn socket_at<'a>(table: &'a str, addresses: &[Ipv4Addr], port: u16) -> Option<&'a str> {
+    table.lines().filter_map(sockets::parse).find_map(|sockets::Socket { address, is_listening, inode }| {
+        // `::` accepts IPv4, unless its program turns that off.
+        let ip = if address.ip().is_unspecified() { Ipv4Addr::UNSPECIFIED.into() } else { address.ip() };
+        let has_address = addresses.is_empty() || addresses.iter().any(|wanted| ip == *wanted);
+        (is_listening && has_address && address.port() == port).then_some(inode)
     })
 }
 
@@ -129,10 +120,10 @@ mod tests {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n   \
                      0: 0100007F:094B 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 21931 1 0 100\n   \
                      1: 3F1FA8C0:094B 411FA8C0:8A2C 01 00000000:00000000 00:00000000 00000000     0        0 21940 1 0 100";
-        assert_eq!(socket_at(table, &[], 2379, "0A"), Some("21931"));
-        assert_eq!(socket_at(table, &[Ipv4Addr::LOCALHOST], 2379, "0A"), Some("21931"));
-        assert_eq!(socket_at(table, &[Ipv4Addr::UNSPECIFIED], 2379, "0A"), None);
-        assert_eq!(socket_at(table, &[], 2380, "0A"), None);
+        assert_eq!(socket_at(table, &[], 2379), Some("21931"));
+        assert_eq!(socket_at(table, &[Ipv4Addr::LOCALHOST], 2379), Some("21931"));
+        assert_eq!(socket_at(table, &[Ipv4Addr::UNSPECIFIED], 2379), None);
+        assert_eq!(socket_at(table, &[], 2380), None);
         assert_eq!(environ_value(b"A=1\0AB=2=3\0", "AB").as_deref(), Some("2=3"));
         assert!(
             is_deleted(Path::new("/usr/bin/store (deleted)")) && !is_deleted(Path::new("/usr/bin/store"))

@@ -16,7 +16,6 @@ pub mod health_check;
 pub mod inspect;
 mod mounts;
 mod port_set;
-pub mod sockets;
 #[cfg(test)]
 mod tests;
 mod text;

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::fs;
 
-use overlay_types::Family;
+use overlay_types::{Family, sockets};
 
 /// The holder of a port or socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,12 +57,8 @@ fn read_net_table(table: &str) -> String {
     fs::read_to_string(format!("/proc/thread-self/net/{table}")).unwrap_or_default()
 }
 
-/// Returns the inode of the UDP socket at `port`. The columns are `sl local_address rem_address st queues
-/// timer retrnsmt uid timeout inode ...`, and ports are hexadecimal.
 fn udp_inode(table: &str, port: u16) -> Option<u64> {
-    let ending = format!(":{port:04X}");
-    let mut rows = table.lines().skip(1).map(|line| line.split_whitespace().collect::<Vec<_>>());
-    rows.find(|row| row.get(1).is_some_and(|local| local.ends_with(&ending)))?.get(9)?.parse().ok()
+    table.lines().filter_map(sockets::parse).find(|socket| socket.address.port() == port)?.inode.parse().ok()
 }
 
 /// Returns the inode of an abstract Unix socket. The columns are

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::IpAddr;
 
-use overlay_api::containers::{List, sockets};
+use overlay_api::containers::List;
 use overlay_api::wire::mesh::reach::Port;
+use overlay_types::sockets;
 
 /// Returns the addresses at which the local container with the address `server` listens on `port`, or `None` if that
 /// is unknown.
@@ -27,6 +28,7 @@ pub(crate) fn listeners(list: &List, server: IpAddr, port: Port) -> Option<BTree
 
     let Port { protocol, number } = port;
     let tables = read(&protocol.to_string())? + &read(&format!("{protocol}6")).unwrap_or_default();
-    let addresses = tables.lines().filter_map(|line| Some(sockets::listener(line, protocol)?.0));
-    Some(addresses.filter(|address| address.port() == number).map(|address| address.ip()).collect())
+    let sockets = tables.lines().filter_map(sockets::parse);
+    let listeners = sockets.filter(|socket| socket.is_listening && socket.address.port() == number);
+    Some(listeners.map(|socket| socket.address.ip().to_canonical()).collect())
 }

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, fs, path::PathBuf};
 
-use overlay_api::{containers::sockets, wire::mesh::reach::Protocol};
+use overlay_types::sockets::{self, Socket};
 
 /// The directories of all processes in `/proc`, each with its cgroups, whose names include the container's ID.
 pub(super) struct Processes(Vec<(PathBuf, String)>);
@@ -56,8 +56,8 @@ impl Processes {
 
 /// Returns the port and the inode of a line of `/proc/net/tcp`, if it is a listener that other containers can reach.
 fn listener(line: &str) -> Option<(u16, &str)> {
-    let (address, inode) = sockets::listener(line, Protocol::Tcp)?;
-    if address.ip().is_loopback() {
+    let Socket { address, is_listening, inode } = sockets::parse(line)?;
+    if !is_listening || address.ip().to_canonical().is_loopback() {
         return None;
     }
     Some((address.port(), inode))

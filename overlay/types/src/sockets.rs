@@ -1,22 +1,24 @@
-//! Parses the kernel's socket tables, such as `/proc/PID/net/tcp`, which show where a container listens. This module
-//! performs no I/O.
+//! Parses the kernel's tables of TCP and UDP sockets, such as `/proc/net/tcp`. This module performs no I/O.
 
 use std::net::{IpAddr, SocketAddr};
-
-use crate::wire::mesh::reach::Protocol;
 
 /// The state `TCP_LISTEN`.
 const LISTEN: &str = "0A";
 /// The state `TCP_CLOSE`, which a UDP socket has unless it is connected.
 const UNCONNECTED: &str = "07";
 
-/// Returns the address and the inode of the socket in a line of a table, if it accepts new clients.
-pub fn listener(line: &str, protocol: Protocol) -> Option<(SocketAddr, &str)> {
+pub struct Socket<'a> {
+    pub address: SocketAddr,
+    /// Whether the socket accepts new clients.
+    pub is_listening: bool,
+    pub inode: &'a str,
+}
+
+/// Parses a line of a table. Returns `None` for the heading.
+pub fn parse(line: &str) -> Option<Socket<'_>> {
     let columns: Vec<&str> = line.split_whitespace().collect();
-    let [_, local, _, state, _, _, _, _, _, inode, ..] = columns[..] else { return None };
-    if !matches!((protocol, state), (Protocol::Tcp, LISTEN) | (Protocol::Udp, UNCONNECTED)) {
-        return None;
-    }
+    let [_, local, remote, state, _, _, _, _, _, inode, ..] = columns[..] else { return None };
+    let is_listening = state == LISTEN || state == UNCONNECTED && remote.ends_with(":0000");
 
     // The address consists of 32-bit words in the host's byte order.
     let (address, port) = local.split_once(':')?;
@@ -29,5 +31,6 @@ pub fn listener(line: &str, protocol: Protocol) -> Option<(SocketAddr, &str)> {
         Err(bytes) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
     };
 
-    Some((SocketAddr::new(address.to_canonical(), u16::from_str_radix(port, 16).ok()?), inode))
+    let address = SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?);
+    Some(Socket { address, is_listening, inode })
 }
