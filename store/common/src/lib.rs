@@ -1,6 +1,6 @@
 //! Small utilities that all three binaries share: Go's [flags] and [durations](duration), [help] texts, [hosts and ports](url),
 //! [text files](text) in any encoding, [atomic writes](mod@file), a [progress] line, the [host] name, [error] messages,
-//! a [backoff], a log [throttle], and a [watchdog].
+//! a page of [metrics], a [backoff], a log [throttle], and a [watchdog].
 
 pub mod backoff;
 pub mod duration;
@@ -9,6 +9,7 @@ pub mod file;
 pub mod flags;
 pub mod help;
 pub mod host;
+pub mod metrics;
 pub mod progress;
 pub mod text;
 pub mod throttle;

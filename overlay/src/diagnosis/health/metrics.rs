@@ -2,7 +2,7 @@
 //! performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::{Display, Write};
+use std::fmt::Display;
 use std::time::{Instant, SystemTime};
 
 use netlink_packet_route::link::Stats64;
@@ -12,6 +12,7 @@ use overlay_api::wire::mesh::monitor::FailingPath;
 use overlay_api::wire::mesh::node_report::TIME_METRIC;
 use overlay_api::wire::problem::Code;
 use overlay_datapath::status::{FastPathReport, PeerReport, Report};
+use weft_common::metrics::Page;
 
 use crate::problem::stats::{REPAIRS, Stats};
 
@@ -28,22 +29,6 @@ const PEER_METRICS: [PeerMetric; 5] = [
     }),
 ];
 
-/// Appends a metric. Each sample consists of its labels and a value. A name that ends in `_total` is a
-/// counter.
-fn add<L: Display, N: Display>(
-    text: &mut String,
-    name: &str,
-    help: &str,
-    samples: impl IntoIterator<Item = (L, N)>,
-) {
-    let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-    // Writing to a string cannot fail.
-    let _ = writeln!(text, "# HELP overlayd_{name} {help}\n# TYPE overlayd_{name} {kind}");
-    for (labels, number) in samples {
-        let _ = writeln!(text, "overlayd_{name}{labels} {number}");
-    }
-}
-
 /// Formats one label. The values are names and subnets, which need no escaping.
 fn label(name: &str, value: impl Display) -> String {
     format!("{{{name}=\"{value}\"}}")
@@ -58,136 +43,109 @@ pub(crate) fn render(
     datapath: Option<&Report>,
     device: Option<&Stats64>,
     now: Instant,
-) -> String {
-    let mut text = String::new();
-    let t = &mut text;
-    add(t, "ready", "Whether the subnet is leased and the peers are programmed.", [("", u8::from(is_ready))]);
-    add(
-        t,
-        "complaints",
-        "Errors that overlayd cannot fix by itself; `cli health` lists them.",
-        [("", error_count)],
-    );
-    add(t, "leases", "Leases in the store.", [("", stats.leases)]);
+) -> Page {
+    let mut page = Page { prefix: "overlayd_", ..Page::default() };
+    page.value("ready", "Whether the subnet is leased and the peers are programmed.", u8::from(is_ready));
+    let help = "Errors that overlayd cannot fix by itself; `cli health` lists them.";
+    page.value("complaints", help, error_count);
+    page.value("leases", "Leases in the store.", stats.leases);
     let repairs = REPAIRS.map(|what| (label("what", what), stats.repairs.get(what).unwrap_or(&0)));
-    add(t, "repairs_total", "Repairs of state that differed from the desired state.", repairs);
-    add(
-        t,
-        "store_answers_total",
-        "Responses from the store, excluding watches.",
-        [("", stats.store_answers)],
-    );
+    page.add("repairs_total", "Repairs of state that differed from the desired state.", repairs);
+    page.value("store_answers_total", "Responses from the store, excluding watches.", stats.store_answers);
     let seconds = stats.store_time.as_secs_f64();
-    add(
-        t,
-        "store_answer_seconds_total",
-        "Total time spent waiting for responses from the store.",
-        [("", seconds)],
-    );
-    add(t, "store_failures_total", "Requests that the store did not answer.", [("", stats.store_failures)]);
+    let help = "Total time spent waiting for responses from the store.";
+    page.value("store_answer_seconds_total", help, seconds);
+    page.value("store_failures_total", "Requests that the store did not answer.", stats.store_failures);
     let age = stats.last_contact.map(|heard| ("", now.saturating_duration_since(heard).as_secs()));
-    add(t, "watch_age_seconds", "Time since the watch of the leases last heard from the store.", age);
+    page.add("watch_age_seconds", "Time since the watch of the leases last heard from the store.", age);
     if let Some(report) = datapath {
-        add_datapath_traffic(t, report);
+        add_datapath_traffic(&mut page, report);
     }
     if let Some(report) = datapath.and_then(|report| report.fast_path.as_ref()) {
-        add_fast_path(t, report);
+        add_fast_path(&mut page, report);
     }
     if let Some(device) = device {
-        add_kernel_traffic(t, device);
+        add_kernel_traffic(&mut page, device);
     }
-    text
+    page
 }
 
 /// Renders the host's clock and the start time of the process, which reveal clock skew and crash loops.
 pub(crate) fn render_times(now: SystemTime, started: SystemTime) -> String {
-    let gauge = |name: &str, help: &str, time: SystemTime| {
-        let seconds = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-        format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {seconds}\n")
-    };
-    gauge(TIME_METRIC, "This host's clock, Unix time.", now)
-        + &gauge("process_start_time_seconds", "When the process started, Unix time.", started)
+    let unix = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+    let mut page = Page::default();
+    page.value(TIME_METRIC, "This host's clock, Unix time.", unix(now));
+    page.value("process_start_time_seconds", "When the process started, Unix time.", unix(started));
+    page.text
 }
 
 /// Appends the expiry time of overlayd's client certificate for the store.
-pub(crate) fn add_certificate(text: &mut String, expiry_s: Option<i64>) {
+pub(crate) fn add_certificate(page: &mut Page, expiry_s: Option<i64>) {
     let help = "When the certificate for the store expires, Unix time.";
-    add(text, "certificate_expiry_timestamp_seconds", help, expiry_s.map(|end| ("", end)));
+    page.add("certificate_expiry_timestamp_seconds", help, expiry_s.map(|end| ("", end)));
 }
 
 /// Appends the numbers of packets that network isolation has rejected at ingress and egress.
-pub(crate) fn add_refusals(text: &mut String, packets: [u64; 2]) {
+pub(crate) fn add_refusals(page: &mut Page, packets: [u64; 2]) {
     let samples =
         ["ingress", "egress"].map(|direction| label("direction", direction)).into_iter().zip(packets);
-    add(text, "refused_packets_total", "Packets that labels or NetworkPolicies have refused.", samples);
+    page.add("refused_packets_total", "Packets that labels or NetworkPolicies have refused.", samples);
 }
 
 /// Appends the number of current problems for each problem code.
-pub(crate) fn add_problems(text: &mut String, codes: &[Code]) {
+pub(crate) fn add_problems(page: &mut Page, codes: &[Code]) {
     let sample = |code: &Code| {
         let number = codes.iter().filter(|it| *it == code).count();
         (number > 0).then(|| (format!("{{code=\"{code}\",severity=\"{}\"}}", code.severity()), number))
     };
-    add(
-        text,
-        "problems",
-        "This host's problems; `cli help problems` explains the codes.",
-        Code::ALL.iter().filter_map(sample),
-    );
+    let help = "This host's problems; `cli help problems` explains the codes.";
+    page.add("problems", help, Code::ALL.iter().filter_map(sample));
 }
 
 /// Appends the monitored paths that fail. A path that fails in both address families appears once.
-pub(crate) fn add_failing_paths(text: &mut String, paths: &[FailingPath]) {
+pub(crate) fn add_failing_paths(page: &mut Page, paths: &[FailingPath]) {
     let sample =
         |FailingPath { peer, code, .. }: &FailingPath| (format!("{{peer=\"{peer}\",code=\"{code}\"}}"), 1);
     let samples: BTreeSet<_> = paths.iter().map(sample).collect();
-    add(text, "path_failing", "The monitored paths to other hosts on which probes keep failing.", samples);
+    page.add("path_failing", "The monitored paths to other hosts on which probes keep failing.", samples);
 }
 
 /// Appends the services that lack replicas. Every host exports them, so the other services get no sample.
-pub(crate) fn add_unavailable_replicas(text: &mut String, services: &BTreeMap<Name, Availability>) {
+pub(crate) fn add_unavailable_replicas(page: &mut Page, services: &BTreeMap<Name, Availability>) {
     let samples = services.iter().filter_map(|(name, replicas)| {
         Some((format!("{{service=\"{name}\",code=\"{}\"}}", replicas.problem()?), replicas.unavailable()))
     });
-    add(
-        text,
-        "service_replicas_unavailable",
-        "The crashing, unhealthy or missing replicas on all hosts.",
-        samples,
-    );
+    let help = "The crashing, unhealthy or missing replicas on all hosts.";
+    page.add("service_replicas_unavailable", help, samples);
 }
 
 /// Appends the state and the packet counters of the eBPF fast path.
-fn add_fast_path(t: &mut String, report: &FastPathReport) {
-    add(t, "shortcut_on", "Whether the eBPF fast path is enabled.", [("", u8::from(report.on))]);
+fn add_fast_path(page: &mut Page, report: &FastPathReport) {
+    page.value("shortcut_on", "Whether the eBPF fast path is enabled.", u8::from(report.on));
     let ports = [("on", &report.ports), ("shaped", &report.shaped_ports)];
     let ports = ports.map(|(state, ports)| (label("state", state), ports.len()));
-    add(
-        t,
-        "shortcut_ports",
-        "Container ports that use the fast path, and those excluded by traffic shaping.",
-        ports,
-    );
+    let help = "Container ports that use the fast path, and those excluded by traffic shaping.";
+    page.add("shortcut_ports", help, ports);
     let packets = [("sent", report.sent), ("received", report.received)].map(|(direction, share)| {
         [("shortcut", share.fast_path), ("ordinary", share.slow_path)]
             .map(|(way, packets)| (format!("{{direction=\"{direction}\",way=\"{way}\"}}"), packets))
     });
     let help = "Packets from and to this host's containers, by fast or slow path.";
-    add(t, "shortcut_packets_total", help, packets.into_iter().flatten());
+    page.add("shortcut_packets_total", help, packets.into_iter().flatten());
 }
 
 /// Appends the kernel device's counters since its creation. The device counts TCP and UDP before segmentation
 /// (GSO), and without Ethernet headers.
-fn add_kernel_traffic(t: &mut String, device: &Stats64) {
+fn add_kernel_traffic(page: &mut Page, device: &Stats64) {
     const ETHERNET_HEADER_BYTES: u64 = 14;
     let directions =
         [("sent", device.tx_packets, device.tx_bytes), ("received", device.rx_packets, device.rx_bytes)];
     let packets = directions.map(|(direction, packets, _)| (label("direction", direction), packets));
-    add(t, "packets_total", "Packets; a GSO or GRO packet of up to 64 KB counts as one.", packets);
+    page.add("packets_total", "Packets; a GSO or GRO packet of up to 64 KB counts as one.", packets);
     let bytes = directions.map(|(direction, packets, bytes)| {
         (label("direction", direction), bytes.wrapping_add(packets.wrapping_mul(ETHERNET_HEADER_BYTES)))
     });
-    add(t, "bytes_total", "Bytes, including Ethernet headers and excluding the outer headers.", bytes);
+    page.add("bytes_total", "Bytes, including Ethernet headers and excluding the outer headers.", bytes);
     let drops = [
         ("tx_dropped", device.tx_dropped),
         ("tx_errors", device.tx_errors),
@@ -195,28 +153,28 @@ fn add_kernel_traffic(t: &mut String, device: &Stats64) {
         ("rx_errors", device.rx_errors),
     ];
     let drops = drops.map(|(reason, packets)| (label("reason", reason), packets));
-    add(t, "dropped_packets_total", "Packets dropped, by the device's counters.", drops);
+    page.add("dropped_packets_total", "Packets dropped, by the device's counters.", drops);
 }
 
 /// Appends the traffic counters that overlayd maintains itself.
-fn add_datapath_traffic(t: &mut String, report: &Report) {
-    add(t, "peers", "Hosts that are programmed.", [("", report.peers)]);
+fn add_datapath_traffic(page: &mut Page, report: &Report) {
+    page.value("peers", "Hosts that are programmed.", report.peers);
     let (peers, metric_count) = match &report.engine {
         Some(engine) => (&engine.peers, PEER_METRICS.len()),
         None if report.traffic.is_empty() => return,
         None => (&report.traffic, PEER_METRICS.len() - usize::from(!report.knows_drops)),
     };
     for (name, help, value_of) in &PEER_METRICS[..metric_count] {
-        add(t, name, help, peers.iter().map(|peer| (label("peer", peer.subnet), value_of(peer))));
+        page.add(name, help, peers.iter().map(|peer| (label("peer", peer.subnet), value_of(peer))));
     }
     let Some(engine) = &report.engine else { return };
     let directions = [("sent", &engine.total.encap), ("received", &engine.total.decap)];
     let packets = directions.map(|(direction, traffic)| (label("direction", direction), traffic.frames));
-    add(t, "packets_total", "Packets as on the wire.", packets);
+    page.add("packets_total", "Packets as on the wire.", packets);
     let bytes = directions.map(|(direction, traffic)| (label("direction", direction), traffic.bytes));
-    add(t, "bytes_total", "Bytes, including Ethernet headers and excluding the outer headers.", bytes);
+    page.add("bytes_total", "Bytes, including Ethernet headers and excluding the outer headers.", bytes);
     let drops = engine.total.drops.iter().map(|(reason, packets)| (label("reason", reason), packets));
-    add(t, "dropped_packets_total", "Packets dropped.", drops);
+    page.add("dropped_packets_total", "Packets dropped.", drops);
 }
 
 #[cfg(test)]
@@ -254,7 +212,7 @@ mod tests {
             ..FastPathReport::default()
         };
         let report = Report { engine: Some(engine), fast_path: Some(fast_path), ..doubles::kernel() };
-        let text = render(true, 1, &stats, Some(&report), None, now + Duration::from_secs(12));
+        let text = render(true, 1, &stats, Some(&report), None, now + Duration::from_secs(12)).text;
         let begin = "# HELP overlayd_ready Whether the subnet is leased and the peers are programmed.\n\
                      # TYPE overlayd_ready gauge\n\
                      overlayd_ready 1\n";
@@ -289,7 +247,7 @@ mod tests {
         device.rx_errors = 2;
         let stats = Stats::new();
         let now = Instant::now();
-        let text = render(true, 0, &stats, Some(&doubles::kernel()), Some(&device), now);
+        let text = render(true, 0, &stats, Some(&doubles::kernel()), Some(&device), now).text;
         for line in [
             "overlayd_peers 2",
             "overlayd_packets_total{direction=\"sent\"} 3",
@@ -307,14 +265,14 @@ mod tests {
             counters: PeerSnapshot { received_frames: 8, ..PeerSnapshot::default() },
         };
         let mut counting = Report { traffic: vec![peer], ..doubles::kernel() };
-        let text = render(true, 0, &stats, Some(&counting), Some(&device), now);
+        let text = render(true, 0, &stats, Some(&counting), Some(&device), now).text;
         assert!(text.contains("overlayd_peer_received_packets_total{peer=\"172.17.65.0/24\"} 8\n"), "{text}");
         assert!(!text.contains("peer_dropped"), "{text}");
         counting.knows_drops = true;
-        let text = render(true, 0, &stats, Some(&counting), Some(&device), now);
+        let text = render(true, 0, &stats, Some(&counting), Some(&device), now).text;
         assert!(text.contains("overlayd_peer_dropped_packets_total{peer=\"172.17.65.0/24\"} 0\n"), "{text}");
         // The device is gone.
-        let text = render(true, 0, &stats, Some(&doubles::kernel()), None, now);
+        let text = render(true, 0, &stats, Some(&doubles::kernel()), None, now).text;
         assert!(text.contains("overlayd_peers 2\n") && !text.contains("packets"), "{text}");
     }
 }

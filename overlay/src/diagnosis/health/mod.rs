@@ -95,37 +95,30 @@ async fn metrics(
         }
         _ => None,
     };
-    let mut text = render_times(SystemTime::now(), *STARTED);
-    text += &render(
-        is_ready,
-        problem::errors().len(),
-        &stats::snapshot(),
-        report.as_ref(),
-        device.as_ref(),
-        Instant::now(),
-    );
+    let times = render_times(SystemTime::now(), *STARTED);
+    let errors = problem::errors().len();
+    let mut page =
+        render(is_ready, errors, &stats::snapshot(), report.as_ref(), device.as_ref(), Instant::now());
     if let Some(file) = reporter.as_ref().and_then(|reporter| reporter.certificate.as_deref()) {
-        add_certificate(&mut text, store_client::pem::expiries(file).into_iter().min());
+        add_certificate(&mut page, store_client::pem::expiries(file).into_iter().min());
     }
     if let Some(reporter) = &reporter {
-        add_refusals(&mut text, reporter.isolation.refused().await);
+        add_refusals(&mut page, reporter.isolation.refused().await);
     }
     if let Some(table) = table {
-        add_unavailable_replicas(
-            &mut text,
-            &spawn_blocking(move || count_replicas(&table)).await.unwrap_or_default(),
-        );
+        let replicas = spawn_blocking(move || count_replicas(&table)).await.unwrap_or_default();
+        add_unavailable_replicas(&mut page, &replicas);
     }
     let codes = match reporter {
         Some(reporter) => {
             let report = reporter.report().await;
-            add_failing_paths(&mut text, &report.failing_paths);
+            add_failing_paths(&mut page, &report.failing_paths);
             report.all_codes()
         }
         None => problem::all().iter().map(|it| it.code).collect(),
     };
-    add_problems(&mut text, &codes);
-    let mut response = Response::new(Full::new(text.into()));
+    add_problems(&mut page, &codes);
+    let mut response = Response::new(Full::new((times + &page.text).into()));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4"));
     response
 }
