@@ -2,15 +2,13 @@
 
 #![allow(clippy::disallowed_methods, reason = "a test")]
 
-use std::fs::File;
 use std::net::UdpSocket;
 use std::os::unix::fs::symlink;
 
-use nix::sched::{CloneFlags, setns};
 use weft_test_support::programs;
-use weft_test_support::wait::{SOON, eventually};
+use weft_test_support::wait::SOON;
 
-use crate::support::{Hosts, exit_code};
+use crate::support::{Hosts, exit_code, wait_for_log};
 
 fn config(backend: &str) -> String {
     format!(r#"{{"Network":"172.17.0.0/16","Backend":{{"Type":"{backend}"}}}}"#)
@@ -27,19 +25,15 @@ fn backend_errors_name_the_cause_and_the_fix() {
     let (daemon, _) = hosts.ready(0, &[]);
     let expected_error =
         "containers in 172.17.50.0/24 cannot be reached: their host 10.50.0.9 is not in the LAN of eth0";
-    eventually(expected_error, SOON, || daemon.log().contains(expected_error).then_some(()));
+    wait_for_log(&daemon, expected_error);
     assert!(daemon.log().contains("set Backend.Type to vxlan and Backend.DirectRouting to true"));
     assert!(!hosts.ip(0, &["route"]).contains("172.17.50.0"), "packets would go to a router that drops them");
     drop(daemon);
 
     // Another process has bound the ports of the `udp` and `wireguard` backends.
     hosts.set("config", &config("udp"));
-    let namespace = format!("/run/netns/{}", hosts.exec(0, &["ip", "netns", "identify"]).trim());
-    let blocking_sockets = std::thread::spawn(move || {
-        setns(File::open(namespace).unwrap(), CloneFlags::CLONE_NEWNET).unwrap();
-        ["0.0.0.0:8285", "0.0.0.0:51820"].map(|address| UdpSocket::bind(address).unwrap())
-    });
-    let blocking_sockets = blocking_sockets.join().unwrap();
+    let bind = || ["0.0.0.0:8285", "0.0.0.0:51820"].map(|address| UdpSocket::bind(address).unwrap());
+    let blocking_sockets = hosts.ns(0).enter(bind).unwrap();
     let mut daemon = hosts.overlayd(0, &[], &[]);
     assert_eq!(exit_code(&mut daemon), 1);
     let log = daemon.log();
@@ -49,7 +43,7 @@ fn backend_errors_name_the_cause_and_the_fix() {
     let daemon = hosts.overlayd(0, &[], &[]);
     let expected_error =
         "another program is using UDP port 51820, which WireGuard needs; `ss -lunp` shows it";
-    eventually(expected_error, SOON, || daemon.log().contains(expected_error).then_some(()));
+    wait_for_log(&daemon, expected_error);
     drop((daemon, blocking_sockets));
     hosts.set("config", &config("udp"));
     drop(hosts.ready(0, &[]));
@@ -75,7 +69,7 @@ fn backend_errors_name_the_cause_and_the_fix() {
     let mut daemon = start("kernel");
     if hosts.try_exec(1, &["ip", "link", "add", "wg0", "type", "wireguard"]).ok().is_ok() {
         // This machine's kernel supports WireGuard.
-        eventually("readiness", SOON, || daemon.log().contains(": ready subnet=").then_some(()));
+        wait_for_log(&daemon, ": ready subnet=");
         return;
     }
     assert_eq!(exit_code(&mut daemon), 1);

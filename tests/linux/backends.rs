@@ -22,9 +22,7 @@ fn config(backend: &str) -> String {
 fn start_both(hosts: &Hosts) -> [(Process, String); 2] {
     let both = [hosts.ready(0, &["--ip-masq"]), hosts.ready(1, &["--ip-masq"])];
     for (from, to) in [(0, &both[1].1), (1, &both[0].1)] {
-        eventually(&format!("host {from} reaches {to}"), SOON, || {
-            hosts.try_exec(from, &["ping", "-c", "1", "-W", "1", to]).ok().is_ok().then_some(())
-        });
+        hosts.wait_until_reachable(from, to);
     }
     both
 }
@@ -80,9 +78,7 @@ fn switching_backends_keeps_subnets_and_removes_stale_routes() {
     );
     // overlayd recreates a deleted device.
     hosts.ip(0, &["link", "delete", "flannel0"]);
-    eventually("connectivity through the recreated device", SOON, || {
-        hosts.try_exec(0, &["ping", "-c", "1", "-W", "1", &b]).ok().is_ok().then_some(())
-    });
+    hosts.wait_until_reachable(0, &b);
     // The status continues to follow the leases.
     let cli = programs::ours("cli").unwrap();
     let socket = format!("--socket={}/overlayd.sock", hosts.run_dir(0).display());
@@ -243,9 +239,7 @@ fn wireguard_encrypts_even_without_kernel_support() {
     let (first, a) = hosts.ready(0, &args);
     drop(second);
     let (second, _) = hosts.ready(1, &["--ip-masq"]);
-    eventually("the hosts know each other's keys", SOON, || {
-        hosts.try_exec(0, &["ping", "-c", "1", "-W", "1", &b]).ok().is_ok().then_some(())
-    });
+    hosts.wait_until_reachable(0, &b);
     assert!(!is_plaintext_on_underlay(&hosts, &b));
     let lease = hosts.get(&format!("subnets/{a}-24")).unwrap();
     let expected_fields = [
@@ -293,8 +287,7 @@ fn wireguard_reaches_a_host_behind_nat() {
     // The second host's lease has a private address that is unreachable from outside the NAT.
     let (_inside, b) = hosts.ready(1, &[]);
     assert!(hosts.get(&format!("subnets/{b}-24")).unwrap().contains(r#""PublicIP":"192.168.7.2""#));
-    let is_reached = || hosts.try_exec(0, &["ping", "-c", "1", "-W", "1", &b]).ok().is_ok().then_some(());
-    eventually("connectivity through the NAT", SOON, is_reached);
+    hosts.wait_until_reachable(0, &b);
 
     // A restart preserves the endpoint that the device has learned.
     let pings = hosts.background_ping(0, &b, 200);
@@ -304,5 +297,5 @@ fn wireguard_reaches_a_host_behind_nat() {
 
     // The router loses its conntrack entry, and assigns a different port to the next connection.
     run(&["ip", "netns", "exec", &router, "conntrack", "--delete", "--proto", "udp"]);
-    eventually("connectivity through the new NAT port", SOON, is_reached);
+    hosts.wait_until_reachable(0, &b);
 }

@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 use overlay_api::wire::mesh::{Probe, ProbeReport};
 use weft_test_support::wait::{PROBE_TIMEOUT, SILENCE, SOON, TIMEOUT, eventually};
 
-use crate::support::{Hosts, PREFIX, exit_code, freeze, lines};
+use crate::support::{Hosts, PREFIX, exit_code, freeze, lines, wait_for_log};
 
 /// The network config. Leases of fake hosts lie below `SubnetMin`, so that they cannot collide with randomly
 /// chosen subnets.
@@ -190,7 +190,7 @@ fn the_mesh_is_probed_on_request() {
     hosts.etcdctl(&["rm", &format!("{PREFIX}/mesh/requests/{late}")]);
     hosts.etcdctl(&["rm", "--recursive", &format!("{PREFIX}/mesh/results/{late}")]);
     second.signal(Signal::SIGCONT).unwrap();
-    eventually("the end of the probing", SOON, || first.log().contains("the request is gone").then_some(()));
+    wait_for_log(&first, "the request is gone");
     let left = results();
     assert!(!left.contains(late), "{left}");
     // A frozen daemon is reported with no replies received.
@@ -210,24 +210,8 @@ fn lease_changes_are_applied_and_invalid_keys_are_ignored() {
     // Simulate a crash that leaves a stale peer in the kernel.
     let (mut first, a) = hosts.ready(0, &[]);
     first.kill9().unwrap();
-    hosts.bridge(
-        0,
-        &["fdb", "add", "02:00:00:00:00:99", "dev", "flannel.1", "dst", "10.99.0.99", "self", "permanent"],
-    );
-    hosts.ip(
-        0,
-        &[
-            "neigh",
-            "add",
-            "172.17.99.0",
-            "lladdr",
-            "02:00:00:00:00:99",
-            "dev",
-            "flannel.1",
-            "nud",
-            "permanent",
-        ],
-    );
+    hosts.sh(0, "bridge fdb add 02:00:00:00:00:99 dev flannel.1 dst 10.99.0.99 self permanent");
+    hosts.sh(0, "ip neigh add 172.17.99.0 lladdr 02:00:00:00:00:99 dev flannel.1 nud permanent");
     hosts.ip(0, &["route", "add", "172.17.99.0/24", "via", "172.17.99.0", "dev", "flannel.1", "onlink"]);
     let (mut first, again) = hosts.ready(0, &[]);
     assert_eq!(again, a);
@@ -261,9 +245,7 @@ fn lease_changes_are_applied_and_invalid_keys_are_ignored() {
     hosts.set("subnets/172.17.43.0-24", &peer(43));
     eventually("a peer", SOON, || (hosts.routes(0).len() == 1).then_some(()));
     hosts.stop_etcd();
-    eventually("the watch error in the log", SOON, || {
-        first.log().contains("Watch subnets: client: etcd cluster is unavailable").then_some(())
-    });
+    wait_for_log(&first, "Watch subnets: client: etcd cluster is unavailable");
     assert_eq!(hosts.routes(0).len(), 1);
     hosts.start_etcd();
     hosts.set("subnets/172.17.44.0-24", &peer(44));
@@ -333,25 +315,7 @@ fn lease_changes_are_applied_and_invalid_keys_are_ignored() {
 fn mismatched_device_is_recreated_and_damage_is_repaired() {
     let hosts = Hosts::new(CONFIG);
     // An existing device with different settings (here, `learning`) is recreated.
-    hosts.ip(
-        0,
-        &[
-            "link",
-            "add",
-            "flannel.1",
-            "type",
-            "vxlan",
-            "id",
-            "1",
-            "dstport",
-            "8472",
-            "local",
-            "10.99.0.2",
-            "dev",
-            "eth0",
-            "learning",
-        ],
-    );
+    hosts.sh(0, "ip link add flannel.1 type vxlan id 1 dstport 8472 local 10.99.0.2 dev eth0 learning");
     let (first, a) = hosts.ready(0, &[]);
     assert!(first.log().contains("exists with other settings (learning"), "{}", first.log());
     let (_second, b) = hosts.ready(1, &[]);
@@ -424,7 +388,7 @@ fn hosts_of_both_data_paths_share_a_network_and_a_restart_loses_nothing() {
     let first = hosts.overlayd(0, &["-datapath", "rust"], &[]);
     hosts.ping(1, &a);
     hosts.start_etcd();
-    eventually("readiness", SOON, || first.log().contains(": ready subnet=").then_some(()));
+    wait_for_log(&first, ": ready subnet=");
     hosts.ping(1, &a);
 }
 
@@ -462,10 +426,10 @@ fn docker_keeps_its_subnet_when_all_keys_are_deleted() {
     // Restart the daemon, as systemd would. If Docker started now, it would still find its subnet.
     let again = hosts.overlayd(0, &[], &[]);
     let expected_error = "Couldn't fetch network config: 100: Key not found (/coreos.com/network/config); write the network config there";
-    eventually("the missing config", SOON, || again.log().contains(expected_error).then_some(()));
+    wait_for_log(&again, expected_error);
     assert_eq!(hosts.subnet(0), a);
     hosts.set("config", CONFIG);
-    eventually("readiness", SOON, || again.log().contains(": ready subnet=").then_some(()));
+    wait_for_log(&again, ": ready subnet=");
     assert_eq!(hosts.subnet(0), a);
     assert!(hosts.get(&format!("subnets/{a}-24")).is_some());
 }
@@ -504,7 +468,7 @@ fn changed_subnet_length_replaces_the_lease_in_one_start() {
         r#"{"Network":"172.17.0.0/16","SubnetLen":26,"Backend":{"Type":"vxlan","VNI":7,"Port":4789}}"#,
     );
     let first = hosts.overlayd(0, &[], &[]);
-    eventually("ready", SOON, || first.log().contains(": ready subnet=").then_some(()));
+    wait_for_log(&first, ": ready subnet=");
     assert!(first.log().contains("but not compatible with current config, deleting"), "{}", first.log());
     assert_eq!(hosts.get(&format!("subnets/{a}-24")), None);
     let env = std::fs::read_to_string(hosts.env_file(0)).unwrap();
@@ -575,9 +539,7 @@ fn startup_failures_have_exit_codes_and_name_the_cause() {
     // overlayd waits for an incomplete config to be fixed, and exits cleanly on SIGTERM while waiting.
     hosts.set("config", "{}");
     let mut daemon = hosts.overlayd(0, &[], &[]);
-    eventually("the config error in the log", SOON, || {
-        daemon.log().contains("please define a correct Network parameter").then_some(())
-    });
+    wait_for_log(&daemon, "please define a correct Network parameter");
     daemon.signal(Signal::SIGTERM).unwrap();
     assert_eq!(exit_code(&mut daemon), 0);
 

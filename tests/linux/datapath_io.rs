@@ -8,7 +8,6 @@
 #![allow(clippy::disallowed_methods, reason = "a test")]
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::io::{ErrorKind, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::OwnedFd;
@@ -17,7 +16,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use nix::libc;
-use nix::sched::{CloneFlags, setns, unshare};
+use nix::sched::{CloneFlags, unshare};
 use nix::sys::socket::{setsockopt, sockopt};
 use overlay_datapath::engine::Queue;
 use overlay_datapath::engine::packet_io::Sockets;
@@ -30,6 +29,7 @@ use overlay_datapath::kernel::tap::{self, FRAME_BUFFER_BYTES, HEADER_BYTES, Tap,
 use overlay_datapath::kernel::wait::{EventFd, Ready, wait};
 use overlay_types::Vni;
 use weft_test_support::wait::SOON;
+use weft_tests::ns::Namespace;
 
 const PORT: u16 = 8472;
 
@@ -50,38 +50,14 @@ fn in_own_namespace(body: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// The network namespace at the other end of a veth pair. Dropping this value destroys it.
-struct PeerNamespace(File);
-
-impl PeerNamespace {
-    fn new(mtu: u16) -> Self {
-        let current = || File::open("/proc/thread-self/ns/net").unwrap();
-        let here = current();
-        unshare(CloneFlags::CLONE_NEWNET).unwrap();
-        let there = Self(current());
-        setns(&here, CloneFlags::CLONE_NEWNET).unwrap();
-        // `/proc/self` would refer to the child process, so the path must contain this process's ID.
-        let path = format!("/proc/{}/fd/{}", std::process::id(), std::os::fd::AsRawFd::as_raw_fd(&there.0));
-        sh(&format!("ip link add a0 mtu {mtu} type veth peer name b0 mtu {mtu} netns {path}"));
-        let up = |device: &str, host: u8| {
-            sh(&format!(
-                "ip addr add 10.99.0.{host}/24 dev {device} && ip addr add fd99::{host}/64 dev {device} nodad && \
-                 ip link set lo up && ip link set {device} up"
-            ));
-        };
-        up("a0", 2);
-        there.enter(|| up("b0", 3));
-        there
-    }
-
-    /// Runs `body` in the peer namespace. Sockets stay in the namespace in which they were created.
-    fn enter<T>(&self, body: impl FnOnce() -> T) -> T {
-        let here = File::open("/proc/thread-self/ns/net").unwrap();
-        setns(&self.0, CloneFlags::CLONE_NEWNET).unwrap();
-        let result = body();
-        setns(&here, CloneFlags::CLONE_NEWNET).unwrap();
-        result
-    }
+/// Creates the network namespace at the other end of a veth pair.
+fn peer_namespace(mtu: u16) -> Namespace {
+    let there = Namespace::new("there").unwrap();
+    sh(&format!("ip link add a0 mtu {mtu} type veth peer name b0 mtu {mtu} netns {}", there.name()));
+    sh("ip addr add 10.99.0.2/24 dev a0 && ip addr add fd99::2/64 dev a0 nodad && ip link set a0 up");
+    let script = "ip addr add 10.99.0.3/24 dev b0; ip addr add fd99::3/64 dev b0 nodad; ip link set b0 up";
+    there.sh(script).unwrap();
+    there
 }
 
 /// Runs a shell command in this thread's namespace and returns what it prints.
@@ -425,11 +401,12 @@ fn exchange(
 #[test]
 fn gso_batches_cross_loopback_and_veth_with_their_ecn_bits() {
     in_own_namespace(|| {
-        let there = PeerNamespace::new(1500);
+        let there = peer_namespace(1500);
         // The IPv4 and IPv6 sockets are bound to the same port at the same time.
         let mut open = ENDS.map(|ends| {
             let [here, peer] = ends.map(|ip| ip.parse::<IpAddr>().unwrap());
-            (here, peer, first_queue(sockets(here, 1)), first_queue(there.enter(|| sockets(peer, 1))))
+            let far = there.enter(|| sockets(peer, 1)).unwrap();
+            (here, peer, first_queue(sockets(here, 1)), first_queue(far))
         });
         for (here, peer, (receive, transmit), (peer_receive, _)) in &mut open {
             assert!(receive.supports_gro() && transmit.iter().all(TransmitSocket::supports_gso));
@@ -509,11 +486,11 @@ fn a_flow_stays_on_one_of_several_receiving_sockets() {
 #[test]
 fn batch_rejected_by_gso_is_sent_individually_and_fragmented() {
     in_own_namespace(|| {
-        let there = PeerNamespace::new(1300);
+        let there = peer_namespace(1300);
         for ends in ENDS {
             let [local, peer] = ends.map(|ip| ip.parse::<IpAddr>().unwrap());
             let mut transmit = first_queue(sockets(local, 1)).1.remove(0);
-            let mut peer_receive = first_queue(there.enter(|| sockets(peer, 1))).0;
+            let mut peer_receive = first_queue(there.enter(|| sockets(peer, 1)).unwrap()).0;
             let payload = pattern(1400 * 4 + 1, 9);
             let to = SocketAddr::new(peer, PORT);
             let small = [0; 50];
@@ -567,7 +544,7 @@ fn unroutable_and_oversized_messages_are_unsendable() {
 #[test]
 fn full_send_queue_is_distinguished_from_other_errors() {
     in_own_namespace(|| {
-        let _there = PeerNamespace::new(1500);
+        let _there = peer_namespace(1500);
         // Limit the link to 8 kbit/s, with a queue far larger than the socket's send buffer.
         sh("tc qdisc add dev a0 root tbf rate 8kbit burst 2000 limit 100000000");
         let mut transmit = first_queue(sockets([10, 99, 0, 2], 1)).1.remove(0);

@@ -7,17 +7,13 @@ use nix::sys::signal::Signal;
 use weft_test_support::process::Process;
 use weft_test_support::wait::{SOON, eventually};
 
-use crate::support::{Hosts, PREFIX, exit_code};
+use crate::support::{Hosts, PREFIX, exit_code, wait_for_log};
 
 /// Returns the lease value of a fake peer.
 fn peer(host: u8) -> String {
     format!(
         r#"{{"PublicIP":"203.0.113.{host}","BackendType":"vxlan","BackendData":{{"VtepMAC":"02:00:00:00:00:{host}"}}}}"#
     )
-}
-
-fn wait_for_log(daemon: &Process, text: &str) {
-    eventually(&format!("{text:?} in the log"), SOON, || daemon.log().contains(text).then_some(()));
 }
 
 fn stop(mut daemon: Process) {
@@ -279,9 +275,7 @@ fn inside_the_network_of_an_interface_only_reserved_subnets_are_used() {
         &first,
         "the overlay network 10.32.0.0/16 lies inside 10.0.0.0/8, the network of interface eth1",
     );
-    eventually("the overlay", SOON, || {
-        hosts.try_exec(0, &["ping", "-c1", "-W1", &b]).ok().is_ok().then_some(())
-    });
+    hosts.wait_until_reachable(0, &b);
     stop(first);
     let (again, _) = hosts.ready(0, &[]);
     assert!(!again.log().contains("deleted the overlay's route"), "{}", again.log());
@@ -327,9 +321,7 @@ fn check_address_change(hosts: &Hosts, args: &[&str]) {
     let args = [args, &["-healthz-port=8089"]].concat();
     let (second, b) = hosts.ready(1, &args);
     let mac = hosts.mac(1);
-    eventually("the overlay", SOON, || {
-        hosts.try_exec(0, &["ping", "-c1", "-W1", &b]).ok().is_ok().then_some(())
-    });
+    hosts.wait_until_reachable(0, &b);
     let readyz_status = || {
         let curl = ["curl", "-s", "-o", "/dev/null", "-w", "%{http_code}", "http://127.0.0.1:8089/readyz"];
         hosts.try_exec(1, &curl).stdout
@@ -347,9 +339,7 @@ fn check_address_change(hosts: &Hosts, args: &[&str]) {
         assert!(lease.contains(&mac), "{lease}");
         lease.contains(r#""PublicIP":"10.99.0.33""#).then_some(())
     });
-    eventually("the overlay at the new address", SOON, || {
-        hosts.try_exec(0, &["ping", "-c1", "-W1", &b]).ok().is_ok().then_some(())
-    });
+    hosts.wait_until_reachable(0, &b);
     hosts.ping(1, &a);
     eventually("readiness", SOON, || (readyz_status() == "200").then_some(()));
     assert_eq!(hosts.subnet(1), b);
@@ -428,15 +418,14 @@ fn a_new_uplink_is_taken_when_the_old_one_is_gone() {
         "{}",
         second.log()
     );
-    // Deleting the veth removes both ends, so first move the store's address to `lo`.
+    // Both hosts lose their link, so first move the store's address to `lo`.
     hosts.ip(0, &["addr", "add", "10.99.0.2/32", "dev", "lo"]);
+    hosts.ip(0, &["link", "del", "eth0"]);
     hosts.ip(1, &["link", "del", "eth0"]);
     wait_for_log(&second, "no packets can pass: the external interface eth0 is gone");
     hosts.ip(1, &["route", "add", "default", "via", "10.77.0.2"]);
     wait_for_log(&second, "this host now has the address 10.77.0.3 on eth1: restarting");
-    eventually("the overlay over the new uplink", SOON, || {
-        hosts.try_exec(0, &["ping", "-c1", "-W1", &b]).ok().is_ok().then_some(())
-    });
+    hosts.wait_until_reachable(0, &b);
     hosts.ping(1, &a);
     let lease = hosts.get(&format!("subnets/{b}-24")).unwrap();
     assert!(lease.contains(r#""PublicIP":"10.77.0.3""#), "{lease}");
@@ -551,8 +540,6 @@ fn packets_leave_from_the_public_address_also_on_the_second_interface() {
     );
     let link = hosts.ip(0, &["-d", "link", "show", "flannel.1"]);
     assert!(link.contains("local 10.77.0.2 dev eth1"), "{link}");
-    eventually("the overlay", SOON, || {
-        hosts.try_exec(0, &["ping", "-c1", "-W1", &b]).ok().is_ok().then_some(())
-    });
+    hosts.wait_until_reachable(0, &b);
     hosts.ping(1, &a);
 }

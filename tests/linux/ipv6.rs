@@ -5,7 +5,7 @@
 use weft_test_support::process::Process;
 use weft_test_support::wait::{SOON, eventually};
 
-use crate::support::{Hosts, PREFIX, Ping, exit_code};
+use crate::support::{Hosts, PREFIX, Ping, exit_code, wait_for_log};
 
 const IPV6: &str = r#""EnableIPv6":true,"IPv6Network":"fd00:17::/48""#;
 
@@ -35,8 +35,7 @@ fn ipv6_subnet(hosts: &Hosts, host: usize) -> String {
 
 fn start(hosts: &Hosts, host: usize) -> Process {
     let daemon = hosts.overlayd(host, &["--ip-masq"], &[]);
-    let is_ready = || daemon.log().contains(": ready subnet=").then_some(());
-    eventually(&format!("readiness of host {host}"), SOON, is_ready);
+    wait_for_log(&daemon, ": ready subnet=");
     daemon
 }
 
@@ -163,13 +162,12 @@ fn one_tunnel_of_wireguard_carries_both_families() {
 #[test]
 fn wireguard_stops_using_a_deprecated_address_at_runtime_and_after_a_restart() {
     let hosts = hosts(&format!(r#"{{"EnableIPv4":false,{IPV6},"Backend":{{"Type":"wireguard"}}}}"#));
-    let sh = |host, script: &str| hosts.exec(host, &["sh", "-ec", script]);
     let [_first, second] = [start(&hosts, 0), start(&hosts, 1)];
     reach_each_other(&hosts, "flannel-wg-v6");
     let subnet = ipv6_subnet(&hosts, 1);
     let change_prefix = |old: &str, new: &str| {
-        sh(0, &format!("ip route add {new}::/64 dev eth0"));
-        sh(
+        hosts.sh(0, &format!("ip route add {new}::/64 dev eth0"));
+        hosts.sh(
             1,
             &format!(
                 "ip addr add {new}::3/64 dev eth0 nodad; ip addr change {old}::3/64 dev eth0 nodad preferred_lft 0"
@@ -185,7 +183,7 @@ fn wireguard_stops_using_a_deprecated_address_at_runtime_and_after_a_restart() {
         );
         eventually(&format!("echoes without {old}::3"), SOON, || {
             hosts.trigger_host_check();
-            (sh(0, &script).matches("[0:0] -A ").count() == 2).then_some(())
+            (hosts.sh(0, &script).matches("[0:0] -A ").count() == 2).then_some(())
         });
         assert_eq!(ipv6_subnet(&hosts, 1), subnet);
     };

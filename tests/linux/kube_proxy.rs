@@ -1,9 +1,7 @@
 //! Tests that overlayd coexists with kube-proxy, which is simulated by an nftables table with the rules for
 //! one Service.
 
-use weft_test_support::wait::{SOON, eventually};
-
-use crate::support::Hosts;
+use crate::support::{Hosts, wait_for_log};
 
 /// The simulated kube-proxy table. Of two chains with the same priority, the one that was created first runs
 /// last.
@@ -24,7 +22,7 @@ fn masquerade_mark_spares_tunnel_packets_and_disabled_bridge_netfilter_is_logged
         let (other, pod) = hosts.ready(1, &["-ip-masq"]);
         // The warning is logged after the rules are installed.
         let fix = "sysctl -w net.bridge.bridge-nf-call-iptables=1";
-        eventually("the warning", SOON, || daemon.log().contains(fix).then_some(()));
+        wait_for_log(&daemon, fix);
         hosts.exec(
             0,
             &[
@@ -32,9 +30,7 @@ fn masquerade_mark_spares_tunnel_packets_and_disabled_bridge_netfilter_is_logged
                 &format!("add rule ip kube-proxy out ip daddr 10.96.0.5 meta mark set 0x4000 dnat to {pod}"),
             ],
         );
-        eventually("the Service", SOON, || {
-            hosts.try_exec(0, &["ping", "-c1", "-W1", "10.96.0.5"]).ok().is_ok().then_some(())
-        });
+        hosts.wait_until_reachable(0, "10.96.0.5");
         assert_eq!(hosts.exec(0, &["conntrack", "-L", "-p", "udp", "--dport", "8472", "--src-nat"]), "");
         assert!(
             !other.log().contains(fix) && !daemon.log().contains("repairing the firewall"),

@@ -151,11 +151,6 @@ fn engine(hosts: &Hosts) -> Engine {
     serde_json::from_str::<Report>(&report).unwrap().engine.unwrap()
 }
 
-fn wait_until_reachable(hosts: &Hosts, to: &str) {
-    let ping = ["ping", "-c", "1", "-W", "1", to];
-    eventually(&format!("a reply from {to}"), SOON, || hosts.try_exec(0, &ping).ok().ok().map(drop));
-}
-
 /// Returns the first host's source check table without counters, or an empty string if the table is missing.
 fn table(hosts: &Hosts) -> String {
     hosts.try_exec(0, &["nft", "-s", "list table", TABLE]).stdout
@@ -165,7 +160,7 @@ fn table(hosts: &Hosts) -> String {
 fn the_daemon_repairs_the_table_and_counts_from_its_start() {
     let hosts = Hosts::new(VXLAN_CONFIG);
     let [(first, a), (_second, b)] = [0, 1].map(|host| hosts.ready(host, RUST));
-    wait_until_reachable(&hosts, &b);
+    hosts.wait_until_reachable(0, &b);
     let spoofed = || {
         let engine = engine(&hosts);
         (engine.total.drops["spoofed_source"], engine.peers[0].counters.dropped)
@@ -204,7 +199,7 @@ fn the_check_comes_and_goes_with_the_settings_and_no_packet_is_lost() {
     let hosts = Hosts::new(VXLAN_CONFIG);
     let (_second, b) = hosts.ready(1, &[]);
     drop(hosts.ready(0, &[]));
-    wait_until_reachable(&hosts, &b);
+    hosts.wait_until_reachable(0, &b);
     let has_check = |flags| {
         drop(hosts.ready(0, flags));
         hosts.exec(0, &["nft", "list tables"]).contains("overlayd-sources")
@@ -232,11 +227,11 @@ fn a_check_that_cannot_be_set_is_a_warning_and_is_reported_as_off() {
     let owner = hosts.start(0, &["sh", "-ec", &script, pipe.to_str().unwrap()], &[], "nft.log");
     eventually("the other table", SOON, || table(&hosts).contains("owner").then_some(()));
     let [(first, _), (_second, b)] = [0, 1].map(|host| hosts.ready(host, RUST));
-    wait_until_reachable(&hosts, &b);
+    hosts.wait_until_reachable(0, &b);
     assert!(first.log().contains("the source check cannot be set") && !engine(&hosts).settings.source_check);
     drop(owner);
     eventually("the check", SOON, || engine(&hosts).settings.source_check.then_some(()));
-    wait_until_reachable(&hosts, &b);
+    hosts.wait_until_reachable(0, &b);
 }
 
 #[test]
@@ -267,9 +262,9 @@ fn the_external_devices_of_release_0_2_0_are_replaced_and_keep_their_addresses()
             let add = format!("link add {name} address {mac} up type vxlan external vnifilter dstport 8472");
             hosts.ip(0, &add.split(' ').collect::<Vec<_>>());
         }
-        hosts.bridge(0, &["vni", "add", "dev", "flannel.1", "vni", "1"]);
+        hosts.sh(0, "bridge vni add dev flannel.1 vni 1");
         let [_first, (_second, b)] = [0, 1].map(|host| hosts.ready(host, RUST));
-        wait_until_reachable(&hosts, &b);
+        hosts.wait_until_reachable(0, &b);
         if devices.len() == 2 {
             crate::ipv6::reach_each_other(&hosts, "flannel-v6.1");
         }

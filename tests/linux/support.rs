@@ -1,13 +1,4 @@
-//! The fixture for overlayd tests: two hosts, which are network namespaces connected by a veth pair. Debian's
-//! etcd runs on the first.
-//!
-//! ```text
-//!   namespace a: eth0 10.99.0.2 ──── veth ──── eth0 10.99.0.3 :namespace b
-//!                etcd 10.99.0.2:2379
-//! ```
-//!
-//! Dropping the fixture stops its processes by PID and deletes its namespaces by name. Without root these
-//! tests fail; they are not skipped.
+//! Runs overlayd on a [`Fabric`] with the hosts 10.99.0.2 and 10.99.0.3. Debian's etcd runs on the first.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -20,6 +11,8 @@ use weft_test_support::command::{self, Output};
 use weft_test_support::process::Process;
 use weft_test_support::programs;
 use weft_test_support::wait::{SOON, TIMEOUT, etcdctl_timeouts, eventually};
+use weft_tests::fabric::Fabric;
+use weft_tests::ns::Namespace;
 
 pub(crate) const STORE: &str = "http://10.99.0.2:2379";
 pub(crate) const PREFIX: &str = "/coreos.com/network";
@@ -56,6 +49,10 @@ pub(crate) fn freeze(process: &Process) {
     });
 }
 
+pub(crate) fn wait_for_log(daemon: &Process, text: &str) {
+    eventually(&format!("{text:?} in the log"), SOON, || daemon.log().contains(text).then_some(()));
+}
+
 /// Waits for a process to exit and returns its exit code.
 pub(crate) fn exit_code(process: &mut Process) -> i32 {
     let status = process.wait_exit(SOON).unwrap();
@@ -64,10 +61,10 @@ pub(crate) fn exit_code(process: &mut Process) -> i32 {
 
 /// The two test hosts. Methods select a host by its index, 0 or 1.
 pub(crate) struct Hosts {
-    names: [String; 2],
-    pub(crate) dir: tempfile::TempDir,
     etcd: Option<Process>,
-    router: Option<String>,
+    router: Option<Namespace>,
+    fabric: Fabric,
+    pub(crate) dir: tempfile::TempDir,
 }
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
@@ -75,66 +72,44 @@ static NEXT: AtomicU32 = AtomicU32::new(0);
 impl Hosts {
     /// Builds the hosts, starts etcd, and writes `config` to the config key.
     pub(crate) fn new(config: &str) -> Self {
-        let n = NEXT.fetch_add(1, Ordering::Relaxed);
-        let names = ["a", "b"].map(|side| format!("weft-ov-{}-{n}{side}", std::process::id()));
-        let [a, b] = &names;
-        for name in &names {
-            run(&["ip", "netns", "add", name]);
-        }
-        let mut hosts =
-            Self { names: names.clone(), dir: tempfile::tempdir().unwrap(), etcd: None, router: None };
-        run(&["ip", "link", "add", "eth0", "netns", a, "type", "veth", "peer", "name", "eth0", "netns", b]);
-        for (host, address) in [(0, "10.99.0.2/24"), (1, "10.99.0.3/24")] {
-            hosts.ip(host, &["link", "set", "lo", "up"]);
-            hosts.ip(host, &["link", "set", "eth0", "up"]);
-            hosts.ip(host, &["addr", "add", address, "dev", "eth0"]);
-            hosts.ip(host, &["route", "add", "default", "via", "10.99.0.1"]);
-        }
+        let fabric = Fabric::new(&[2, 3].map(|host| [10, 99, 0, host].into())).unwrap();
+        let mut hosts = Self { etcd: None, router: None, fabric, dir: tempfile::tempdir().unwrap() };
         hosts.start_etcd();
         hosts.set("config", config);
         hosts
     }
 
-    /// Connects the hosts with a second veth pair, named `eth1` on both.
+    pub(crate) fn ns(&self, host: usize) -> &Namespace {
+        &self.fabric.hosts[host].ns
+    }
+
+    /// Connects the hosts directly with a veth pair, named `eth1` on both.
     pub(crate) fn add_second_link(&self, addresses: [&str; 2]) {
-        let [a, b] = &self.names;
-        run(&["ip", "link", "add", "eth1", "netns", a, "type", "veth", "peer", "name", "eth1", "netns", b]);
+        self.sh(0, &format!("ip link add eth1 type veth peer name eth1 netns {}", self.ns(1).name()));
         for (host, address) in addresses.into_iter().enumerate() {
-            self.ip(host, &["link", "set", "eth1", "up"]);
-            self.ip(host, &["addr", "add", address, "dev", "eth1"]);
+            self.sh(host, &format!("ip link set eth1 up; ip addr add {address} dev eth1"));
         }
     }
 
     /// Moves the second host to 192.168.7.2, behind a NAT router that takes over its previous address and
     /// randomizes source ports. Returns the router's namespace.
     pub(crate) fn put_behind_nat(&mut self) -> String {
-        let b = &self.names[1];
-        let router = format!("{}r", self.names[1]);
-        self.router = Some(router.clone());
-        let script = "ip netns add $1; ip -n $0 link set eth0 netns $1
+        let router = self.router.insert(Namespace::new("router").unwrap()).name().to_owned();
+        let script = "ip -n $0 link set eth0 netns $1
             ip link add eth0 netns $0 type veth peer name lan netns $1
             ip -n $1 addr add 10.99.0.3/24 dev eth0; ip -n $1 link set eth0 up
             ip -n $1 addr add 192.168.7.1/24 dev lan; ip -n $1 link set lan up
             ip -n $0 addr add 192.168.7.2/24 dev eth0; ip -n $0 link set eth0 up; ip -n $0 route add default via 192.168.7.1
             ip netns exec $1 sh -ec 'echo 1 >/proc/sys/net/ipv4/ip_forward
                 iptables -t nat -A POSTROUTING -o eth0 -j MASQUERADE --random-fully; iptables -A INPUT -j DROP'";
-        run(&["sh", "-ec", script, b, &router]);
+        run(&["sh", "-ec", script, self.ns(1).name(), &router]);
         router
     }
 
     pub(crate) fn start_etcd(&mut self) {
         let data = self.dir.path().join("etcd");
-        let data = data.to_str().unwrap();
-        let args = [
-            "etcd",
-            "--enable-v2=true",
-            "--data-dir",
-            data,
-            "--listen-client-urls",
-            STORE,
-            "--advertise-client-urls",
-            STORE,
-        ];
+        let urls = ["--listen-client-urls", STORE, "--advertise-client-urls", STORE];
+        let args = [["etcd", "--enable-v2=true", "--data-dir", data.to_str().unwrap()], urls].concat();
         self.etcd = Some(self.start(0, &args, &[], "etcd.log"));
         eventually("etcd serves", SOON, || {
             self.try_exec(0, &["curl", "-sf", &format!("{STORE}/health")]).ok().is_ok().then_some(())
@@ -145,7 +120,7 @@ impl Hosts {
     /// the returned process is the program itself.
     pub(crate) fn start(&self, host: usize, args: &[&str], env: &[(&str, &str)], log: &str) -> Process {
         let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.names[host]]).args(args).envs(env.iter().copied());
+        command.args(["netns", "exec", self.ns(host).name()]).args(args).envs(env.iter().copied());
         Process::spawn(&format!("{} on host {host}", args[0]), command, &self.dir.path().join(log)).unwrap()
     }
 
@@ -154,19 +129,19 @@ impl Hosts {
     }
 
     pub(crate) fn ip(&self, host: usize, args: &[&str]) -> String {
-        run(&[&["ip", "-n", &self.names[host]], args].concat())
+        run(&[&["ip", "-n", self.ns(host).name()], args].concat())
     }
 
-    pub(crate) fn bridge(&self, host: usize, args: &[&str]) -> String {
-        run(&[&["bridge", "-n", &self.names[host]], args].concat())
+    pub(crate) fn sh(&self, host: usize, script: &str) -> String {
+        self.exec(host, &["sh", "-ec", script])
     }
 
     pub(crate) fn exec(&self, host: usize, args: &[&str]) -> String {
-        run(&[&["ip", "netns", "exec", &self.names[host]], args].concat())
+        run(&[&["ip", "netns", "exec", self.ns(host).name()], args].concat())
     }
 
     pub(crate) fn try_exec(&self, host: usize, args: &[&str]) -> Output {
-        try_run(&[&["ip", "netns", "exec", &self.names[host]], args].concat())
+        try_run(&[&["ip", "netns", "exec", self.ns(host).name()], args].concat())
     }
 
     /// Runs etcdctl with the v2 API and returns its output.
@@ -201,7 +176,7 @@ impl Hosts {
 
     /// Gives the programs that are started on a host from now on their own version of a file in `/etc`.
     pub(crate) fn write_etc(&self, host: usize, file: &str, text: &str) {
-        let dir = PathBuf::from("/etc/netns").join(&self.names[host]);
+        let dir = PathBuf::from("/etc/netns").join(self.ns(host).name());
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::write(dir.join(file), text).unwrap();
     }
@@ -239,9 +214,7 @@ impl Hosts {
     /// Starts overlayd and waits until it is ready. Returns the process and the base address of its subnet.
     pub(crate) fn ready(&self, host: usize, args: &[&str]) -> (Process, String) {
         let daemon = self.overlayd(host, args, &[]);
-        eventually(&format!("readiness of host {host}"), SOON, || {
-            daemon.log().contains(": ready subnet=").then_some(())
-        });
+        wait_for_log(&daemon, ": ready subnet=");
         (daemon, self.subnet(host))
     }
 
@@ -293,6 +266,12 @@ impl Hosts {
         Ping { process: self.start(host, &args, &[], &log), count }
     }
 
+    pub(crate) fn wait_until_reachable(&self, host: usize, to: &str) {
+        eventually(&format!("host {host} to reach {to}"), SOON, || {
+            self.try_exec(host, &["ping", "-c", "1", "-W", "1", to]).ok().is_ok().then_some(())
+        });
+    }
+
     /// Sends one echo request, which must be answered.
     pub(crate) fn ping(&self, host: usize, to: &str) {
         self.exec(host, &["ping", "-c", "1", "-W", &SOON.as_secs().to_string(), to]);
@@ -327,22 +306,12 @@ pub(crate) fn lines(text: &str) -> Vec<String> {
 
 impl Drop for Hosts {
     fn drop(&mut self) {
-        self.etcd = None;
         if std::thread::panicking() {
-            for log in std::fs::read_dir(self.dir.path()).into_iter().flatten().flatten() {
-                let path = log.path();
-                if path.extension().is_some_and(|e| e == "log") && !path.ends_with("etcd.log") {
-                    eprintln!(
-                        "--- {}\n{}",
-                        path.display(),
-                        std::fs::read_to_string(&path).unwrap_or_default()
-                    );
-                }
-            }
+            let logs = format!("tail -vn +1 {}/overlayd*.log", self.dir.path().display());
+            eprintln!("{}", try_run(&["sh", "-c", &logs]).stdout);
         }
-        for name in self.names.iter().chain(&self.router) {
-            let _ = std::fs::remove_dir_all(PathBuf::from("/etc/netns").join(name));
-            let _ = Command::new("ip").args(["netns", "del", name]).status();
+        for host in &self.fabric.hosts {
+            let _ = std::fs::remove_dir_all(Path::new("/etc/netns").join(host.ns.name()));
         }
     }
 }

@@ -13,10 +13,6 @@ fn config(backend: &str) -> String {
     format!(r#"{{"Network":"172.17.0.0/16",{ipv6},"Backend":{{"Type":"{backend}"}}}}"#)
 }
 
-fn sh(hosts: &Hosts, host: usize, script: &str) -> String {
-    hosts.exec(host, &["sh", "-ec", script])
-}
-
 /// Returns whether a single ping gets a reply. The timeout is shorter than `SILENCE`, because most callers
 /// expect no reply. Callers that expect one must retry.
 fn reaches(hosts: &Hosts, from: usize, args: &str) -> bool {
@@ -38,21 +34,18 @@ const REMOTE: [(&str, &str); 2] = [("172.17.9.2", "10.99.0.2"), ("fd00:17:0:9::2
 impl Fixture {
     fn new(list: &'static str, flush: &'static str) -> Self {
         let hosts = Hosts::new(&config("wireguard"));
-        sh(
-            &hosts,
+        hosts.sh(
             0,
             "ip addr add fd99::2/64 dev eth0 nodad; ip addr add 172.17.9.2 dev lo; ip addr add fd00:17:0:9::2 dev lo",
         );
-        sh(
-            &hosts,
+        hosts.sh(
             1,
             "ip addr add fd99::3/64 dev eth0 nodad; ip route add default via fd99::2; sysctl -qw \
              net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.eth0.rp_filter=0",
         );
         // Simulate another program's policy route, which takes precedence over all of overlayd's routes.
         for (family, (_, host)) in ["-4", "-6"].into_iter().zip(REMOTE) {
-            sh(
-                &hosts,
+            hosts.sh(
                 1,
                 &format!(
                     "ip {family} route add default via {host} dev eth0 table 52; ip {family} rule add pref 52 lookup 52"
@@ -73,14 +66,14 @@ impl Fixture {
 
     /// Simulates a boot: flushes the rules, and runs the command of `overlayd-filter.service`.
     fn boot(&self) {
-        sh(&self.hosts, 1, self.flush);
+        self.hosts.sh(1, self.flush);
         let overlayd = programs::ours("overlayd").unwrap();
         self.hosts.exec(1, &[overlayd.to_str().unwrap(), "-firewall-only", &self.saved_subnet_flag()]);
     }
 
     /// Returns the number of chains that end in a drop rule.
     fn chains(&self) -> usize {
-        let listing = sh(&self.hosts, 1, self.list);
+        let listing = self.hosts.sh(1, self.list);
         let is_last = |line: &&str| {
             line.trim().starts_with("counter ")
                 || line.ends_with("IN -j DROP")
@@ -92,7 +85,7 @@ impl Fixture {
     /// Returns, for each family, whether a plaintext packet can leave and whether one can enter. The two
     /// directions are measured independently.
     fn leaks(&self) -> [[bool; 2]; 2] {
-        let echoes = |host| sh(&self.hosts, host, "nstat -asz IcmpInEchos Icmp6InEchos");
+        let echoes = |host| self.hosts.sh(host, "nstat -asz IcmpInEchos Icmp6InEchos");
         let arrives = |from: usize, args: &str| {
             let before = echoes(1 - from);
             reaches(&self.hosts, from, args) || echoes(1 - from) != before
@@ -117,7 +110,7 @@ impl Fixture {
         let mut daemon = self.start();
         self.assert_no_leaks();
 
-        sh(&self.hosts, 1, self.flush);
+        self.hosts.sh(1, self.flush);
         eventually("the filter is back", SOON, || (self.chains() == 4).then_some(()));
         daemon.signal(Signal::SIGKILL).unwrap();
         daemon.wait_exit(SOON).unwrap();
@@ -173,9 +166,8 @@ fn warns_when_neither_nft_nor_iptables_is_installed() {
 fn the_hosts_own_networks_pass_and_an_old_route_to_containers_does_not() {
     let fixture = Fixture::new("nft list ruleset", "nft flush ruleset");
     let hosts = &fixture.hosts;
-    sh(hosts, 0, "ip addr add 172.17.10.2 dev lo");
-    sh(
-        hosts,
+    hosts.sh(0, "ip addr add 172.17.10.2 dev lo");
+    hosts.sh(
         1,
         "ip rule del pref 52; ip route add 172.17.8.0/22 via 10.99.0.2; ip route add 172.17.9.0/24 via 10.99.0.2",
     );
@@ -205,8 +197,8 @@ fn a_policy_route_to_an_unleased_part_passes_and_drops_are_logged() {
     let hosts = &fixture.hosts;
     // `SubnetMin` keeps the host's own subnet away from the addresses used here.
     hosts.set("config", &config("wireguard").replacen('{', r#"{"SubnetMin":"172.17.100.0","#, 1));
-    sh(hosts, 0, "ip addr add 172.17.10.2 dev lo; ip addr add 172.17.20.2 dev lo");
-    sh(hosts, 1, "for to in 172.17.8.0/22 172.17.0.0/16; do ip route add $to via 10.99.0.2 table 52; done");
+    hosts.sh(0, "ip addr add 172.17.10.2 dev lo; ip addr add 172.17.20.2 dev lo");
+    hosts.sh(1, "for to in 172.17.8.0/22 172.17.0.0/16; do ip route add $to via 10.99.0.2 table 52; done");
     let daemon = fixture.start();
     assert!(!daemon.log().contains("has dropped"), "{}", daemon.log());
     eventually("the unleased part", SOON, || reaches(hosts, 1, "172.17.10.2").then_some(()));
@@ -221,24 +213,24 @@ fn a_policy_route_to_an_unleased_part_passes_and_drops_are_logged() {
     // In the leasable range, only the host's own packets may take such a route, and only until the subnet is
     // leased.
     assert!(!daemon.log().contains("hosts may lease"), "{}", daemon.log());
-    sh(hosts, 0, "ip addr add 172.17.250.2 dev lo");
-    sh(hosts, 1, "ip route add 172.17.250.0/24 via 10.99.0.2 table 52");
+    hosts.sh(0, "ip addr add 172.17.250.2 dev lo");
+    hosts.sh(1, "ip route add 172.17.250.0/24 via 10.99.0.2 table 52");
     let expected_warning =
         "the route to 172.17.250.0/24 through eth0 bypasses the tunnel, and hosts may lease";
     eventually("the exemption", SOON, || {
         (daemon.log().contains(expected_warning) && reaches(hosts, 1, "172.17.250.2")).then_some(())
     });
     // The tunnel's address is in the host's subnet, and is masqueraded as a container's is.
-    sh(hosts, 1, "iptables -t nat -I POSTROUTING -o eth0 -s 172.17.0.0/16 -j MASQUERADE");
-    let own = sh(hosts, 1, "ip -4 -oneline address show flannel-wg | sed 's|.*inet ||; s|/.*||'");
+    hosts.sh(1, "iptables -t nat -I POSTROUTING -o eth0 -s 172.17.0.0/16 -j MASQUERADE");
+    let own = hosts.sh(1, "ip -4 -oneline address show flannel-wg | sed 's|.*inet ||; s|/.*||'");
     let from_the_subnet = |to: &str| reaches(hosts, 1, &format!("-I {} {to}", own.trim()));
     eventually("the route outside the leasable range", SOON, || from_the_subnet("172.17.10.2").then_some(()));
-    let echoes = || sh(hosts, 0, "nstat -asz IcmpInEchos");
+    let echoes = || hosts.sh(0, "nstat -asz IcmpInEchos");
     let before = echoes();
     assert!(!from_the_subnet("172.17.250.2") && echoes() == before);
     hosts.set("subnets/172.17.250.0-24", r#"{"PublicIP":"10.99.0.7","BackendType":"host-gw"}"#);
     eventually("the end of the exemption", SOON, || {
-        sh(hosts, 1, fixture.list).contains("daddr 172.17.250.0/24 counter").then_some(())
+        hosts.sh(1, fixture.list).contains("daddr 172.17.250.0/24 counter").then_some(())
     });
     assert!(!reaches(hosts, 1, "172.17.250.2"));
 }

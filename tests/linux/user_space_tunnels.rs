@@ -22,38 +22,18 @@ const GO: &str = "-wireguard-implementation=wireguard-go";
 const ENCRYPTED: &str = r#"{"Network":"172.17.0.0/16","Backend":{"Type":"wireguard"}}"#;
 const TRANSFER_BYTES: u32 = 2 << 20;
 
-fn namespace(hosts: &Hosts, host: usize) -> String {
-    hosts.exec(host, &["ip", "netns", "identify"]).trim().to_owned()
-}
-
-fn wait_until_reachable(hosts: &Hosts, from: usize, to: &str) {
-    eventually(&format!("host {from} reaches {to}"), SOON, || {
-        hosts.try_exec(from, &["ping", "-c", "1", "-W", "1", to]).ok().is_ok().then_some(())
-    });
-}
-
 /// Opens a TCP connection from the first host to this address of the second, and returns both ends.
 fn connect(hosts: &Hosts, to: &str) -> [TcpStream; 2] {
-    wait_until_reachable(hosts, 0, to);
-    let [client, server] =
-        [0, 1].map(|host| File::open(format!("/run/netns/{}", namespace(hosts, host))).unwrap());
-    let to = to.to_owned();
-    let ends = thread::spawn(move || {
-        setns(server, CloneFlags::CLONE_NEWNET).unwrap();
-        let listener = TcpListener::bind((to, 0)).unwrap();
-        setns(client, CloneFlags::CLONE_NEWNET).unwrap();
-        [
-            TcpStream::connect_timeout(&listener.local_addr().unwrap(), SOON).unwrap(),
-            listener.accept().unwrap().0,
-        ]
-    });
-    ends.join().unwrap()
+    hosts.wait_until_reachable(0, to);
+    let listener = hosts.ns(1).enter(|| TcpListener::bind((to, 0))).unwrap().unwrap();
+    let client = hosts.ns(0).enter(|| TcpStream::connect_timeout(&listener.local_addr()?, SOON));
+    [client.unwrap().unwrap(), listener.accept().unwrap().0]
 }
 
 /// Runs `change`, and checks that the first host never has an `unreachable` route to the address. Its ICMP errors would
 /// abort the connection attempts of containers.
 fn without_rejections<T>(hosts: &Hosts, to: &str, change: impl FnOnce() -> T) -> T {
-    let namespace = File::open(format!("/run/netns/{}", namespace(hosts, 0))).unwrap();
+    let namespace = File::open(hosts.ns(0).path()).unwrap();
     thread::scope(|scope| {
         let (_running, end) = mpsc::channel::<()>();
         scope.spawn(move || {
@@ -85,7 +65,7 @@ fn transfer_both_ways([a, b]: &[TcpStream; 2]) {
 fn process(hosts: &Hosts, name: &str) -> Option<Pid> {
     let has_name =
         |pid: &&str| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|it| it.trim() == name);
-    let pids = run(&["ip", "netns", "pids", &namespace(hosts, 0)]);
+    let pids = run(&["ip", "netns", "pids", hosts.ns(0).name()]);
     pids.lines().find(has_name).map(|pid| Pid::from_raw(pid.parse().unwrap()))
 }
 
@@ -123,7 +103,7 @@ fn a_connection_survives_the_switch_from_wireguard_go_and_an_upgrade() {
     hosts.put_behind_nat();
     let (_second, b) = hosts.ready(1, &[GO]);
     let (first, a) = hosts.ready(0, &[GO]);
-    wait_until_reachable(&hosts, 1, &a);
+    hosts.wait_until_reachable(1, &a);
     let connection = connect(&hosts, &b);
 
     // The new device must keep that endpoint, even if its first handshake fails.
@@ -174,7 +154,7 @@ fn overlayd_restarts_a_process_that_hangs_or_has_lost_its_socket() {
     let hung = process(&hosts, "weft-wireguard").unwrap();
     kill(hung, Signal::SIGSTOP).unwrap();
     eventually("the end of the hung process", SOON, || kill(hung, None).err());
-    wait_until_reachable(&hosts, 1, &a);
+    hosts.wait_until_reachable(1, &a);
     transfer_both_ways(&connection);
     assert!(first.log().contains("has exited, and will be restarted: signal: 9"), "{}", first.log());
 

@@ -117,14 +117,18 @@ impl Fabric {
         Self::with_mtu(addresses, 1500)
     }
 
-    /// Builds the underlay with an MTU of `mtu` bytes on every device.
+    /// Builds the underlay with an MTU of `mtu` bytes on every device. The router has the first address of
+    /// the hosts' /24 network.
     ///
     /// # Errors
     /// See [`Self::new`].
     pub fn with_mtu(addresses: &[Ipv4Addr], mtu: u32) -> Result<Self> {
+        let [a, b, c, _] = addresses.first().unwrap_or(&ROUTER).octets();
+        let router = Ipv4Addr::new(a, b, c, 1);
+
         let outside = Namespace::new("fabric")?;
         outside.ip(&format!("link add br0 mtu {mtu} type bridge forward_delay 0"))?;
-        outside.ip(&format!("address add {ROUTER}/24 dev br0"))?;
+        outside.ip(&format!("address add {router}/24 dev br0"))?;
         outside.ip("link set br0 up")?;
         let mut hosts = Vec::new();
         for &address in addresses {
@@ -138,7 +142,7 @@ impl Fabric {
             outside.ip(&format!("link set {port} master br0 up"))?;
             ns.ip(&format!("address add {address}/24 dev eth0"))?;
             ns.ip("link set eth0 up")?;
-            ns.ip(&format!("route add default via {ROUTER}"))?;
+            ns.ip(&format!("route add default via {router}"))?;
             hosts.push(Host { ns, address, port });
         }
         Ok(Self { hosts, outside })
