@@ -502,6 +502,7 @@ fn daemon_that_cannot_start_leaves_the_port_to_the_fallback_dns_server() -> Resu
         fallback
             .args(["-dns", "-dns-only"])
             .env("FLANNELD_IP_MASQ", "perhaps")
+            .env("FLANNELD_ISOLATION_TABLE_OWNER", "perhaps")
             .env("FLANNELD_DISCOVERY", "traefik.http.");
         fallback.arg("-subnet-file").arg(overlay.file(&format!("{}/subnet.env", HOSTS[A])));
         fallback.arg("-containers-file").arg(overlay.file(&format!("list-{A}.env")));

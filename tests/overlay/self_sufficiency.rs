@@ -5,9 +5,11 @@ use std::fs;
 use std::io::{ErrorKind, Read as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
+use std::process::Command;
 use std::thread;
 
 use anyhow::{Context as _, Result, ensure};
+use nix::sys::signal::Signal;
 use overlay_api::containers::file::Writer;
 use overlay_api::containers::{BootId, List, ListVersion, Runtime};
 use overlay_api::dns::client::DnsClient;
@@ -123,6 +125,22 @@ impl<'f> Host<'f> {
 
         self.version = ListVersion { boot: BootId(self.version.boot.0 + 1), generation: 0 };
         self.run(&[])
+    }
+
+    fn fallback(&self) -> Result<Command> {
+        let mut command = self.node.host.ns.command(programs::ours("overlayd")?)?;
+        command.args(&self.flags).arg("-dns-only").arg("-subnet-file").arg(&self.subnet_env);
+        Ok(command)
+    }
+
+    fn owned_isolation_tables(&self) -> Result<usize> {
+        let mut count = 0;
+        for family in ["inet", "bridge"] {
+            let table =
+                self.node.host.ns.run("nft", &format!("list table {family} overlayd-separation-1"))?;
+            count += usize::from(table.ok()?.contains("flags owner"));
+        }
+        Ok(count)
     }
 
     fn wait_until_saved(&self, file: &str, text: &str) -> Result<()> {
@@ -318,15 +336,58 @@ fn fallback_server_isolates_the_containers_that_start_while_overlayd_is_stopped(
     let [a, mut b] = start_projects(&overlay, true, &[])?;
 
     b.node.stop_unit()?;
-    let mut command = b.node.host.ns.command(programs::ours("overlayd")?)?;
-    command.args(&b.flags).arg("-dns-only").arg("-subnet-file").arg(&b.subnet_env);
-    let _fallback = Process::spawn("fallback", command, &overlay.file("fallback.log"))?;
+    let _fallback = Process::spawn("fallback", b.fallback()?, &overlay.file("fallback.log"))?;
 
     for order in [["shop", "blog"], ["blog", "shop"]] {
         b.run(&order)?;
         a.wait_until_connected(&b)?;
     }
     Ok(())
+}
+
+#[test]
+fn fallback_server_protects_isolation_from_a_flush_until_a_daemon_starts() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, &config("vxlan"))?;
+    let [mut a, mut b] = start_projects(&overlay, true, &[])?;
+    let host = &fabric.hosts[B].ns;
+    let log = overlay.file("fallback.log");
+    let wait_for_owned = |host: &Host, expected| {
+        wait_for(&format!("{expected} tables with an owner"), TIMEOUT, || {
+            ensure!(host.owned_isolation_tables()? == expected);
+            Ok(())
+        })
+    };
+
+    // Tables have no owner before Linux 6.9.
+    let owned = b.owned_isolation_tables()?;
+    b.node.stop_unit()?;
+
+    let mut command = b.fallback()?;
+    command.env("FLANNELD_ISOLATION_TABLE_OWNER", "false");
+    host.nft("flush ruleset")?;
+    let mut fallback = Process::spawn("fallback", command, &log)?;
+    wait_for_owned(&b, 0)?;
+    fallback.terminate(TIMEOUT)?;
+
+    let fallback = Process::spawn("fallback", b.fallback()?, &log)?;
+    wait_for_owned(&b, owned)?;
+    if owned > 0 {
+        // A frozen process cannot repair the tables.
+        fallback.signal(Signal::SIGSTOP)?;
+        host.nft("flush ruleset")?;
+        let [shop, blog] = [0, 1].map(|index| &b.containers[index].1);
+        ensure!(connect(shop, blog.address)?.is_err(), "the flush has ended the isolation");
+        connect(&a.containers[1].1, blog.address)??;
+        fallback.signal(Signal::SIGCONT)?;
+    }
+
+    // Only the daemon can admit the clients of a new project, because it learns of them from the store.
+    b.node.spawn()?;
+    a.run(&["wiki"])?;
+    b.run(&["wiki"])?;
+    wait_for("the daemon's rules", TIMEOUT, || Ok(connect(&a.containers[0].1, b.address(2))??))?;
+    wait_for_owned(&b, owned)
 }
 
 #[test]

@@ -51,23 +51,26 @@ pub fn run_fallback_dns(config: &Config) -> LocalBoxFuture<'_, Result<(), Daemon
 }
 
 /// Maintains the load balancer and network isolation. The daemon's unit stops this process first, but an
-/// operator may also start the daemon by hand. The two must then not overwrite each other's rules.
+/// operator may also start the daemon by hand. The two must then not overwrite each other's rules, so this
+/// process then gives up its tables.
 async fn maintain_rules_until_daemon_starts(config: &Config, catalog: &Catalog) {
     let Some(network) = read_config(&config.persistent_file("config.json")) else { return };
     let vni = network.backend.vni();
 
-    // During a restart of the daemon, this process ends before it has rewritten any table.
-    sleep(POLL_INTERVAL).await;
     if is_claimed(vni) {
         return;
     }
 
+    // Isolation comes first, because a flush removes its tables until this process owns them.
     let mut tasks = JoinSet::new();
     start_isolation(config, catalog, &network, &mut tasks).await;
 
+    // During a restart of the daemon, this process ends before it has rewritten the load balancer.
+    sleep(POLL_INTERVAL).await;
+
     // The rules in dockerd's chains do not depend on the replicas.
     let settings = balancer::Settings { docker_rules: false, ..config.into() };
-    let _services = if balancer::exists(vni) {
+    let _services = if !is_claimed(vni) && balancer::exists(vni) {
         Some(Services::start(settings, Some(catalog), Some(network), &mut tasks))
     } else {
         None
@@ -87,10 +90,7 @@ async fn start_isolation(
 ) {
     let Some(snapshot) = load_snapshot(config) else { return };
 
-    // A daemon that is started by hand could not replace tables that this process owns.
-    let mut config = config.clone();
-    config.owns_isolation_tables = false;
-    let isolation = Isolation::start(&config, Some(catalog), None, tasks);
+    let isolation = Isolation::start(config, Some(catalog), None, tasks);
 
     let leases: Vec<Lease> =
         snapshot.peers().flat_map(|lease| [lease.ipv6_lease(), Some(lease)]).flatten().collect();

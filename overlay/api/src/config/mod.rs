@@ -60,6 +60,7 @@ const PARTIAL_MODES: [(&str, &[&str]); 2] = [
             "containers-file",
             "discovery",
             "discovery-socket",
+            "isolation-table-owner",
             "log-level",
             "log-format",
         ],
@@ -213,14 +214,20 @@ pub fn parse(args: &[String], env: &dyn Fn(&str) -> Option<String>) -> Result<Co
         .chain(UNSUPPORTED.iter().map(|(name, kind, _)| flag(name, *kind, "", "")))
         .collect();
     // The systemd units of the partial modes share the daemon's environment variables. An error in a variable
-    // that they do not use must not leave the host without firewall rules or DNS.
+    // must not leave the host without firewall rules or DNS.
     let mode_flags =
         flags::parse_with_aliases(&known, ALIASES, ENV_PREFIX, args, &|_| None).map_or(&[][..], |given| {
             PARTIAL_MODES.iter().find(|(mode, _)| given.bool(mode)).map_or(&[], |(_, mode_flags)| mode_flags)
         });
     let needed_flags = known.iter().filter(|flag| mode_flags.contains(&flag.name));
     let used: Vec<String> = needed_flags.flat_map(|flag| flag.variables(ENV_PREFIX, ALIASES)).collect();
-    let is_used = |variable: &str| mode_flags.is_empty() || used.iter().any(|name| name == variable);
+    let is_valid = |variable: &str| {
+        let alone = |name: &str| if name == variable { env(name) } else { None };
+        flags::parse_with_aliases(&known, ALIASES, ENV_PREFIX, args, &alone).is_ok()
+    };
+    let is_used = |variable: &str| {
+        mode_flags.is_empty() || used.iter().any(|name| name == variable) && is_valid(variable)
+    };
     let env = &|variable: &str| env(variable).filter(|_| is_used(variable));
     let parsed = match flags::parse_with_aliases(&known, ALIASES, ENV_PREFIX, args, env) {
         Err(FlagError::Help) => return Ok(Command::Help),
