@@ -13,4 +13,5 @@ mod kernel_modules;
 mod mixed_hosts;
 mod package;
 mod release;
+mod restarts;
 mod store_timers;

@@ -1,0 +1,76 @@
+//! Tests who answers DNS queries when systemd restarts or stops overlayd.
+
+use std::fs;
+use std::net::UdpSocket;
+
+use anyhow::{Context as _, Result};
+use weft_tests::fabric::{Fabric, HOSTS};
+use weft_tests::machine::Root;
+use weft_tests::programs;
+use weft_tests::wait::{TIMEOUT, wait_for};
+
+/// Starts a network with one subnet. With such a long `RestartSec`, no check depends on the machine's speed.
+const START: &str = r#"
+    useradd --system weft-overlay; ln -s cli /usr/bin/weft-cli
+    systemd-run store --data-dir /data
+    until cli kv put /coreos.com/network/config \
+        '{"Network": "172.17.0.0/16", "SubnetMin": "172.17.5.0", "SubnetMax": "172.17.5.0"}'; do sleep 1; done
+
+    mkdir -p /etc/weft
+    printf 'FLANNELD_%s\n' ETCD_ENDPOINTS=http://127.0.0.1:2379 ETCD_CAFILE= ETCD_CERTFILE= ETCD_KEYFILE= \
+        DNS=true DNS_UPSTREAM=127.0.0.1 >/etc/weft/overlayd.env
+    sed -i 's/^RestartSec=.*/RestartSec=1h/' /etc/systemd/system/overlayd.service
+    systemctl daemon-reload
+    systemctl start overlayd || { journalctl -u overlayd; false; }
+"#;
+const KILL: &str = "pid=$(systemctl show --value -p MainPID overlayd); [ $pid != 0 ]; kill -KILL $pid
+    while [ -e /proc/$pid ]; do sleep 0.01; done";
+/// A query for the IPv4 address of `db.weft.internal`.
+const QUERY: &[u8] = b"\0\x01\x01\0\0\x01\0\0\0\0\0\0\x02db\x04weft\x08internal\0\0\x01\0\x01";
+
+#[test]
+fn killed_overlayd_restarts_at_once_unless_it_keeps_crashing_or_is_being_stopped() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let host = &fabric.hosts[0];
+    let disk = Root::new()?;
+    for program in ["store", "overlayd", "cli"] {
+        fs::copy(programs::ours(program)?, disk.file("/usr/bin").join(program))?;
+    }
+    for unit in ["overlayd.service", "overlayd-names.service"] {
+        let packaged = format!("{}/../../packaging/{unit}", env!("CARGO_MANIFEST_DIR"));
+        fs::copy(packaged, disk.file("/etc/systemd/system").join(unit))?;
+    }
+
+    let machine = disk.boot(&host.ns)?;
+    let run = |script: &str| machine.run(script)?.ok().map(drop);
+    let wait_for_state = |state: &str| {
+        wait_for(state, TIMEOUT, || run(&format!("systemctl show overlayd | grep -x SubState={state}")))
+    };
+    run(START)?;
+    host.add_docker0("172.17.5.1/24", 1450)?;
+
+    let client = host.ns.enter(|| UdpSocket::bind("172.17.5.1:0"))??;
+    client.connect("172.17.5.1:53")?;
+    client.set_read_timeout(Some(TIMEOUT))?;
+    let resolve = || client.send(QUERY).and_then(|_| client.recv(&mut [0; 512])).context("no DNS response");
+    wait_for("the DNS server", TIMEOUT, resolve)?;
+
+    for event in ["systemctl restart overlayd", KILL] {
+        run(event)?;
+        resolve().context(event)?;
+        wait_for_state("running")?;
+    }
+    run("! journalctl -u overlayd-names | grep Started").context("the fallback has delayed a restart")?;
+
+    // A time in the future stays recent, however long the steps above have taken.
+    run(&format!("touch -c -d tomorrow /run/overlayd.service.killed; {KILL}"))?;
+    wait_for_state("auto-restart")?;
+
+    // The stop is still pending when overlayd is killed.
+    run(r"printf '[Service]\nKillSignal=SIGCONT\n' >>/etc/systemd/system/overlayd.service
+        systemctl daemon-reload; systemctl restart overlayd; rm /run/overlayd.service.killed
+        systemctl --no-block stop overlayd")?;
+    run(KILL)?;
+    wait_for("the fallback server", TIMEOUT, resolve)?;
+    wait_for_state("failed")
+}
