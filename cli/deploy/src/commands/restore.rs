@@ -33,15 +33,13 @@ pub(super) async fn restore(session: &mut Session<'_>, failed: Failed<'_>, timin
     }
 
     // The commands that copy a service's data stop it, and starting it again would outdate the copy.
-    for name in
-        failed.accepted.difference(failed.touched).filter(|name| plan.release.services.contains_key(*name))
-    {
-        if world.replicas(name).any(|(_, container)| container.is_running()) {
+    let has_steps = |name: &String| plan.stages.iter().flatten().any(|step| step.service == *name);
+    for (name, service) in plan.release.services.iter().filter(|(name, _)| !has_steps(name)) {
+        if service.is_job || service.total_replicas() == 0 || world.is_running(name) {
             continue;
         }
 
-        let mut hosts = plan.release.services[name].replicas.keys();
-        if let Some(host) = hosts.find(|host| world.skipped.contains(*host)) {
+        if let Some(host) = service.replicas.keys().find(|host| world.skipped.contains(*host)) {
             session.screen.print(&format!("It is not known whether {name} runs on {host}."));
         } else {
             session.screen.print(&format!("{name} is stopped, as it was before this command."));

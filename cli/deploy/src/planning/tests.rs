@@ -312,6 +312,21 @@ fn restore_leaves_a_database_only_if_undoing_it_could_harm_its_data() {
 }
 
 #[test]
+fn restore_names_a_service_that_a_move_has_stopped_but_not_reached() {
+    let mut services = database("data", json!("web1"));
+    services["backup"] = services["db"].clone();
+    let mut model = Model::new();
+    model.deploy(services, &Options::default());
+    model.world.hosts.get_mut("web1").unwrap().survey.containers.clear();
+    model.copy_database("web2");
+    let release = &model.start(database("data", json!("web2")), &accepting("db"));
+
+    let touched = &["db".to_owned()].into();
+    let restore = restore::plan(Failed { release, touched, accepted: touched }, &model.world);
+    assert_eq!(restore.left["backup"], "its current data is now on web2");
+}
+
+#[test]
 fn restore_does_not_put_the_old_image_on_the_data_of_a_renamed_service() {
     let mut model = with_database();
     model.world.hosts.get_mut("web1").unwrap().survey.images.insert("app".to_owned(), image("b", 2));

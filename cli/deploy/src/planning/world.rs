@@ -99,6 +99,10 @@ impl World {
         }
     }
 
+    pub(crate) fn is_running(&self, service: &str) -> bool {
+        self.replicas(service).any(|(_, container)| container.is_running())
+    }
+
     pub(crate) fn is_single(&self, service: &str) -> bool {
         self.single.contains_key(&service.to_ascii_lowercase())
     }
