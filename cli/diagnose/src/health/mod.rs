@@ -41,7 +41,7 @@ use cli_common::{
     backup::rotation::BackupRecord,
     connect::{self, StoreArgs, own_cluster},
     exit::Exit,
-    hosts::NETWORK_PREFIX,
+    hosts::{self, Host, NETWORK_PREFIX},
     output::{OutputFormat, wrong_usage},
     runtime::with_runtime,
 };
@@ -50,7 +50,7 @@ use overlay_api::{
     config::EtcdApi,
     keys::{Keys, search},
 };
-use store_client::{Client, Printable, pem};
+use store_client::{Client, Printable, pem, v3};
 use time::OffsetDateTime;
 
 use self::{
@@ -115,10 +115,12 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
     if args.kube.is_given() {
         return kube::run(args, out).await;
     }
+
     let store = match connect::store(&args.store) {
         Ok(store) => store,
         Err(error) => return Ok(wrong_usage(error)),
     };
+
     let timeout = connect::total_timeout(&args.store);
     let listed = match tokio::time::timeout(timeout, connect::failover::list_members(&store)).await {
         Ok(listed) => listed.map_err(|error| error.to_string()),
@@ -132,83 +134,110 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
             return report::print_no_members(&why, certificates, args.store.output, out);
         }
     };
-    let client = store.v2();
+
     let grace = connect::response_timeout(&args.store);
-    let mut checks = join_all(members.into_iter().map(|member| member::check(client, member, grace))).await;
-    // Without a quorum, a quorum read would never complete.
-    let (keys, prefix, mut overlay) = if report::is_any_healthy(&checks) {
-        // A store may be used without an overlay, but a managed cluster or a custom `--prefix` implies one.
-        let is_expected =
-            args.strict && (is_managed() || args.prefix.trim_end_matches('/') != NETWORK_PREFIX);
-        read_overlay(&store, args.prefix.trim_end_matches('/'), is_expected, timeout).await
+    let mut checks = join_all(members.into_iter().map(|it| member::check(store.v2(), it, grace))).await;
+    let (roster, collected) = collect(args, &store, report::is_any_healthy(&checks)).await;
+    let mut extras = evaluate(&args.store, &checks, &roster, collected);
+
+    if args.store.output == OutputFormat::Json {
+        report::print_json(out, &checks, &extras)?;
     } else {
-        (Keys::V2(client.clone()), args.prefix.clone(), None)
-    };
-    let (mut uses, ca_file) = own_certificates(&args.store);
+        print_text(out, &mut checks, &mut extras, &roster, args.as_etcdctl)?;
+    }
+
+    let member_problems = report::member_problems(&checks);
+    Ok(args.exit(report::is_healthy(&checks), extras.problems().chain([&member_problems])))
+}
+
+/// The state of the cluster, as read through the store.
+#[derive(Default)]
+struct Collected {
+    /// The sections that do not depend on the hosts' reports.
+    sections: ExtraSections,
+    reports: Option<query::HostReports>,
+}
+
+/// Reads the roster and the state of the cluster, and asks the hosts for their reports.
+async fn collect(args: &HealthArgs, store: &v3::Client, has_quorum: bool) -> (Vec<Host>, Collected) {
+    let mut roster = Vec::new();
+    let mut collected = Collected::default();
+    let sections = &mut collected.sections;
+
+    let timeout = connect::total_timeout(&args.store);
+    let prefix = args.prefix.trim_end_matches('/');
+    // A store may be used without an overlay, but a managed cluster or a custom `--prefix` implies one.
+    let is_expected = args.strict && (is_managed() || prefix != NETWORK_PREFIX);
+
+    // Without a quorum, a quorum read would never complete.
+    if has_quorum
+        && let (keys, prefix, Some(overlay)) = read_overlay(store, prefix, is_expected, timeout).await
+    {
+        let leases = &overlay.in_use;
+        if overlay.network.is_some() || !leases.is_empty() {
+            roster = hosts::read_cluster_hosts(store, &prefix).await;
+        }
+        if !leases.is_empty() {
+            sections.containers = containers::check(store, &keys, &prefix, leases, &roster, timeout).await;
+            match query::request_reports(&keys, &prefix, leases, connect::report_timeout(&args.store)).await {
+                Ok(reports) => collected.reports = Some(reports),
+                Err(error) => sections.nodes = Some(nodes::query_failed(&prefix, &error)),
+            }
+        }
+        sections.overlay = Some(overlay);
+    }
+
+    sections.backups = read_backups(store, &roster).await;
+    (roster, collected)
+}
+
+/// Adds the sections that follow from the members' responses and the hosts' reports.
+fn evaluate(
+    args: &StoreArgs,
+    checks: &[MemberCheck],
+    roster: &[Host],
+    collected: Collected,
+) -> ExtraSections {
+    let Collected { mut sections, reports } = collected;
+    let (mut uses, ca_file) = own_certificates(args);
     uses.extend(checks.iter().flat_map(MemberCheck::certificates));
-    let disk =
-        |check: &MemberCheck| Some(DiskLatency { of: check.name(), save_time_ms: check.save_time_ms? });
     let clock = |check: &MemberCheck| Some(ClockOffset { of: check.name(), ahead_s: check.ahead_s? });
     let mut clock_offsets: Vec<ClockOffset> = checks.iter().filter_map(clock).collect();
-    let mut nodes = None;
-    let mut containers = None;
-    let has_network = overlay.as_ref().is_some_and(|it| it.network.is_some() || !it.in_use.is_empty());
-    let listed =
-        if has_network { cli_common::hosts::read_cluster_hosts(&store, &prefix).await } else { Vec::new() };
-    let mut reported = BTreeSet::new();
-    if let Some(overlay) = overlay.as_mut().filter(|overlay| !overlay.in_use.is_empty()) {
-        containers = containers::check(&store, &keys, &prefix, &overlay.in_use, &listed, timeout).await;
-        let host_section = match query::request_reports(
-            &keys,
-            &prefix,
-            &overlay.in_use,
-            connect::report_timeout(&args.store),
-        )
-        .await
-        {
-            Ok(reports) => {
-                reported.extend(reports.fresh.values().map(|(report, _)| report.hostname.clone()));
-                let hosts = nodes::Hosts::new(&overlay.in_use, reports, &listed, &HostNames::new());
-                uses.extend(hosts.certificates());
-                clock_offsets.extend(hosts.clocks());
-                hosts.evaluate(&overlay.needs)
-            }
-            Err(error) => nodes::query_failed(&prefix, &error),
-        };
-        overlay.encrypted = host_section.encryption.as_ref().is_some_and(EncryptedPaths::are_all_encrypted);
-        nodes = Some(host_section);
+
+    if let Some(overlay) = &mut sections.overlay {
+        let mut reported = BTreeSet::new();
+        if let Some(reports) = reports {
+            reported.extend(reports.fresh.values().map(|(report, _)| report.hostname.clone()));
+            let hosts = nodes::Hosts::new(&overlay.in_use, reports, roster, &HostNames::new());
+            uses.extend(hosts.certificates());
+            clock_offsets.extend(hosts.clocks());
+            sections.nodes = Some(hosts.evaluate(&overlay.needs));
+        }
+        if let Some(hosts) = &sections.nodes {
+            overlay.encrypted = hosts.encryption.as_ref().is_some_and(EncryptedPaths::are_all_encrypted);
+        }
+        overlay.add_hosts_without_lease(roster, &reported);
     }
-    if let Some(overlay) = &mut overlay {
-        overlay.add_hosts_without_lease(&listed, &reported);
-    }
+
     let members = checks.iter().map(|check| &check.member);
     let urls: Vec<String> =
         members.flat_map(|member| member.peer_urls.iter().chain(&member.client_urls)).cloned().collect();
-    let mut extras = ExtraSections {
-        overlay,
-        nodes,
-        containers,
+    let disk =
+        |check: &MemberCheck| Some(DiskLatency { of: check.name(), save_time_ms: check.save_time_ms? });
+    ExtraSections {
         certificates: certificates::evaluate(&uses, &ca_file, &urls, is_managed(), OffsetDateTime::now_utc()),
-        client_auth: client_auth::evaluate(&checks),
+        client_auth: client_auth::evaluate(checks),
         clocks: clocks::evaluate(clock_offsets),
         disks: disks::evaluate(checks.iter().filter_map(disk).collect()),
-        backups: read_backups(&store, &listed).await,
-    };
-    match args.store.output {
-        OutputFormat::Json => report::print_json(out, &checks, &extras)?,
-        OutputFormat::Simple | OutputFormat::Extended => {
-            print_text(out, &mut checks, &mut extras, &listed, args.as_etcdctl)?;
-        }
+        ..sections
     }
-    let member_problems = report::member_problems(&checks);
-    Ok(args.exit(report::is_healthy(&checks), extras.problems().chain([&member_problems])))
 }
 
 fn print_text(
     out: &mut dyn Write,
     checks: &mut [MemberCheck],
     extras: &mut ExtraSections,
-    roster: &[cli_common::hosts::Host],
+    roster: &[Host],
     as_etcdctl: bool,
 ) -> io::Result<()> {
     if as_etcdctl {
@@ -231,10 +260,7 @@ fn print_text(
 
 /// Reads and checks the records of the daily backups. Backups are required only in a cluster that
 /// `cli cluster` manages, which is the case if `roster` (the host list in the store) is not empty.
-async fn read_backups(
-    store: &store_client::v3::Client,
-    roster: &[cli_common::hosts::Host],
-) -> Option<backups::Backups> {
+async fn read_backups(store: &v3::Client, roster: &[Host]) -> Option<backups::Backups> {
     let now = OffsetDateTime::now_utc();
     let mut newest = BackupRecord::read(store).await.ok()?;
     let per_host = BackupRecord::read_per_host(store).await;
@@ -256,7 +282,7 @@ async fn read_backups(
 /// Locates the network's keys and checks them. Returns the key client, the actual prefix and the report. The
 /// report is `None` if there is no overlay network and `is_expected` is false.
 async fn read_overlay(
-    store: &store_client::v3::Client,
+    store: &v3::Client,
     prefix: &str,
     is_expected: bool,
     timeout: Duration,
@@ -290,7 +316,7 @@ impl HealthArgs {
 
 /// Returns whether this machine belongs to a cluster that was installed with `cli cluster`.
 fn is_managed() -> bool {
-    Path::new(cli_common::hosts::FILE).exists() || own_cluster::uses_inventory_file()
+    Path::new(hosts::FILE).exists() || own_cluster::uses_inventory_file()
 }
 
 /// How long an endpoint may take to present its certificate, after it has failed to list the members.
