@@ -2,6 +2,7 @@
 
 use hyper::{HeaderMap, Method};
 use serde::de::DeserializeOwned;
+use weft_common::failure::NO_V2_API;
 
 use super::{
     ClientError, PutOptions, Response,
@@ -13,11 +14,6 @@ use super::{
 
 /// The maximum number of characters that an error quotes from an unrecognized body.
 const MAX_EXCERPT_CHARS: usize = 200;
-
-/// The message for a 404 that is not an API error. A missing key has its own error code, so the API itself is
-/// missing.
-const NO_V2: &str =
-    "the server has no v2 API (etcd 3.6 has none, 3.4 and 3.5 have it with --enable-v2); use the v3 API";
 
 /// A request that is not yet addressed to an endpoint.
 pub(super) struct HttpCall {
@@ -157,7 +153,8 @@ pub(super) fn http_error(endpoint: &Endpoint, response: &HttpResponse) -> Client
     // The members API uses a different JSON format for its errors.
     let is_unknown_path =
         response.status == 404 && serde_json::from_slice::<types::PlainError>(&response.body).is_err();
-    let body = if is_unknown_path { NO_V2.to_owned() } else { body_excerpt(response) };
+    // A missing key has its own error code, so the API itself is missing.
+    let body = if is_unknown_path { NO_V2_API.to_owned() } else { body_excerpt(response) };
     ClientError::Http { endpoint: endpoint.url.clone(), status: response.status, body }
 }
 

@@ -18,6 +18,7 @@ use tokio::{
     task::JoinHandle,
     time::{Instant, timeout, timeout_at},
 };
+use weft_common::failure::NO_RESPONSE;
 
 use super::{
     dial::{DialError, Dialer, HttpVersion, StoreStream, describe_error},
@@ -63,7 +64,7 @@ pub(super) struct NoResponse {
 
 impl NoResponse {
     pub(super) fn timed_out() -> Self {
-        Self { sent: true, why: "timed out waiting for the answer".to_owned() }
+        Self { sent: true, why: NO_RESPONSE.to_owned() }
     }
 }
 

@@ -24,6 +24,7 @@ use tokio::{
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use weft_common::error::innermost;
+use weft_common::failure::TLS;
 use weft_common::url::{HostPort, without_zone};
 
 use super::{
@@ -67,7 +68,7 @@ pub(super) enum DialError {
     Connect(String, Arc<io::Error>),
     #[error("proxy {url}: {why}")]
     Proxy { url: String, why: String },
-    #[error("TLS: handshake timeout")]
+    #[error("{TLS}handshake timeout")]
     TlsTimeout,
     /// The socket was connected, but could not be set up for TLS or HTTP.
     #[error("{0}")]

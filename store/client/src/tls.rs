@@ -4,6 +4,7 @@
 use std::{path::PathBuf, sync::Arc};
 
 use rustls::{AlertDescription, CertificateError, ClientConfig, OtherError, client::Resumption};
+use weft_common::failure::{NO_CERTIFICATE, TLS, WRONG_CA};
 use weft_common::url::without_zone;
 
 use super::{
@@ -155,44 +156,51 @@ pub(super) fn explain(error: &(dyn std::error::Error + 'static), endpoint: &Endp
 
 fn explain_tls(error: &rustls::Error, endpoint: &Endpoint) -> String {
     let host = without_zone(&endpoint.host);
-    match error {
+    let why = match error {
         rustls::Error::InvalidCertificate(reason) => explain_certificate(reason, host),
         rustls::Error::AlertReceived(alert) => explain_alert(*alert),
         rustls::Error::InvalidMessage(_) => {
-            "TLS: the server does not speak TLS on this port (is it an http:// endpoint?)".to_owned()
+            "the server does not speak TLS on this port (is it an http:// endpoint?)".to_owned()
         }
-        other => format!("TLS: {other}"),
-    }
+        other => other.to_string(),
+    };
+    format!("{TLS}{why}")
 }
 
 fn explain_certificate(reason: &CertificateError, host: &str) -> String {
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the enum is non-exhaustive, and other variants need no explanation")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the enum is non-exhaustive, and other variants need no explanation"
+    )]
     match reason {
-        CertificateError::UnknownIssuer => {
-            "TLS: wrong CA: the server's certificate is not signed by a CA in the given CA file, or, if none is given, by one \
-             that this system trusts"
-                .to_owned()
-        }
-        CertificateError::BadSignature => {
-            "TLS: wrong CA: the server's certificate names a CA that is trusted, but is not signed by its key"
-                .to_owned()
-        }
+        CertificateError::UnknownIssuer => format!(
+            "{WRONG_CA}the server's certificate is not signed by a CA in the given CA file, or, if none is \
+             given, by one that this system trusts"
+        ),
+        CertificateError::BadSignature => format!(
+            "{WRONG_CA}the server's certificate names a CA that is trusted, but is not signed by its key"
+        ),
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-            format!("TLS: expired: the server's certificate is no longer valid ({reason})")
+            format!("expired: the server's certificate is no longer valid ({reason})")
         }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            format!("TLS: not valid yet: the server's certificate begins in the future; check the clocks ({reason})")
+            format!(
+                "not valid yet: the server's certificate begins in the future; check the clocks ({reason})"
+            )
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-            format!("TLS: name mismatch: the server's certificate is not valid for {host} ({reason})")
+            format!("name mismatch: the server's certificate is not valid for {host} ({reason})")
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            format!("TLS: wrong usage: the server's certificate is not meant for servers (needs \"server auth\"; {reason})")
+            format!(
+                "wrong usage: the server's certificate is not meant for servers \
+                 (needs \"server auth\"; {reason})"
+            )
         }
         CertificateError::Other(OtherError(why)) if why.is::<CaNotForServers>() => {
-            format!("TLS: wrong usage: {why}")
+            format!("wrong usage: {why}")
         }
-        other => format!("TLS: the server's certificate is refused: {other}"),
+        other => format!("the server's certificate is refused: {other}"),
     }
 }
 
@@ -202,10 +210,12 @@ fn explain_alert(alert: AlertDescription) -> String {
         reason = "the enum is non-exhaustive, and other variants need no explanation"
     )]
     let why = match alert {
-        AlertDescription::CertificateRequired => "it requires a client certificate and none was given",
+        AlertDescription::CertificateRequired => {
+            &format!("it requires a client certificate and {NO_CERTIFICATE}")
+        }
         // Go's server answers both a missing and a wrong certificate with this alert.
         AlertDescription::BadCertificate => {
-            "it rejects our client certificate, or requires one and none was given"
+            &format!("it rejects our client certificate, or requires one and {NO_CERTIFICATE}")
         }
         // `DecryptError` means that the issuer has the CA's name but another key, such as a CA from an
         // earlier `cli pki init`.
@@ -223,7 +233,7 @@ fn explain_alert(alert: AlertDescription) -> String {
         AlertDescription::NoApplicationProtocol => {
             "it does not support the HTTP version (the v3 API needs HTTP/2, and the v2 API needs HTTP/1.1)"
         }
-        _ => return format!("TLS: the server ended the handshake with alert {alert:?}"),
+        _ => return format!("the server ended the handshake with alert {alert:?}"),
     };
-    format!("TLS: the server rejected the connection: {why} (alert {alert:?})")
+    format!("the server rejected the connection: {why} (alert {alert:?})")
 }

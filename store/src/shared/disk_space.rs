@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use weft_common::alarm::DISK_FULL;
 
 use crate::os::clock::now;
 use crate::shared::SharedState;
@@ -137,7 +138,8 @@ impl DiskSpaceMonitor {
         self.alarm.low = true;
         let free = free >> 20;
         let needed = ALARM_CLEAR_BYTES >> 20;
-        let text = format!("no space: {} has {free} MiB free, this member needs {needed} MiB", dir.display());
+        let text =
+            format!("{DISK_FULL}: {} has {free} MiB free, this member needs {needed} MiB", dir.display());
         tracing::error!(
             "{text}: client writes are refused until space is available; reads and deletes still work. Free \
              some space or enlarge the file system; no restart is needed"

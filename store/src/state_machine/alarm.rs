@@ -7,26 +7,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+pub use weft_common::alarm::{OVER_QUOTA, RAISED_BY_CLIENT, RAISED_WITHOUT_MEMBER, is_raised_by_client};
 
 use crate::wire::command::AlarmKind;
 
 /// The maximum length of an alarm's text, in bytes. Longer texts are truncated.
 pub const MAX_TEXT_BYTES: usize = 400;
-
-/// The text of the alarm for a v3 keyspace that exceeds its quota. Unlike a full disk, this affects only v3
-/// clients, but on every member. Members recognize the alarm by this text, so it must not change.
-pub const OVER_QUOTA: &str =
-    "the v3 keyspace is larger than --quota-backend-bytes: compact it, then run `etcdctl defrag --cluster`";
-
-/// The text of an alarm raised by a client, which stays until a client disarms it. With
-/// [`AlarmKind::NoSpace`], it has the same effect as [`OVER_QUOTA`]. Members recognize the alarm by this
-/// text, so it must not change.
-pub const RAISED_BY_CLIENT: &str = "a client has raised it, and `etcdctl alarm disarm` ends it";
-
-/// Like [`RAISED_BY_CLIENT`], for an alarm that does not name a member. It is stored under the member that received
-/// the request, because earlier releases support only alarms that belong to a member.
-pub const RAISED_WITHOUT_MEMBER: &str =
-    "a client has raised it for no member, and `etcdctl alarm disarm` ends it";
 
 /// The raised alarms, with their texts: at most one of each kind for each member.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -84,12 +70,6 @@ impl Alarms {
     pub(super) fn clear_member(&mut self, member: u64) {
         self.0.retain(|(raised_by, _), _| *raised_by != member);
     }
-}
-
-/// Returns whether the alarm with this text was raised by a client. Members do not clear such an alarm
-/// automatically.
-pub fn is_raised_by_client(text: &str) -> bool {
-    [RAISED_BY_CLIENT, RAISED_WITHOUT_MEMBER].contains(&text)
 }
 
 /// Returns whether a `NOSPACE` alarm with this text affects only the v3 keyspace.

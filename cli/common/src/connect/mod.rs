@@ -15,6 +15,7 @@ use weft_common::url::{is_tls, socket_path};
 
 use crate::output::OutputFormat;
 use login::{Api, GivenLogin};
+use weft_common::failure::FailureCause;
 
 /// The endpoint if neither an option nor a variable names one.
 const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:2379";
@@ -91,30 +92,30 @@ pub enum ConnectError {
 /// Returns a line of advice to print below a client error, or an empty string. The error text itself imitates
 /// etcdctl and suggests no fix.
 pub fn fix_hint(error: &str) -> &'static str {
-    if error.contains("dial tcp 127.0.0.1:2379: ") && !error.contains("error #1: ") {
-        if own_cluster::needs_root() {
+    let Some(cause) = FailureCause::of(error) else { return "" };
+    match cause {
+        FailureCause::DefaultEndpoint if own_cluster::needs_root() => {
             "\nRun this as root: only root can read the endpoints of this host's cluster from /etc/weft"
-        } else {
-            "\nNo cluster is selected for this command. Run `cli cluster use`, or, for the commands of etcdctl, set \
-             WEFT_CLUSTER to a name from `cli cluster list`.\n\
+        }
+        FailureCause::DefaultEndpoint => {
+            "\nNo cluster is selected for this command. Run `cli cluster use`, or, for the commands of \
+             etcdctl, set WEFT_CLUSTER to a name from `cli cluster list`.\n\
              If you have installed the store by hand, specify it with --endpoints or WEFT_ENDPOINTS"
         }
-    } else if error.contains("timed out waiting for the answer") {
-        "\n`cli health` shows whether too many members are down"
-    } else if error.ends_with("connect: connection refused") {
-        "\nNo store is running there: `systemctl status store` on its hosts shows why"
-    } else if error.contains("dial unix ") && error.ends_with("no such file or directory") {
-        "\nNo store is running there, or its --listen-client-urls names another path"
-    } else if error.contains("dial unix ") && error.ends_with("permission denied") {
-        "\nRun this as root, or as the store's user"
-    } else if error.contains("TLS: wrong CA: ") {
-        "\nSpecify the store's CA file with --ca-file or WEFT_CA_FILE"
-    } else if error.contains("none was given") {
-        "\nSpecify your certificate with --cert-file and --key-file, or WEFT_CERT_FILE and WEFT_KEY_FILE"
-    } else if error.contains("HTTP request to an HTTPS server") {
-        "\nUse https:// in --endpoints or WEFT_ENDPOINTS"
-    } else {
-        ""
+        FailureCause::NoResponse => "\n`cli health` shows whether too many members are down",
+        FailureCause::Refused => {
+            "\nNo store is running there: `systemctl status store` on its hosts shows why"
+        }
+        FailureCause::NoSocket => {
+            "\nNo store is running there, or its --listen-client-urls names another path"
+        }
+        FailureCause::SocketDenied => "\nRun this as root, or as the store's user",
+        FailureCause::WrongCa => "\nSpecify the store's CA file with --ca-file or WEFT_CA_FILE",
+        FailureCause::NoClientCertificate => {
+            "\nSpecify your certificate with --cert-file and --key-file, or WEFT_CERT_FILE and WEFT_KEY_FILE"
+        }
+        FailureCause::NeedsTls => "\nUse https:// in --endpoints or WEFT_ENDPOINTS",
+        FailureCause::NoV2Api => "",
     }
 }
 

@@ -16,6 +16,7 @@ use cli_common::{
 };
 use serde::Serialize;
 use store_client::{Alarm, Member, Printable};
+use weft_common::{alarm::AlarmCause, failure::is_tls_error};
 
 use super::{
     backups::Backups,
@@ -92,12 +93,6 @@ impl ExtraSections {
     }
 }
 
-/// Returns whether `why` is a TLS error. In that case the member is running, but one side does not trust the
-/// other.
-fn is_tls_error(why: &str) -> bool {
-    why.starts_with("TLS: ")
-}
-
 fn code(check: &MemberCheck) -> Option<Code> {
     match check.status {
         MemberHealth::Healthy(_) => None,
@@ -113,8 +108,8 @@ pub(super) fn member_problems(checks: &[MemberCheck]) -> Problems {
     let mut problems = Problems::default();
     let problem = |check: &MemberCheck| Some((check.name(), code(check)?, member_json(check).reason?));
     problems.add_each(checks.iter().filter_map(problem));
-    for alarm in alarms(checks) {
-        problems.add(Code::Alarm, ["the store"], format!("{alarm}: {}", advice(&alarm)));
+    for AlarmReport { alarm, advice } in alarms(checks) {
+        problems.add(Code::Alarm, ["the store"], format!("{alarm}: {advice}"));
     }
     problems
 }
@@ -127,7 +122,7 @@ struct ReportJson<'a> {
     members_healthy: usize,
     members: Vec<MemberJson<'a>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    alarms: Vec<AlarmJson>,
+    alarms: Vec<AlarmReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
     findings: Vec<serde_json::Value>,
@@ -138,14 +133,13 @@ struct ReportJson<'a> {
 impl<'a> ReportJson<'a> {
     /// Builds the JSON report. `problems` contains the problems of the store itself.
     fn new(checks: &'a [MemberCheck], problems: &Problems, extras: &'a ExtraSections) -> Self {
-        let with_advice = |alarm: String| AlarmJson { advice: advice(&alarm), alarm };
         Self {
             healthy: is_healthy(checks),
             degraded: is_degraded(checks),
             members_total: checks.len(),
             members_healthy: healthy_count(checks),
             members: checks.iter().map(member_json).collect(),
-            alarms: alarms(checks).into_iter().map(with_advice).collect(),
+            alarms: alarms(checks),
             error: None,
             findings: findings([problems].into_iter().chain(extras.problems())),
             extras,
@@ -154,7 +148,7 @@ impl<'a> ReportJson<'a> {
 }
 
 #[derive(Serialize)]
-struct AlarmJson {
+struct AlarmReport {
     alarm: String,
     advice: &'static str,
 }
@@ -195,7 +189,7 @@ pub(super) fn is_any_healthy(checks: &[MemberCheck]) -> bool {
 ///
 /// The affected member has the current text, while the others repeat the text from when the alarm was raised.
 /// Their text is used only if the affected member does not respond.
-fn alarms(checks: &[MemberCheck]) -> Vec<String> {
+fn alarms(checks: &[MemberCheck]) -> Vec<AlarmReport> {
     // Maps `(member, alarm name, text of an unnamed alarm)` to
     // `(whether the affected member reported it, text)`.
     let mut reported: BTreeMap<(&str, &str, &str), (bool, &str)> = BTreeMap::new();
@@ -211,30 +205,33 @@ fn alarms(checks: &[MemberCheck]) -> Vec<String> {
         }
     }
     let line = |((member, alarm, _), (_, text)): (_, (bool, &str))| {
+        let advice = advice(AlarmCause::of(alarm, text));
         // etcdctl may not be installed on the hosts.
         let text = short(text).replace("`etcdctl ", "`cli ");
-        match (member, alarm) {
+        let alarm = match (member, alarm) {
             (_, "") => text,
             (member, alarm) => format!("ALARM {} of member {}: {text}", short(alarm), short(member)),
-        }
+        };
+        AlarmReport { alarm, advice }
     };
     reported.into_iter().map(line).collect()
 }
 
 /// Returns the advice for the operator about an alarm.
-fn advice(alarm: &str) -> &'static str {
-    if alarm.contains(": a client has raised it") {
-        "find out who has raised it, and why"
-    } else if alarm.contains("CORRUPT") {
-        "its data differs from the leader's: remove it from the clients' endpoints, keep its data directory, restart it, and if the \
-         alarm comes back run `cli member replace`. If all other members have this alarm, the leader's data is wrong: see \
-         `cli help consistency`"
-    } else if alarm.contains("quota-backend-bytes") {
-        "the alarm then clears automatically; if that member is down or no longer exists, run `cli alarm disarm`"
-    } else if alarm.contains("NOSPACE") || alarm.contains("no space") {
-        "free space on its disk; it then accepts writes again by itself"
-    } else {
-        "see the log of that member"
+fn advice(cause: AlarmCause) -> &'static str {
+    match cause {
+        AlarmCause::Client => "find out who has raised it, and why",
+        AlarmCause::Corrupt => {
+            "its data differs from the leader's: remove it from the clients' endpoints, keep its data \
+             directory, restart it, and if the alarm comes back run `cli member replace`. If all other \
+             members have this alarm, the leader's data is wrong: see `cli help consistency`"
+        }
+        AlarmCause::OverQuota => {
+            "the alarm then clears automatically; if that member is down or no longer exists, run \
+             `cli alarm disarm`"
+        }
+        AlarmCause::DiskFull => "free space on its disk; it then accepts writes again by itself",
+        AlarmCause::Other => "see the log of that member",
     }
 }
 
@@ -331,9 +328,9 @@ fn print_members(out: &mut dyn Write, checks: &[MemberCheck], with_names: bool) 
 }
 
 fn print_alarms(out: &mut dyn Write, checks: &[MemberCheck], label: &str) -> io::Result<()> {
-    for alarm in alarms(checks) {
+    for AlarmReport { alarm, advice } in alarms(checks) {
         writeln!(out, "{alarm}")?;
-        writeln!(out, "  {label}{}", advice(&alarm))?;
+        writeln!(out, "  {label}{advice}")?;
     }
     Ok(())
 }
@@ -592,6 +589,8 @@ cluster is healthy
 
     #[test]
     fn alarm_text_of_the_affected_member_is_preferred() {
+        let alarms =
+            |checks: &[MemberCheck]| -> Vec<_> { alarms(checks).into_iter().map(|it| it.alarm).collect() };
         let id = healthy().member.id;
         let before = alarm(&id, "NOSPACE", "no space: /data has 30 MiB free");
         let now = alarm(&id, "NOSPACE", "no space: /data; /x has 2 MiB free");

@@ -25,7 +25,7 @@ use cli_common::{
     runtime::with_runtime,
 };
 use store_client::{ClientError, DeleteOptions, GetOptions, PutOptions, Response};
-use weft_common::text;
+use weft_common::{failure::FailureCause, text};
 
 use args::{DirArgs, LsArgs, ValueArgs, WatchArgs};
 pub use args::{KeyCommand, MemberArgs};
@@ -92,7 +92,7 @@ impl StoreError {
 /// Formats an error with the advice that applies to it.
 pub(crate) fn error_message(error: &StoreError) -> String {
     let text = error.to_string();
-    let hint = if text.ends_with("use the v3 API") {
+    let hint = if FailureCause::of(&text) == Some(FailureCause::NoV2Api) {
         ": for example `cli kv get` or `cli member list -w simple`"
     } else {
         crate::timeouts::hint(&text)

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use cli_diagnose::reach::REFUSED_BY;
 use overlay_api::{
     containers::{ALLOW, Container, List, Network, Runtime, Text, file::Writer},
     dns::client::DnsClient,
@@ -53,7 +54,7 @@ impl DemoCluster {
         let output = retry_for(TRAFFIC_TIMEOUT, || {
             let output = self.run_cli_expecting(1, &format!("reach {blocked} {server}:80"))?;
             ensure!(
-                output.contains(": unknown") || output.contains("refused by") && connect(1).is_err(),
+                output.contains(": unknown") || output.contains(REFUSED_BY) && connect(1).is_err(),
                 "{output}"
             );
             Ok(output)

@@ -17,6 +17,8 @@ use std::io::{self, BufWriter, Read as _, Seek as _, SeekFrom, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use weft_common::alarm::DISK_FULL;
+
 use super::files::{file_error, missing};
 use super::record::{ChangeRecord, HEADER_BYTES, RecordRef, decode_first};
 use super::space::LOG_RESERVE_BYTES;
@@ -192,7 +194,7 @@ fn no_space_error() -> io::Error {
     let reserve_mib = LOG_RESERVE_BYTES >> 20;
     io::Error::new(
         io::ErrorKind::StorageFull,
-        format!("no space left except the {reserve_mib} MiB that are reserved for the raft log"),
+        format!("{DISK_FULL} left except the {reserve_mib} MiB that are reserved for the raft log"),
     )
 }
 

@@ -15,6 +15,8 @@ pub mod sled;
 pub mod space;
 mod tail;
 
+use weft_common::alarm::DISK_FULL;
+
 pub use self::delta::Delta;
 pub use self::space::CheckpointSpace;
 use crate::keyspace::v2::Digest;
@@ -48,7 +50,7 @@ pub enum StateError {
     },
     /// The disk has too little space for the write plus the Raft log's reserve. Nothing was changed.
     #[error(
-        "applied state in {dir}: no space: {free_mib} MiB are free, {needed_mib} are needed",
+        "applied state in {dir}: {DISK_FULL}: {free_mib} MiB are free, {needed_mib} are needed",
         free_mib = free >> 20,
         needed_mib = needed.div_ceil(1 << 20)
     )]

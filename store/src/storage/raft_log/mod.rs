@@ -22,6 +22,7 @@ mod power_tests;
 pub(crate) mod test_disk;
 
 use raft::eraftpb::{Entry, HardState};
+use weft_common::alarm::DISK_FULL;
 
 use crate::state_machine::Position;
 use crate::storage::damage::ADVICE;
@@ -68,7 +69,7 @@ pub enum LogError {
         why: String,
     },
     /// The disk is full. Nothing was changed, and the write can be retried.
-    #[error("raft log in {dir}: no space left on the device")]
+    #[error("raft log in {dir}: {DISK_FULL} left on the device")]
     NoSpace {
         /// The directory of the log.
         dir: String,

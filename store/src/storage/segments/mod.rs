@@ -40,6 +40,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, RwLock};
+use weft_common::alarm::DISK_FULL;
 
 use self::frame::{FrameBuffer, FrameKind, FrameReader, HEADER_BYTES, MAGIC};
 use self::locations::RecordLocation;
@@ -76,7 +77,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The disk has too little space for the write plus the Raft log's reserve. Nothing was changed.
-    #[error("v3 keyspace in {dir}: no space: {free} bytes are free, {needed} are needed")]
+    #[error("v3 keyspace in {dir}: {DISK_FULL}: {free} bytes are free, {needed} are needed")]
     NoSpace {
         dir: String,
         free: u64,

@@ -59,28 +59,24 @@ pub(super) struct Copier {
 
 /// A failed request to the old or the new store.
 #[derive(Debug, thiserror::Error)]
-#[error("{store}: {error}")]
+#[error("the {} store: {error}", if *.is_from_new_store { "new" } else { "old" })]
 pub(super) struct CopyError {
-    store: &'static str,
+    pub(super) is_from_new_store: bool,
     pub(super) error: ClientError,
 }
 
 impl CopyError {
     fn old_store(error: ClientError) -> Self {
-        Self { store: "the old store", error }
+        Self { is_from_new_store: false, error }
     }
 
     fn new_store(error: ClientError) -> Self {
-        Self { store: "the new store", error }
+        Self { is_from_new_store: true, error }
     }
 
     /// Returns whether a retry may succeed. All requests in this module are safe to repeat.
     pub(super) fn is_temporary(&self) -> bool {
         self.error.is_unavailable() || matches!(self.error, ClientError::Unanswered { .. })
-    }
-
-    pub(super) fn is_from_new_store(&self) -> bool {
-        self.store == "the new store"
     }
 }
 

@@ -111,7 +111,7 @@ async fn copy_rest(copier: &mut Copier) -> Result<Option<String>> {
         let result = copier.copy_remaining().await;
         print_lines(copier.take_notes())?;
         match result {
-            Err(error) if error.is_temporary() && error.is_from_new_store() => {
+            Err(error) if error.is_temporary() && error.is_from_new_store => {
                 wait_before_retry(&one_line(&error), mem::replace(&mut is_disconnected, true)).await?;
             }
             Err(error) if error.is_temporary() => {
