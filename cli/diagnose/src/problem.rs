@@ -62,6 +62,7 @@ impl Problems {
         self.0.is_empty()
     }
 
+    #[cfg(test)]
     pub(crate) fn lines(&self) -> Vec<String> {
         self.0.iter().map(|problem| problem.line.clone()).collect()
     }

@@ -208,6 +208,12 @@ impl HostNetworks {
         ours.filter_map(|network| Subnet::containing(network.base(), own.len())).find(|subnet| *subnet != own)
     }
 
+    /// Returns whether `cni0` has an address in a network that overlaps `subnet`.
+    pub fn overlaps_cni_bridge(&self, subnet: Subnet) -> bool {
+        let mut connected = self.inside.iter().filter(|it| matches!(it.by, ReachedBy::Address { .. }));
+        connected.any(|it| it.interface == "cni0" && it.network.overlaps(subnet))
+    }
+
     /// Whether the runtimes' bridges have [slices](crate::runtimes::slices) of the subnet `own`.
     pub fn is_divided(&self, own: Subnet) -> bool {
         self.runtime_bridge_networks()

@@ -7,7 +7,7 @@ use std::time::Duration;
 use overlay_api::leases::peers::{Skipped, ThisHost};
 use overlay_api::leases::table::{LeaseTable, SelectionChange};
 use overlay_api::wire::lease::{Lease, LeaseName, parse_subnet_key};
-use overlay_api::wire::mesh::ProbeTarget;
+use overlay_api::wire::mesh::{Fault, Fix, ProbeTarget};
 use overlay_api::wire::problem::Code;
 use overlay_types::{Family, Peer, Subnet};
 use tokio::sync::watch;
@@ -156,7 +156,11 @@ impl Stack {
         };
         let current = self.table.selection();
         let line = |skip: &Skipped| format!("ignoring the lease {}: it {}", skip.subnet, skip.why);
-        self.overlapping.set(current.local_conflicts.iter().map(line));
+        self.overlapping.set_faults(current.local_conflicts.iter().map(|skip| {
+            let has_old_pods = self.this_host.networks.overlaps_cni_bridge(skip.subnet);
+            let fix = if has_old_pods { Fix::RecreatePods } else { Fix::Described };
+            Fault::with_fix(Code::LeaseIgnored, line(skip), fix)
+        }));
         let known: BTreeSet<&Skipped> = before.skipped.iter().collect();
         for skip in current.skipped.iter().filter(|skip| !known.contains(skip)) {
             log_only(Code::LeaseIgnored, &line(skip));

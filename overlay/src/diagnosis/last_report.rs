@@ -42,6 +42,7 @@ async fn write(client: &Client, config: &Config, why: String) -> Option<()> {
     }
     report.errors = vec![why];
     report.codes = vec![Code::OverlaydStopped];
+    report.typed_errors.clear();
     report.warnings.clear();
     let text = serde_json::to_string(&report).ok()?;
     network.keys.rewrite(&key, text, REPORT_TTL_S, &REPORT_LEASE).await.ok()

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use overlay_api::runtimes::Runtime;
 use overlay_api::runtimes::slices::{self, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
+use overlay_api::wire::mesh::Fault;
 use overlay_api::wire::mesh::node_report::{ContainerBridge, NodeReport, REPORT_TTL_S, Warning};
 use overlay_api::wire::problem::{Code, Severity};
 use overlay_types::{Family, Mtu};
@@ -154,7 +155,7 @@ impl Reporter {
     pub(crate) async fn report(&self) -> NodeReport {
         let (errors, warnings): (Vec<_>, Vec<_>) =
             problem::all().into_iter().partition(|it| it.code.severity() == Severity::Error);
-        let mut problems: Vec<(Code, String)> = errors.into_iter().map(|it| (it.code, it.text)).collect();
+        let mut problems: Vec<(Code, String)> = Vec::new();
         let error_messages = |error: NetlinkError| vec![error.to_string()];
         let bridge = self.container_bridge().await.unwrap_or_else(|error| {
             problems.push((Code::BridgeAddress, error.to_string()));
@@ -168,11 +169,12 @@ impl Reporter {
         problems.extend(
             named_network_faults.unwrap_or_else(|error| vec![(Code::BridgeAddress, error.to_string())]),
         );
-        let device_problems = device_faults(&self.netlink, &self.me).await;
-        problems.extend(
-            device_problems.iter().chain(&conntrack_fault()).map(|fault| (fault.code, fault.describe())),
-        );
-        let (codes, messages) = problems.into_iter().unzip();
+
+        let mut faults: Vec<Fault> = errors.into_iter().map(problem::Problem::into_fault).collect();
+        faults.extend(problems.into_iter().map(|(code, text)| Fault::new(code, text, "")));
+        faults.extend(device_faults(&self.netlink, &self.me).await);
+        faults.extend(conntrack_fault());
+
         let warning = |it: problem::Problem| Warning {
             age_s: it.age().map(|age| age.as_secs()),
             code: Some(it.code),
@@ -194,8 +196,9 @@ impl Reporter {
             mtu: self.mtu.get(),
             ip_forward: sysctl::forwards(self.me.subnet.family()),
             docker0: bridge,
-            errors: messages,
-            codes,
+            errors: faults.iter().map(Fault::describe).collect(),
+            codes: faults.iter().map(|fault| fault.code).collect(),
+            typed_errors: faults,
             warnings: warnings.into_iter().map(warning).collect(),
             encryption,
             handshakes: self.me.is_encrypted.then(|| self.handshakes.borrow().report()),

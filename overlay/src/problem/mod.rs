@@ -13,12 +13,13 @@
 pub(crate) mod stats;
 mod throttle;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use overlay_api::wire::mesh::{Fault, Fix};
 use overlay_api::wire::problem::{Code, Severity};
 use tracing::field::Field;
 use tracing::{Event, Level, Subscriber, info, warn};
@@ -42,6 +43,8 @@ pub(crate) struct Problem {
     pub code: Code,
     /// The message, including the fix.
     pub text: String,
+    /// The fault that `text` describes, if the problem was reported as one.
+    fault: Option<Fault>,
     until: Until,
 }
 
@@ -56,6 +59,16 @@ enum Until {
 }
 
 impl Problem {
+    pub(crate) fn into_fault(self) -> Fault {
+        let fix = match self.code {
+            Code::HostAddress | Code::Overlap | Code::Routes | Code::CloudRoutes | Code::Cni => {
+                Fix::RestartOverlayd
+            }
+            _ => Fix::Described,
+        };
+        self.fault.unwrap_or_else(|| Fault::with_fix(self.code, self.text, fix))
+    }
+
     /// Returns the time since the problem was last logged, or `None` if it is known to be active.
     pub(crate) fn age(&self) -> Option<Duration> {
         if let Until::Expired(logged) = self.until { Some(logged.elapsed()) } else { None }
@@ -71,7 +84,7 @@ impl ProblemList {
     fn insert(&mut self, code: Code, text: &str, until: Until) {
         let text: String = text.chars().take(MAX_TEXT_CHARS).collect();
         self.0.retain(|it| matches!(it.until, Until::Resolved(_)) || it.text != text);
-        self.0.push(Problem { code, text, until });
+        self.0.push(Problem { code, text, fault: None, until });
         let is_logged = |it: &Problem| it.code == Code::Logged;
         if self.0.iter().filter(|it| is_logged(it)).count() > MAX_WARNINGS
             && let Some(oldest) = self.0.iter().position(is_logged)
@@ -119,14 +132,24 @@ impl Problems {
 
     /// Replaces the active problems, and logs the new ones.
     pub(crate) fn set(&mut self, texts: impl IntoIterator<Item = String>) {
-        let texts = BTreeSet::from_iter(texts);
+        self.replace(texts.into_iter().map(|text| (text, None)).collect());
+    }
+
+    /// Like [`Self::set`], for problems that have a typed fix.
+    pub(crate) fn set_faults(&mut self, faults: impl IntoIterator<Item = Fault>) {
+        self.replace(faults.into_iter().map(|fault| (fault.describe(), Some(fault))).collect());
+    }
+
+    fn replace(&mut self, mut faults: BTreeMap<String, Option<Fault>>) {
+        let texts: BTreeSet<String> = faults.keys().cloned().collect();
         let until = Until::Resolved(self.id);
         if texts == self.texts {
             return;
         }
         problem_list().0.retain(|it| it.until != until || texts.contains(&it.text));
         for text in texts.difference(&self.texts) {
-            problem_list().0.push(Problem { code: self.code, text: text.clone(), until });
+            let fault = faults.remove(text).flatten();
+            problem_list().0.push(Problem { code: self.code, text: text.clone(), fault, until });
             log_only(self.code, text);
         }
         self.texts = texts;

@@ -19,11 +19,14 @@ use overlay_api::{
     runtimes::{Runtime, slices::DOCKER_BRIDGE},
     wire::{
         lease::{Lease, TTL_S},
-        mesh::node_report::{NodeReport, request_key},
+        mesh::{
+            Fault, Fix,
+            node_report::{NodeReport, request_key},
+        },
     },
 };
-use overlay_types::Subnet;
 use overlay_types::site::{describe_location, is_id_address};
+use overlay_types::{Family, Subnet};
 use serde::Serialize;
 use store_client::ClientError;
 
@@ -36,7 +39,10 @@ use super::{
 };
 use crate::{
     host_names::{self, HostNames},
-    ping_mesh::fix::{self, Requirements},
+    ping_mesh::{
+        fix::{self, Requirements},
+        old_reports,
+    },
     problem::{Code, Problems, Severity},
     response::exit_reason,
 };
@@ -158,7 +164,11 @@ impl<'a> Hosts<'a> {
         }));
         let state = |lease: &Lease| {
             let report = self.responses.fresh.get(&lease.subnet);
-            let report = report.map(|(report, _)| NodeReport { certificate: None, ..report.clone() });
+            let report = report.map(|(report, _)| NodeReport {
+                certificate: None,
+                typed_errors: Vec::new(),
+                ..report.clone()
+            });
             let lease_age_s = lease.ttl_s.map(|left| TTL_S.saturating_sub(left));
             (lease.subnet, HostStatus { lease_age_s, report })
         };
@@ -320,23 +330,25 @@ const RECREATE_PODS: &str =
 /// Formats a problem that a host has reported, and adds the advice to recreate the pods where it applies. A
 /// Node's bridge keeps its previous podCIDR until the pods are recreated, and that range may now belong to
 /// another Node.
-fn describe_reported(text: &str, requirements: &Requirements) -> String {
-    let message = fix::format_fault(text, "that host", requirements);
-    let has_old_pods = text.contains("the lease ") && text.ends_with("the network of interface cni0");
+fn describe_reported(fault: &Fault, requirements: &Requirements) -> String {
+    let message = fix::format_fault(fault, "that host", requirements);
+    let has_old_pods = *fix::of(fault) == Fix::RecreatePods;
     if requirements.is_kubernetes && has_old_pods { format!("{message}: {RECREATE_PODS}") } else { message }
 }
 
 /// Returns the problems of one host, each with its fix.
 fn problems(lease: &Lease, report: &NodeReport, requirements: &Requirements) -> Vec<(Code, String)> {
-    let codes = report.codes.iter().copied().chain(std::iter::repeat(Code::Other));
+    let errors =
+        if report.typed_errors.is_empty() { &old_reports::errors(report) } else { &report.typed_errors };
     // The container section already reports a missing container list.
-    let reported = codes.zip(&report.errors).filter(|(code, _)| *code != Code::NamesNoList);
+    let reported = errors.iter().filter(|error| error.code != Code::NamesNoList);
     // A probe reports disabled forwarding too, and the host's settings below show the same fault.
     let faults = report.faults();
-    let reported =
-        reported.filter(|(code, text)| !(faults.contains(code) && text.contains("net.ipv4.ip_forward is 0")));
+    let reported = reported.filter(|error| {
+        !faults.contains(&error.code) || *fix::of(error) != Fix::EnableForwarding(Family::V4)
+    });
     let mut problems: Vec<_> =
-        reported.map(|(code, text)| (code, describe_reported(text, requirements))).collect();
+        reported.map(|error| (error.code, describe_reported(error, requirements))).collect();
     let subnet = report.subnet;
     problems.extend(
         faults.into_iter().filter_map(|code| Some((code, describe_fault(code, report, requirements)?))),

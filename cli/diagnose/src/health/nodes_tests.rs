@@ -36,6 +36,7 @@ fn report(n: u8) -> NodeReport {
         }),
         errors: vec![],
         codes: vec![],
+        typed_errors: vec![],
         warnings: vec![],
         encryption: vec![],
         handshakes: None,
@@ -194,7 +195,9 @@ hosts: 2 of 2 report, 6 problems
 fn disabled_forwarding_is_reported_once() {
     let errors = vec!["it does not forward container packets: net.ipv4.ip_forward is 0".to_owned()];
     let host = NodeReport { ip_forward: Some(false), errors, codes: vec![Code::IpForward], ..report(1) };
-    for host in [host.clone(), NodeReport { docker0: None, ..host }] {
+    let typed_errors = vec![Fault::with_fix(Code::IpForward, "reworded", Fix::EnableForwarding(Family::V4))];
+    let typed = NodeReport { typed_errors, errors: vec!["reworded".into()], ..host.clone() };
+    for host in [typed, host.clone(), NodeReport { docker0: None, ..host }] {
         let text = render_fresh(&[lease(1, 80_000)], vec![host]);
         assert_eq!(text.matches("[ip-forward]").count(), 1, "{text}");
     }

@@ -138,6 +138,7 @@ impl Collector for ReportCollector<'_> {
 pub(super) fn parse_node_report(json: &str) -> Option<NodeReport> {
     let mut report: NodeReport = read_json(json, "certificate").ok()?;
     report.errors.truncate(MAX_LIST_LEN);
+    report.typed_errors.truncate(MAX_LIST_LEN);
     report.failing_paths.truncate(MAX_LIST_LEN);
     report.warnings.truncate(MAX_LIST_LEN);
     report.docker0.iter_mut().for_each(|docker0| docker0.addresses.truncate(MAX_LIST_LEN));

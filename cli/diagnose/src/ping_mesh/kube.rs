@@ -8,16 +8,21 @@ use std::{
 
 use anyhow::{Result, ensure};
 use cli_common::connect;
-use overlay_api::wire::mesh::ProbeRequest;
+use overlay_api::wire::mesh::{Fix, ProbeRequest};
 use overlay_types::Subnet;
 
 use super::{
-    PingMeshArgs,
+    PingMeshArgs, fix,
     matrix::{Mesh, MeshHost, PathResult},
+    path_fault::PathFault,
     probe_mesh,
 };
 use crate::{
-    kube::{Cluster, nodes::Membership, query::exchange},
+    kube::{
+        Cluster,
+        nodes::{Membership, NoLeaseReason},
+        query::exchange,
+    },
     problem::Code,
 };
 
@@ -40,15 +45,35 @@ pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Resul
     };
     let mut mesh = probe_mesh(args, request, &cluster.network_state, |_| names.clone(), send_request).await?;
     mesh.missing = outside.iter().map(|(name, why)| (name.clone(), format!("{name}: {why}"))).collect();
+
+    let has_other_network = outside.values().any(|why| matches!(why, NoLeaseReason::OtherNetwork { .. }));
+    let needs_restart = has_other_network || may_need_restart(&mesh);
     for (name, line) in
         mesh.families().flat_map(|mesh| suspect_address_overrides(mesh, overwrites)).collect::<Vec<_>>()
     {
         mesh.fixes.add(Code::NodeAnnotation, [name], line);
     }
-    if mesh.all_problems(true).lines().iter().any(|problem| problem.contains("restart overlayd")) {
+    if needs_restart {
         mesh.fixes.add(Code::PathTunnel, ["the DaemonSet"], RESTART_HINT.to_owned());
     }
     Ok(mesh)
+}
+
+/// Returns whether a restart of overlayd may be part of the fix for a host, a path or the network config.
+fn may_need_restart(mesh: &Mesh) -> bool {
+    let mut faults = mesh.all_nodes().flat_map(MeshHost::reported_faults);
+    if !mesh.fixes.is_empty() || faults.any(|fault| *fix::of(fault) == Fix::RestartOverlayd) {
+        return true;
+    }
+
+    mesh.families().flat_map(Mesh::pairs).any(|(from, to, path)| match path.fault() {
+        Some(PathFault::PortMismatch { .. } | PathFault::VniMismatch { .. } | PathFault::FastPath { .. }) => {
+            true
+        }
+        Some(PathFault::WireGuard) => !from.has_definite_fault() && !to.has_definite_fault(),
+        // The lease is ignored.
+        _ => matches!(path, PathResult::Unreachable { sent: 0, .. }),
+    })
 }
 
 /// Returns the name and a message for each Node that no probe reaches and whose address comes from an

@@ -300,6 +300,7 @@ fn exited_hosts_are_reported_with_their_exit_reason() {
         docker0: None,
         errors: vec![error.to_owned()],
         codes: vec![],
+        typed_errors: vec![],
         warnings: vec![],
         encryption: vec![],
         handshakes: None,

@@ -5,7 +5,7 @@ use cli_common::output::{self, quoted};
 use overlay_api::{
     runtimes::Runtime,
     wire::mesh::{
-        Fault, HostState, Unprobed,
+        Fault, HostState, NO_ANSWER, Unprobed,
         keepalive::{MAX_CONFIRMATION_S, wireguard_keepalive_interval},
     },
 };
@@ -57,7 +57,7 @@ impl MeshHost {
     ) -> Vec<(String, Code, String)> {
         let found = self.reported_faults().map(|fault| {
             let host = if is_common(fault) { "each of them" } else { &self.name };
-            (fault.code, fix::format_fault(&fault.describe(), host, requirements))
+            (fault.code, fix::format_fault(fault, host, requirements))
         });
         let bridge_problem = self.bridge_address_problem().map(|what| (Code::BridgeAddress, what));
         bridge_problem.into_iter().chain(found).map(|(code, what)| (self.full_name(), code, what)).collect()
@@ -309,5 +309,5 @@ fn no_route([sender, receiver]: [&MeshHost; 2], is_in_lan: bool) -> String {
 /// Formats overlayd's reason in parentheses. Returns an empty string for `no answer`, which the message
 /// already states.
 pub(super) fn in_parentheses(why: Option<&String>) -> String {
-    why.filter(|why| *why != "no answer").map_or_else(String::new, |why| format!(" ({})", quoted(why)))
+    why.filter(|why| *why != NO_ANSWER).map_or_else(String::new, |why| format!(" ({})", quoted(why)))
 }

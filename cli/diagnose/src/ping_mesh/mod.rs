@@ -12,6 +12,7 @@
 //! - [`path_fault`] locates the fault between two hosts.
 //! - [`problems`] and [`notes`] describe the results.
 //! - [`fix`] and [`config`] suggest commands that fix the faults.
+//! - [`old_reports`] parses the text of older hosts.
 
 mod config;
 pub(crate) mod fix;
@@ -21,6 +22,7 @@ mod kube;
 mod matrix;
 mod messages;
 mod notes;
+pub(crate) mod old_reports;
 mod path_fault;
 mod problems;
 pub(crate) mod query;

@@ -170,10 +170,10 @@ struct NodeJson<'a> {
     subnet: Subnet,
     hostname: Option<&'a str>,
     reported: bool,
-    host: Option<&'a HostState>,
+    host: Option<HostState>,
     /// The host's IPv6 state in a dual-stack network, without the faults that `host` already lists.
     #[serde(skip_serializing_if = "Option::is_none")]
-    ipv6_host: Option<&'a HostState>,
+    ipv6_host: Option<HostState>,
 }
 
 #[derive(Serialize)]
@@ -201,6 +201,12 @@ struct PathJson {
     via: Option<String>,
 }
 
+/// Keeps the typed fixes, which are not validated here, out of the stable JSON output.
+fn without_typed_fixes(mut host: HostState) -> HostState {
+    host.faults.iter_mut().for_each(|fault| fault.typed_fix = None);
+    host
+}
+
 /// Prints one JSON object on one line.
 pub(super) fn json(out: &mut dyn Write, mesh: &Mesh) -> io::Result<()> {
     let nodes = mesh.nodes.iter().map(|node| NodeJson {
@@ -209,8 +215,12 @@ pub(super) fn json(out: &mut dyn Write, mesh: &Mesh) -> io::Result<()> {
         subnet: node.subnet,
         hostname: node.hostname.as_deref(),
         reported: node.no_report.is_none(),
-        host: node.host.as_ref(),
-        ipv6_host: mesh.ipv6.as_ref().and_then(|ipv6| ipv6.node(node.id)?.host.as_ref()),
+        host: node.host.clone().map(without_typed_fixes),
+        ipv6_host: mesh
+            .ipv6
+            .as_ref()
+            .and_then(|ipv6| ipv6.node(node.id)?.host.clone())
+            .map(without_typed_fixes),
     });
     let paths = mesh.pairs().map(|(from, to, path)| {
         let (sent, received) = path.counts();

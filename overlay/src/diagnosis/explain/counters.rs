@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_api::wire::mesh::{Fault, UNTIL_BOOT};
+use overlay_api::wire::mesh::{Fault, Fix};
 use overlay_api::wire::problem::Code;
 
 use crate::host::kernel::device_counts;
@@ -59,8 +59,8 @@ impl Counts {
 /// Returns a fault if the conntrack table is full.
 pub(crate) fn full_table(count: u64, max: u64) -> Option<Fault> {
     let what = format!("its conntrack table is full with {max} entries, so the kernel drops new connections");
-    let fix = format!("{UNTIL_BOOT}run: sysctl -w net.netfilter.nf_conntrack_max={}", max.saturating_mul(2));
-    (count >= max).then(|| Fault::new(Code::KernelDrops, what, fix))
+    let fix = Fix::RaiseConntrackMax(max.saturating_mul(2));
+    (count >= max).then(|| Fault::with_fix(Code::KernelDrops, what, fix))
 }
 
 /// Returns a fault for the first drop counter that has increased. `tunnel` is the overlay device, and

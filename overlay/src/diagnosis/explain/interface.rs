@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use overlay_api::wire::mesh::{Fault, UNTIL_BOOT};
+use overlay_api::wire::mesh::{Fault, Fix};
 use overlay_api::wire::problem::Code;
 use overlay_types::Subnet;
 
@@ -28,46 +28,45 @@ pub(crate) struct OtherInterface<'a> {
 impl OtherInterface<'_> {
     pub(crate) fn fault(&self) -> Fault {
         let Self { peer, name, uplink, address, .. } = *self;
-        let (what, fix, is_guess) = match self.network {
-            Some(network) if self.is_bridge_without_peer => (
+        match self.network {
+            Some(network) if self.is_bridge_without_peer => Fault::new(
+                Code::HostAddress,
                 format!(
-                    "the host's own network {network} at {name} hides {peer}: nothing is sent there through {uplink}"
+                    "the host's own network {network} at {name} hides {peer}: nothing is sent there through \
+                     {uplink}"
                 ),
                 format!("give {name} another network, which contains no host"),
-                false,
             ),
             // A loose `rp_filter` would let the peer's packets in, but ours would still take that route.
-            None if self.is_in_uplinks_network => (
+            None if self.is_in_uplinks_network => Fault::new(
+                Code::HostAddress,
                 format!("{peer} is on the LAN of {uplink}, but a route sends its packets through {name}"),
                 format!("remove that route, or exclude the LAN from the VPN: `ip route get {peer}` shows it"),
-                false,
             ),
             // The uplink is correct, but the route goes through a VPN or a second NIC.
-            network if self.is_strict && (self.is_in_uplinks_network || network.is_none()) => (
-                format!(
+            network if self.is_strict && (self.is_in_uplinks_network || network.is_none()) => {
+                let what = format!(
                     "the kernel drops packets from {peer} on {uplink}, because its own route to that host \
                      goes through {name} (rp_filter)"
-                ),
-                // In sysctl keys, a dot in an interface name is written as a slash.
-                format!("{UNTIL_BOOT}run: sysctl -w net.ipv4.conf.{}.rp_filter=2", uplink.replace('.', "/")),
-                false,
-            ),
-            network => (
-                format!(
-                    "overlayd uses the address {address} of {uplink}, but this host reaches {peer} through {name}{}",
-                    if self.is_strict {
-                        ", and rp_filter drops packets that arrive on another interface"
-                    } else {
-                        ""
-                    }
-                ),
-                format!(
-                    "restart overlayd with -iface={name} (FLANNELD_IFACE={name}), or correct the route to {peer}"
-                ),
-                network.is_none(),
-            ),
-        };
-        Fault { code: Code::HostAddress, what, fix, is_guess, ..Fault::default() }
+                );
+                Fault::with_fix(Code::HostAddress, what, Fix::LoosenRpFilter(uplink.to_owned()))
+            }
+            network => {
+                let mut what = format!(
+                    "overlayd uses the address {address} of {uplink}, but this host reaches {peer} through \
+                     {name}"
+                );
+                if self.is_strict {
+                    what += ", and rp_filter drops packets that arrive on another interface";
+                }
+                let fix = format!(
+                    "restart overlayd with -iface={name} (FLANNELD_IFACE={name}), or correct the route to \
+                     {peer}"
+                );
+                let fault = Fault::with_fix(Code::HostAddress, what, Fix::RestartOverlayd);
+                Fault { fix, is_guess: network.is_none(), ..fault }
+            }
+        }
     }
 }
 

@@ -1,18 +1,18 @@
-//! Describes a firewall rule that drops overlay traffic, and builds the iptables, nft, ufw or firewalld
-//! command that allows the traffic. The result appears in `cli ping-mesh` and in overlayd's log.
+//! Describes a firewall rule that drops overlay traffic, and chooses the fix that allows the traffic.
+//! The result appears in `cli ping-mesh` and in overlayd's log.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use overlay_api::host_networks::is_overlay_device;
-use overlay_api::wire::mesh::{Fault, PORT, UNTIL_BOOT};
+use overlay_api::wire::mesh::{Fault, Firewall, Fix, PORT, Packets};
 use overlay_api::wire::problem::Code;
 use overlay_types::{Encapsulation, Family, Subnet};
 
 use super::drops::TrafficKind;
 use crate::host::kernel::nftables::{DIRECT, SOURCES};
 use crate::netfilter::rules::docker_table::DOCKER_TABLE;
-use crate::netfilter::rules::{FirewallConfig, nftables, tunnel_only};
+use crate::netfilter::rules::{FirewallConfig, tunnel_only};
 
 /// The fix if overlayd's own forwarding rules were turned off.
 const FIX_FORWARD_RULES: &str = "leave out -docker-forward-rules=false and -iptables-forward-rules=false";
@@ -119,14 +119,11 @@ pub(crate) fn fault(
         (_, "filter") => format!("{program} drops {traffic}: `{chain} {text}`"),
         _ => format!("{program} drops {traffic}: `{chain} {text}` in table {table}"),
     };
-    Fault {
-        code: Code::PacketFilter,
-        what,
-        fix: fix(rule, kinds, config, tunnel),
-        concerns_some,
-        is_guess: false,
-        concerns_tunnel,
-    }
+    let fault = match advice(rule, kinds, config, tunnel) {
+        Some(advice) => Fault::new(Code::PacketFilter, what, advice),
+        None => Fault::with_fix(Code::PacketFilter, what, accept(rule, kinds, config, tunnel)),
+    };
+    Fault { concerns_some, concerns_tunnel, ..fault }
 }
 
 /// Returns the drops of a rule that count as faults.
@@ -169,25 +166,31 @@ fn describe_traffic(kind: TrafficKind, more: usize) -> String {
     }
 }
 
-fn fix(rule: &Rule, kinds: &BTreeSet<TrafficKind>, config: &FirewallConfig, tunnel: Tunnel<'_>) -> String {
+/// Returns the advice for a rule that no command should bypass.
+fn advice(
+    rule: &Rule,
+    kinds: &BTreeSet<TrafficKind>,
+    config: &FirewallConfig,
+    tunnel: Tunnel<'_>,
+) -> Option<String> {
     let Rule { table, chain, .. } = rule;
     let is_docker_rule = table == DOCKER_TABLE
         || (chain.starts_with("DOCKER") && chain != "DOCKER-USER")
         || kinds.iter().all(|kind| matches!(kind, TrafficKind::Container(_)));
     if tunnel_only::is_ours(table, chain) {
-        return FIX_TUNNEL_BYPASS.to_owned();
+        return Some(FIX_TUNNEL_BYPASS.to_owned());
     }
     if POLICY_PREFIXES.iter().any(|name| table.starts_with(name) || chain.starts_with(name)) {
-        return FIX_NETWORK_POLICY.to_owned();
+        return Some(FIX_NETWORK_POLICY.to_owned());
     }
     if table.starts_with(SOURCES) {
-        return FIX_WRONG_SOURCE.to_owned();
+        return Some(FIX_WRONG_SOURCE.to_owned());
     }
     if table.starts_with(DIRECT) {
-        return FIX_WRONG_MAC.to_owned();
+        return Some(FIX_WRONG_MAC.to_owned());
     }
     if is_docker_rule && !config.docker {
-        return FIX_FORWARD_RULES.to_owned();
+        return Some(FIX_FORWARD_RULES.to_owned());
     }
     if tunnel.encapsulation != Encapsulation::Direct
         && kinds.contains(&TrafficKind::TunnelIngress)
@@ -197,35 +200,21 @@ fn fix(rule: &Rule, kinds: &BTreeSet<TrafficKind>, config: &FirewallConfig, tunn
             Encapsulation::Udp(port) => format!("UDP port {port}"),
             _ => "IP protocol 4".to_owned(),
         };
-        return format!("before that rule, allow {packets} from the address of each other host");
+        return Some(format!("before that rule, allow {packets} from the address of each other host"));
     }
-    command_for(rule, kinds, config, tunnel)
+    None
 }
 
-/// Returns the commands that let the traffic past the rule, preceded by advice on whether they persist.
-fn command_for(
-    rule: &Rule,
-    kinds: &BTreeSet<TrafficKind>,
-    config: &FirewallConfig,
-    tunnel: Tunnel<'_>,
-) -> String {
-    let Rule { program, family, .. } = rule;
+/// Returns the fix that lets the traffic past the rule.
+fn accept(rule: &Rule, kinds: &BTreeSet<TrafficKind>, config: &FirewallConfig, tunnel: Tunnel<'_>) -> Fix {
     let network = config.network;
-    let is_discovery = |kind: &TrafficKind| *kind == TrafficKind::Arp && network.family() == Family::V6;
-    let encapsulation = |kind: &TrafficKind| match kind {
+    let encapsulation = |kind: TrafficKind| match kind {
         TrafficKind::TunnelIngress | TrafficKind::TunnelEgress => tunnel.encapsulation,
         TrafficKind::Echoes => Encapsulation::Udp(PORT),
         _ => Encapsulation::Direct,
     };
-    let (manager, file) = match rule.manager() {
-        // ufw's commands do not support IP-in-IP.
-        Some(FirewallManager::Ufw)
-            if kinds.iter().any(|kind| encapsulation(kind) == Encapsulation::IpInIp) =>
-        {
-            (None, Some("/etc/ufw/before.rules"))
-        }
-        manager => (manager, rule.file),
-    };
+    let firewall = rule.firewall(kinds.iter().any(|kind| encapsulation(*kind) == Encapsulation::IpInIp));
+
     let senders = |kind: TrafficKind| match (kind, tunnel.encapsulation) {
         (TrafficKind::TunnelIngress, Encapsulation::Udp(_) | Encapsulation::IpInIp) => {
             tunnel.senders(rule).into_iter().map(Some).collect()
@@ -233,115 +222,46 @@ fn command_for(
         (TrafficKind::Echoes, _) => vec![Some(network)],
         _ => vec![None],
     };
-    let command =
-        |(kind, from): (&TrafficKind, Option<Subnet>)| match (manager, *program, encapsulation(kind)) {
-            (
-                Some(FirewallManager::Firewalld),
-                _,
-                encapsulation @ (Encapsulation::Udp(_) | Encapsulation::IpInIp),
-            ) => firewalld(from, encapsulation),
-            (Some(FirewallManager::Firewalld), ..) => {
-                format!("firewall-cmd --permanent --zone=trusted --add-source={network}")
+    // Any other interface also carries other traffic, and must be matched by network.
+    let has_own_device = config.uplink.is_none() && is_overlay_device(config.device.as_str());
+    let packets = |kind: TrafficKind, from| match (encapsulation(kind), &firewall, kind) {
+        (Encapsulation::Udp(port), ..) => Packets::Udp(from, port),
+        (Encapsulation::IpInIp, ..) => Packets::IpInIp(from),
+        (.., TrafficKind::Dns) if firewall != Firewall::Firewalld => Packets::Dns(network),
+        (_, Firewall::Ufw { .. }, _) if has_own_device => Packets::Through(config.device.to_string()),
+        (_, Firewall::Firewalld | Firewall::Ufw { .. }, _) => Packets::Within(network),
+        (.., TrafficKind::Arp) if network.family() == Family::V6 => Packets::NeighbourDiscovery,
+        (_, Firewall::Nft { .. }, TrafficKind::Arp) => Packets::Arp,
+        _ => Packets::Within(network),
+    };
+
+    let mut accepted = Vec::new();
+    for &kind in kinds {
+        for packets in senders(kind).into_iter().map(|from| packets(kind, from)) {
+            if !accepted.contains(&packets) {
+                accepted.push(packets);
             }
-            _ if *kind == TrafficKind::Dns => rule.accept_dns(network),
-            (Some(FirewallManager::Ufw), _, Encapsulation::Udp(port)) => {
-                let incoming = from.map(|from| format!("in proto udp from {from} to any port {port}"));
-                rule.ufw("", &incoming.unwrap_or_else(|| format!("out {port}/udp")))
-            }
-            (Some(FirewallManager::Ufw), ..)
-                if config.uplink.is_none() && is_overlay_device(config.device.as_str()) =>
-            {
-                ["in", "out"]
-                    .map(|direction| rule.ufw(" route", &format!("{direction} on {}", config.device)))
-                    .join(" && ")
-            }
-            // The interface also carries other traffic, so match by network.
-            (Some(FirewallManager::Ufw), ..) => rule.ufw(" route", &format!("from {network} to {network}")),
-            (None, "nft", encapsulation) => {
-                let packets = match encapsulation {
-                    Encapsulation::Udp(port) => format!("udp dport {port}"),
-                    Encapsulation::IpInIp => "meta l4proto 4".to_owned(),
-                    _ if is_discovery(kind) => "meta l4proto ipv6-icmp".to_owned(),
-                    _ if *kind == TrafficKind::Arp && *family == "arp" => "arp ptype ip".to_owned(),
-                    _ if *kind == TrafficKind::Arp => "ether type arp".to_owned(),
-                    Encapsulation::Direct => {
-                        format!("{0} saddr {network} {0} daddr {network}", nftables::family(network.family()))
-                    }
-                };
-                let from = from
-                    .map(|it| format!(" {} saddr {it}", nftables::family(it.family())))
-                    .unwrap_or_default();
-                rule.accept_before(&format!("{from} {packets}"))
-            }
-            (None, _, encapsulation) => {
-                let packets = match encapsulation {
-                    Encapsulation::Udp(port) => format!("-p udp --dport {port}"),
-                    Encapsulation::IpInIp => "-p 4".to_owned(),
-                    _ if is_discovery(kind) => "-p ipv6-icmp".to_owned(),
-                    Encapsulation::Direct => format!("-s {network} -d {network}"),
-                };
-                let from = from.map(|from| format!(" -s {from}")).unwrap_or_default();
-                rule.accept_before(&format!("{from} {packets}"))
-            }
-        };
-    let mut commands: Vec<String> = Vec::new();
-    let openings = kinds.iter().flat_map(|kind| senders(*kind).into_iter().map(move |from| (kind, from)));
-    for command in openings.map(command) {
-        if !commands.contains(&command) {
-            commands.push(command);
         }
     }
-    if manager == Some(FirewallManager::Firewalld) {
-        commands.push("firewall-cmd --reload".to_owned());
-    }
-    let persistence = match (manager, *program, file) {
-        (Some(_), ..) => String::new(),
-        (None, "nft", _) => "add the same rules to the file that makes the table, and ".to_owned(),
-        (None, _, Some(file)) => format!("add the same rules to {file}, and "),
-        (None, _, None) => UNTIL_BOOT.to_owned(),
-    };
-    format!("{persistence}run: {}", commands.join(" && "))
-}
-
-/// Returns the firewalld command that allows incoming tunnel packets.
-fn firewalld(from: Option<Subnet>, encapsulation: Encapsulation) -> String {
-    let packets = match encapsulation {
-        Encapsulation::Udp(port) => format!("port port={port} protocol=udp"),
-        _ => "protocol value=4".to_owned(),
-    };
-    let family = |from: Subnet| if from.base().is_ipv4() { "ipv4" } else { "ipv6" };
-    let from = from.map(|from| format!(" family={} source address={from}", family(from))).unwrap_or_default();
-    format!("firewall-cmd --permanent --add-rich-rule='rule{from} {packets} accept'")
+    Fix::Accept(firewall, accepted)
 }
 
 impl Rule {
-    /// Returns the command that accepts packets just before this rule, so that earlier rules still drop what they
-    /// are meant to. `matches` begins with a space.
-    fn accept_before(&self, matches: &str) -> String {
-        let Self { program, family, table, chain, number, .. } = self;
-        if *program == "nft" {
-            let verb = if *number == 0 { "add" } else { "insert" };
-            let position = self.handle.map(|handle| format!(" position {handle}")).unwrap_or_default();
-            return format!("nft {verb} rule {family} {table} {chain}{position}{matches} accept");
-        }
-
-        let table = if table == "filter" { String::new() } else { format!(" -t {table}") };
-        let place = if *number == 0 { format!("-A {chain}") } else { format!("-I {chain} {number}") };
-        format!("{program}{table} {place}{matches} -j ACCEPT")
-    }
-
-    /// Returns the commands that accept DNS queries. They match the destination, because containers outside the
-    /// overlay use the same server.
-    fn accept_dns(&self, network: Subnet) -> String {
-        if self.manager() == Some(FirewallManager::Ufw) {
-            return self.ufw("", &format!("in to {network} port 53"));
-        }
-
-        let matches = |protocol| match self.program {
-            "nft" => format!(" {} daddr {network} {protocol} dport 53", nftables::family(network.family())),
-            _ => format!(" -d {network} -p {protocol} --dport 53"),
+    /// Returns the tool that can accept packets before this rule.
+    fn firewall(&self, is_ip_in_ip: bool) -> Firewall {
+        let Self { program, family, table, chain, number, handle, file, .. } = self.clone();
+        let file = match self.manager() {
+            Some(FirewallManager::Firewalld) => return Firewall::Firewalld,
+            // ufw's commands do not support IP-in-IP.
+            Some(FirewallManager::Ufw) if is_ip_in_ip => Some("/etc/ufw/before.rules"),
+            Some(FirewallManager::Ufw) => return Firewall::Ufw { is_user_rule: chain.contains("-user-") },
+            None => file,
         };
-        ["udp", "tcp"].map(|protocol| self.accept_before(&matches(protocol))).join(" && ")
+
+        if program == "nft" {
+            return Firewall::Nft { family: family.to_owned(), table, chain, is_policy: number == 0, handle };
+        }
+        Firewall::Iptables { program: program.into(), table, chain, number, file: file.map(str::to_owned) }
     }
 
     /// Returns the source address, if this is an iptables rule that matches a single sender.
@@ -353,17 +273,6 @@ impl Rule {
             .or(source.strip_suffix("/128"))?
             .parse()
             .ok()
-    }
-
-    /// Returns the commands that make ufw allow these `packets` before this rule. `kind` is empty, or ` route`.
-    fn ufw(&self, kind: &str, packets: &str) -> String {
-        let prepend = format!("ufw{kind} prepend allow {packets}");
-        if !self.chain.contains("-user-") {
-            return prepend;
-        }
-        // `ufw prepend` does nothing if a user rule matches the same packets, whatever its action. So first
-        // replace that rule with a plain `allow`, and delete it.
-        format!("ufw{kind} allow {packets} && ufw{kind} delete allow {packets} && {prepend}")
     }
 
     /// Detects the firewall manager from the names of the rule's table and chain, or of a chain that an

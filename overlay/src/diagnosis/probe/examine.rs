@@ -470,8 +470,8 @@ impl Prober {
 
 /// Returns the current overlayd problem that best explains lost packets, as a fault.
 fn known_problem(is_guess: bool) -> Option<Fault> {
-    let (code, text) = likeliest_cause(problem::errors().into_iter().map(|it| (it.code, it.text)))?;
-    Some(Fault { is_guess, ..Fault::new(code, text, "") })
+    let (_, problem) = likeliest_cause(problem::errors().into_iter().map(|it| (it.code, it)))?;
+    Some(Fault { is_guess, is_listed: true, ..problem.into_fault() })
 }
 
 /// Returns the oldest problem that can cause packet loss. A lost address or interface takes precedence,

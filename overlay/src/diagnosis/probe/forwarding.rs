@@ -6,8 +6,8 @@ use std::net::IpAddr;
 
 use overlay_api::host_networks::ReachedBy;
 use overlay_api::runtimes::is_runtime_bridge;
-use overlay_api::vpn::{self, Vpn};
-use overlay_api::wire::mesh::{Fault, UNTIL_BOOT};
+use overlay_api::vpn::Vpn;
+use overlay_api::wire::mesh::{Fault, Fix};
 use overlay_api::wire::problem::Code;
 use overlay_types::{Family, Routing, Subnet};
 use tracing::debug;
@@ -22,7 +22,7 @@ use crate::host::kernel::sysctl;
 pub(super) fn not_forwarding(family: Family) -> Fault {
     let parameter = sysctl::forwarding(family);
     let what = format!("it does not forward container packets: {parameter} is 0");
-    Fault::new(Code::IpForward, what, format!("{UNTIL_BOOT}run: sysctl -w {parameter}=1"))
+    Fault::with_fix(Code::IpForward, what, Fix::EnableForwarding(family))
 }
 
 /// Returns a fault for each device on the containers' path that is down or has forwarding disabled. The
@@ -31,26 +31,28 @@ pub(crate) async fn device_faults(netlink: &Netlink, me: &Identity) -> Vec<Fault
     let bridges = netlink.bridges().await.unwrap_or_default();
     let bridge = Bridge::for_subnet(&bridges, me.subnet).map_or(me.bridge.as_str(), |bridge| &bridge.name);
     let mut faults = Vec::new();
-    let mut add = |what: String, fix: &str| {
-        faults.push(Fault::new(Code::IpForward, what + ", so containers cannot reach other hosts", fix));
+    // `cli` suggests a command only for the devices that it knows.
+    let mut add = |what: String, fix: Option<Fix>, advice: &str| {
+        let what = what + ", so containers cannot reach other hosts";
+        faults.push(match fix {
+            Some(fix) => Fault::with_fix(Code::IpForward, what, fix),
+            None => Fault::new(Code::IpForward, what, advice),
+        });
     };
     if netlink.link(bridge).await.is_ok_and(|link| link.is_some_and(|link| !link.up)) {
-        // This fix need not persist, because the bridge is brought up when it is created at the next boot.
-        let command = format!("run: ip link set {bridge} up");
-        add(
-            format!("{bridge} is down"),
-            if is_runtime_bridge(bridge) { &command } else { "bring it up there" },
-        );
+        let fix = is_runtime_bridge(bridge).then(|| Fix::BringUpBridge(bridge.to_owned()));
+        add(format!("{bridge} is down"), fix, "bring it up there");
     }
     if me.subnet.family() == Family::V4 && sysctl::forwards(Family::V4) == Some(true) {
         let tunnel = me.device.as_str();
         for device in [bridge, tunnel].into_iter().filter(|it| sysctl::forwards_from(it) == Some(false)) {
-            // In sysctl keys, a dot in an interface name is written as a slash.
-            let command =
-                format!("{UNTIL_BOOT}run: sysctl -w net.ipv4.conf.{}.forwarding=1", device.replace('.', "/"));
             let is_known = device == tunnel || is_runtime_bridge(device);
-            let fix = if is_known { &command } else { "turn on its forwarding there" };
-            add(format!("nothing that comes from {device} is forwarded"), fix);
+            let fix = is_known.then(|| Fix::ForwardFrom(device.to_owned()));
+            add(
+                format!("nothing that comes from {device} is forwarded"),
+                fix,
+                "turn on its forwarding there",
+            );
         }
     }
     faults
@@ -90,8 +92,7 @@ pub(super) async fn other_interface(
 }
 
 fn captured(vpn: Vpn, destination: Subnet) -> Fault {
-    let fix = format!("{UNTIL_BOOT}run: {}", vpn::bypass_command(destination));
-    Fault::new(Code::Routes, vpn.describe_capture(destination), fix)
+    Fault::with_fix(Code::Routes, vpn.describe_capture(destination), Fix::BypassVpn(destination))
 }
 
 /// Returns whether `device` has strict reverse path filtering. The kernel uses the higher of the values for

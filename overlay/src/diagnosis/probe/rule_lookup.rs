@@ -15,7 +15,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::getegid;
-use overlay_api::wire::mesh::{Fault, UNTIL_BOOT};
+use overlay_api::wire::mesh::{Fault, Fix};
 use overlay_api::wire::problem::Code;
 use overlay_types::Family;
 use tokio::task::spawn_blocking;
@@ -191,37 +191,30 @@ pub(crate) async fn nat_rules(target: IpAddr) -> String {
 /// Returns the fault to report if legacy rules may exist but cannot be read.
 pub(crate) async fn legacy_counters(family: Family) -> Result<String, Fault> {
     let IptablesNames { programs: [_, legacy, _], legacy_tables, .. } = names(family);
-    let unreadable_fault = |prefix: &str, fix: String| Fault {
-        code: Code::PacketFilter,
-        what: format!(
-            "{prefix} rules of {legacy}, which overlayd cannot read, and they may drop the overlay's packets"
-        ),
-        fix,
-        is_guess: prefix.contains("may"),
-        ..Fault::default()
-    };
+    let rules =
+        format!("rules of {legacy}, which overlayd cannot read, and they may drop the overlay's packets");
+    let unreadable_fault =
+        |fix: String| Fault::new(Code::PacketFilter, format!("this host has {rules}"), fix);
     let tables = match fs::read_to_string(format!("/proc/thread-self/net/{legacy_tables}")) {
         Ok(names) if !names.trim().is_empty() => names,
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            let fix = format!("{UNTIL_BOOT}run: chgrp {} /proc/net/{legacy_tables}", getegid());
-            return Err(unreadable_fault("this host may have", fix));
+            let fix = Fix::ShareLegacyTables(getegid().as_raw(), family);
+            let fault = Fault::with_fix(Code::PacketFilter, format!("this host may have {rules}"), fix);
+            return Err(Fault { is_guess: true, ..fault });
         }
         // Without that file the kernel knows only nftables.
         _ => return Ok(String::new()),
     };
     let Some((_, program)) = iptables(family, Variant::Legacy).await else {
-        return Err(unreadable_fault(
-            "this host has",
-            format!("install {legacy} (in Debian's package iptables)"),
-        ));
+        return Err(unreadable_fault(format!("install {legacy} (in Debian's package iptables)")));
     };
     let name = program.file_name().map(|name| format!("{}-save", name.to_string_lossy()));
     let save = program.with_file_name(name.unwrap_or_default());
     let mut saved = String::new();
     for table in tables.lines().filter(|table| *table != "nat") {
-        saved += &run(&save, &["-c", "-t", table], None).await.map_err(|error| {
-            unreadable_fault("this host has", format!("make {legacy}-save work ({error})"))
-        })?;
+        saved += &run(&save, &["-c", "-t", table], None)
+            .await
+            .map_err(|error| unreadable_fault(format!("make {legacy}-save work ({error})")))?;
     }
     Ok(saved)
 }

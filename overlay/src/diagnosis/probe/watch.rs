@@ -14,7 +14,7 @@ use tracing::info;
 use super::prober::{Prober, sample_peers};
 use crate::diagnosis::rounds::blockers::{Blockers, CheckResult, DELAY};
 use crate::host::kernel::ruleset_watch;
-use crate::problem::{self, Problems};
+use crate::problem::Problems;
 
 /// Runs the checks until the task is aborted.
 pub(crate) async fn watch(prober: Arc<Prober>) {
@@ -52,16 +52,11 @@ pub(crate) async fn watch(prober: Arc<Prober>) {
                 info!("the overlay's packets are no longer blocked");
             }
             let confirmed = blockers.confirmed();
-            for (code, _) in confirmed {
+            for Fault { code, .. } in confirmed {
                 problems.entry(*code).or_insert_with(|| Problems::new(*code));
             }
             for (code, problems) in &mut problems {
-                problems.set(
-                    confirmed
-                        .iter()
-                        .filter(|(blocker_code, _)| blocker_code == code)
-                        .map(|(_, text)| text.clone()),
-                );
+                problems.set_faults(confirmed.iter().filter(|fault| fault.code == *code).cloned());
             }
         }
     };
@@ -73,10 +68,9 @@ async fn check(prober: &Prober, peers: &[ProbeTarget]) -> CheckResult {
     if findings.has_passed {
         return CheckResult::Passed;
     }
-    // Skip the faults that are already reported as problems.
-    let known = problem::errors();
-    let is_new = |fault: &&Fault| !fault.is_guess && known.iter().all(|it| it.text != fault.what);
-    CheckResult::NotPassed(
-        findings.faults.iter().filter(is_new).map(|fault| (fault.code, fault.describe())).collect(),
-    )
+
+    let new = findings.faults.into_iter().filter(|fault| !fault.is_guess && !fault.is_listed);
+    // A blocker stays the same, whichever probes it has dropped.
+    let blockers = new.map(|fault| Fault { concerns_some: false, concerns_tunnel: false, ..fault });
+    CheckResult::NotPassed(blockers.collect())
 }

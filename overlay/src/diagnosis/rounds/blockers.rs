@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use overlay_api::wire::problem::Code;
+use overlay_api::wire::mesh::Fault;
 
 /// The delay between a firewall change and the check. It lets overlayd repair its own rules first.
 pub(crate) const DELAY: Duration = Duration::from_secs(2);
@@ -23,13 +23,13 @@ const MAX_BACKOFF: Duration = Duration::from_secs(300);
 pub(crate) enum CheckResult {
     Passed,
     /// The probes were lost or not sent. The set holds the blockers that were found, and may be empty.
-    NotPassed(BTreeSet<(Code, String)>),
+    NotPassed(BTreeSet<Fault>),
 }
 
 #[derive(Debug)]
 pub(crate) struct Blockers {
-    confirmed: BTreeSet<(Code, String)>,
-    last_seen: BTreeSet<(Code, String)>,
+    confirmed: BTreeSet<Fault>,
+    last_seen: BTreeSet<Fault>,
     /// Whether a blocker was confirmed since probes last passed.
     was_blocked: bool,
     last_check: Instant,
@@ -61,7 +61,7 @@ impl Blockers {
 
     /// Returns the blockers to warn about. A blocker must appear in two consecutive checks, because the rules
     /// of a starting program may briefly precede overlayd's.
-    pub(crate) fn confirmed(&self) -> &BTreeSet<(Code, String)> {
+    pub(crate) fn confirmed(&self) -> &BTreeSet<Fault> {
         &self.confirmed
     }
 
@@ -103,10 +103,12 @@ impl Blockers {
 
 #[cfg(test)]
 mod tests {
+    use overlay_api::wire::problem::Code;
+
     use super::*;
 
     fn lost(lines: &[&str]) -> CheckResult {
-        CheckResult::NotPassed(lines.iter().map(|&line| (Code::PacketFilter, line.to_owned())).collect())
+        CheckResult::NotPassed(lines.iter().map(|&line| Fault::new(Code::PacketFilter, line, "")).collect())
     }
 
     /// Simulates one hour. Returns the seconds at which checks ran, and the reports with their times.
@@ -128,7 +130,7 @@ mod tests {
                     reports.push(format!("{second}: free"));
                 } else if *blockers.confirmed() != before {
                     let lines: BTreeSet<&String> =
-                        blockers.confirmed().iter().map(|(_, line)| line).collect();
+                        blockers.confirmed().iter().map(|fault| &fault.what).collect();
                     reports.push(format!("{second}: {lines:?}").replace('"', ""));
                 }
             }

@@ -5,10 +5,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use overlay_api::wire::mesh::{ECHO_BYTES, Echo, Probe, ProbeTarget, Rtt};
+use overlay_api::wire::mesh::{ECHO_BYTES, Echo, NO_ANSWER, Probe, ProbeTarget, Rtt};
 use overlay_types::{Family, number};
-
-const NO_ANSWER: &str = "no answer";
 
 #[derive(Debug, Default)]
 struct ProbeTally {

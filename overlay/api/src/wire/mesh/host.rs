@@ -4,8 +4,9 @@
 use std::net::IpAddr;
 
 use overlay_types::{Encapsulation, Routing, Subnet};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
+use super::fix::{Fix, UNTIL_BOOT};
 use crate::wire::problem::Code;
 
 /// The state of a host that affects container traffic.
@@ -106,7 +107,8 @@ pub enum Unprobed {
 }
 
 /// A problem that blocks packets, and its fix.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent fields of a report")]
 pub struct Fault {
     #[serde(default)]
     pub code: Code,
@@ -114,6 +116,9 @@ pub struct Fault {
     /// The fix, with any command after `run: `. It is empty if `what` already includes the fix.
     #[serde(rename = "cure")]
     pub fix: String,
+    /// The fix as `cli` reads it. Releases up to 0.5.0 report only the text.
+    #[serde(default, deserialize_with = "read_fix", skip_serializing_if = "Option::is_none")]
+    pub typed_fix: Option<Fix>,
     /// Whether the fault affects only some containers or protocols, so that the probes between hosts still pass.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub concerns_some: bool,
@@ -125,12 +130,27 @@ pub struct Fault {
     /// peer is not affected.
     #[serde(skip)]
     pub concerns_tunnel: bool,
+    /// Whether the fault was taken from overlayd's list of problems.
+    #[serde(skip)]
+    pub is_listed: bool,
+}
+
+/// Reads a fix that only a later release knows as [`Fix::Described`], so that the report stays readable.
+fn read_fix<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Fix>, D::Error> {
+    let value = serde_json::Value::deserialize(deserializer)?;
+    Ok(Some(Fix::deserialize(value).unwrap_or(Fix::Described)))
 }
 
 impl Fault {
     /// Creates a confirmed fault that affects all containers.
     pub fn new(code: Code, what: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { code, what: what.into(), fix: fix.into(), ..Self::default() }
+        Self { code, what: what.into(), fix: fix.into(), typed_fix: Some(Fix::Described), ..Self::default() }
+    }
+
+    /// Like [`Self::new`], for a fix that has a typed form.
+    pub fn with_fix(code: Code, what: impl Into<String>, fix: Fix) -> Self {
+        let text = fix.instruction("").unwrap_or_default();
+        Self { typed_fix: Some(fix), ..Self::new(code, what, text) }
     }
 
     /// Formats the fault and its fix as they appear in the log.
@@ -144,9 +164,6 @@ impl Fault {
         !(self.concerns_some || self.is_guess || self.concerns_tunnel)
     }
 }
-
-/// The prefix of a fix whose command lasts only until the next boot.
-pub const UNTIL_BOOT: &str = "until the next boot, ";
 
 /// The default `purpose` for [`with_purpose`].
 pub const FIX: &str = "to fix that";

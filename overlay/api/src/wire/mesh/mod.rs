@@ -20,6 +20,8 @@
 //! that it is alive.
 
 mod echo;
+mod firewall_fix;
+mod fix;
 mod host;
 pub mod keepalive;
 pub mod monitor;
@@ -34,9 +36,9 @@ use overlay_types::{Family, Subnet, number};
 use serde::{Deserialize, Serialize};
 
 pub use self::echo::{ECHO_BYTES, Echo, MAGIC};
-pub use self::host::{
-    ContainerPath, Encryption, FIX, Fault, HostState, PathDetails, UNTIL_BOOT, Unprobed, with_purpose,
-};
+pub use self::firewall_fix::{Firewall, Packets};
+pub use self::fix::{Fix, UNTIL_BOOT};
+pub use self::host::{ContainerPath, Encryption, FIX, Fault, HostState, PathDetails, Unprobed, with_purpose};
 use self::step::Step;
 use crate::wire::lease::{parse_subnet_key, subnet_key};
 
@@ -44,6 +46,8 @@ use crate::wire::lease::{parse_subnet_key, subnet_key};
 pub const VERSION: u32 = 1;
 /// UDP port on which daemons answer echoes, on their device's address only.
 pub const PORT: u16 = 8473;
+/// The error of a [`Probe`] that was sent but not answered. It is part of the format, so it must not change.
+pub const NO_ANSWER: &str = "no answer";
 /// How long requests and reports stay in the store, in seconds.
 pub const TTL_S: u64 = 60;
 /// The longest time that a request may take; the rest of the TTL is for reading the report.

@@ -18,7 +18,7 @@ use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
 
 use super::monitor::FailingPath;
-use super::{Encryption, requests_dir};
+use super::{Encryption, Fault, requests_dir};
 use crate::wire::lease::{TTL_S, subnet_key};
 use crate::wire::problem::Code;
 
@@ -27,7 +27,8 @@ pub const REQUEST_TTL_S: u64 = 10;
 /// The TTL of a report in seconds. It equals the lease TTL, so the report of a host that is down lasts as
 /// long as its lease.
 pub const REPORT_TTL_S: u64 = TTL_S;
-/// The final error message of an overlayd that was told to stop.
+/// The final error message of an overlayd that was told to stop. Like [`ENDED`], it is part of the format, so
+/// it must not change.
 pub const STOPPED: &str = "overlayd was stopped there";
 /// The prefix of the final error message of an overlayd that exited by itself. The reason follows.
 pub const ENDED: &str = "overlayd has ended there: ";
@@ -63,6 +64,9 @@ pub struct NodeReport {
     /// The problem code of each entry in `errors`. Earlier releases report no codes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub codes: Vec<Code>,
+    /// The same errors with their typed fixes. Releases up to 0.5.0 neither write nor read them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub typed_errors: Vec<Fault>,
     /// The other warnings in overlayd's log.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Warning>,
