@@ -20,11 +20,11 @@ pub(super) fn check(host: &Host) -> Option<(String, Code, String)> {
         |container: &&Container| container.runtime == Runtime::Docker && is_attached_to(container, NETWORK);
     let addresses = list.containers.iter().filter(is_member).flat_map(Container::addresses).collect();
 
-    let text = describe_shortage(host.subnet, list.has_wide_range, &addresses)?;
-    Some((host.name.clone(), Code::AddressesLow, text))
+    let (code, text) = describe_shortage(host.subnet, list.has_wide_range, &addresses)?;
+    Some((host.name.clone(), code, text))
 }
 
-fn describe_shortage(subnet: Subnet, is_wide: bool, addresses: &BTreeSet<IpAddr>) -> Option<String> {
+fn describe_shortage(subnet: Subnet, is_wide: bool, addresses: &BTreeSet<IpAddr>) -> Option<(Code, String)> {
     let slice = Slices::divide(subnet, Runtimes { docker: true, podman: false })?.docker?;
     let [first, last] = if is_wide { slice.widened() } else { slice }.automatic_range();
 
@@ -35,9 +35,11 @@ fn describe_shortage(subnet: Subnet, is_wide: bool, addresses: &BTreeSet<IpAddr>
     }
 
     let alternative = if is_wide { "" } else { ", or double the range as `cli help compose` describes" };
-    Some(format!(
-        "{used} of the {capacity} dynamic addresses of the network {NETWORK} are in use: move services to other hosts{alternative}"
-    ))
+    let text = format!(
+        "{used} of the {capacity} dynamic addresses of the network {NETWORK} are in use: move services to \
+         other hosts{alternative}"
+    );
+    Some((if used < capacity { Code::AddressesLow } else { Code::AddressesFull }, text))
 }
 
 #[cfg(test)]
@@ -56,7 +58,8 @@ mod tests {
             ("10.1.8.0/23", true, 130..254, ""),
         ] {
             let addresses = last_bytes.map(|last: u8| IpAddr::from([10, 1, 9, last])).collect();
-            let text = describe_shortage(subnet.parse().unwrap(), is_wide, &addresses).unwrap_or_default();
+            let (_, text) =
+                describe_shortage(subnet.parse().unwrap(), is_wide, &addresses).unwrap_or_default();
             assert_eq!(text.split(" dynamic").next().unwrap(), expected, "{subnet}");
         }
     }

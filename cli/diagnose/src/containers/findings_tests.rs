@@ -110,6 +110,18 @@ fn second_instance_with_a_volume_is_reported_unless_it_is_declared() {
     assert_finding(&json!({}), &both[..1], "");
 }
 
+#[test]
+fn full_address_pool_is_an_error() {
+    let container = |last: u8| {
+        let networks = json!([{"name": "weft", "addresses": [format!("172.17.HOST.{last}")]}]);
+        json!({"id": format!("c{last}"), "runtime": "docker", "networks": networks})
+    };
+    for (end, expected) in [(191, "[addresses-low] web1: 61 of"), (192, "[addresses-full] web1: 62 of")] {
+        let containers: Vec<Value> = (130..end).map(container).collect();
+        assert_finding(&json!({}), &[&json!({"containers": containers})], expected);
+    }
+}
+
 fn sharing(prefixes: &str, mut list: Value) -> Value {
     list["discovery"] = json!({
         "prefixes": prefixes, "version": {"boot": "a", "time_ms": 1},
@@ -133,14 +145,22 @@ fn constraint_on_a_label_that_is_not_shared_is_reported() {
 }
 
 #[test]
+fn traefik_labels_outside_the_overlay_are_an_error_wherever_the_proxy_runs() {
+    let lights = || running(json!({"enables_traefik": true, "networks": [{"name": "host"}]}));
+    let expected = "[container-outside] web1: the discovery API omits shop-db-1 despite its Traefik labels";
+
+    assert_finding(&json!({}), &[&sharing("traefik.", lights())], expected);
+    assert_finding(&json!({}), &[&sharing("prometheus.", lights())], "");
+    assert_finding(&json!({}), &[&lights()], "");
+}
+
+#[test]
 fn settings_without_an_effect_are_reported() {
     let host = json!([{"name": "host"}]);
-    let dashboard = running(json!({"uses_discovery": true, "enables_traefik": true, "networks": host}));
     for (list, expected) in [
         (running(json!({"unknown_label": "weft.interal"})), "[no-effect] web1: the label weft.interal"),
         (running(json!({"allow": "shop", "networks": host})), "it uses the host's network"),
         (running(json!({"uses_discovery": true})), "the discovery API, which is disabled"),
-        (sharing("traefik.", dashboard), "omits shop-db-1 despite its Traefik labels"),
         (sharing("traefik.", running(json!({"uses_discovery": true, "enables_traefik": true}))), ""),
     ] {
         assert_finding(&json!({}), &[&list], expected);

@@ -14,16 +14,12 @@ use crate::problem::{Code, Problems};
 const ALWAYS_SHARED: [&str; 2] = ["com.docker.compose.project", "com.docker.compose.service"];
 
 pub(super) fn check(inventory: &Inventory, entries: &[Entry<'_>], problems: &mut Problems) {
-    let has_clients = entries.iter().any(|entry| entry.container.uses_discovery);
     let mut found = Vec::new();
     for entry in entries {
-        let mut texts = own_labels(entry);
-        if has_clients {
-            texts.extend(discovery_settings(entry));
-        }
-
+        let texts = own_labels(entry).into_iter().chain(disabled_discovery(entry));
         let host = &entry.host.name;
-        found.extend(texts.into_iter().map(|text| (host.clone(), Code::NoEffect, text)));
+        found.extend(texts.map(|text| (host.clone(), Code::NoEffect, text)));
+        found.extend(missing_route(entry).map(|text| (host.clone(), Code::ContainerOutside, text)));
         found.extend(unshared_constraint(entry).map(|text| (host.clone(), Code::DiscoveryConstraint, text)));
     }
 
@@ -55,16 +51,14 @@ fn own_labels(entry: &Entry<'_>) -> Vec<String> {
     texts
 }
 
-fn discovery_settings(entry: &Entry<'_>) -> Option<String> {
+fn disabled_discovery(entry: &Entry<'_>) -> Option<String> {
+    let name = (entry.container.uses_discovery && prefixes(entry.host).is_none()).then(|| entry.name())?;
+    Some(format!("{name} mounts the discovery API, which is disabled: use `cli cluster up --discovery`"))
+}
+
+fn missing_route(entry: &Entry<'_>) -> Option<String> {
     let (name, container) = (entry.name(), entry.container);
-    let Some(prefixes) = prefixes(entry.host) else {
-        if !container.uses_discovery {
-            return None;
-        }
-        return Some(format!(
-            "{name} mounts the discovery API, which is disabled: use `cli cluster up --discovery`"
-        ));
-    };
+    let prefixes = prefixes(entry.host)?;
 
     // A container that has joined another's network namespace is listed with the addresses of that one.
     let is_unlisted = entry.inside.is_none() && container.network_of.is_none();

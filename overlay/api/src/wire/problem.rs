@@ -82,6 +82,10 @@ codes! {
     IpForward Error "IP forwarding is disabled on a host or on one of its interfaces." => "Run the command in the message, and make the setting persist across reboots.",
     BridgeAddress Error "A container bridge is not configured with the host's subnet." => "Restart the container runtime with the options that `cli docker-opts` generates.",
     AddressesLow Warning "A host has used at least 80% of the dynamic addresses of Docker's `weft` network. Without a free one, no container can start there." => "Move services to other hosts, or widen the range as `cli help compose` describes.",
+    AddressesFull Error "A host has used all dynamic addresses of Docker's `weft` network, so no \
+        container that needs one can start there."
+        => "Move services to other hosts, or widen the range as `cli help compose` \
+        describes.",
     ContainerMtu Error "Containers have a larger MTU than the overlay, so large packets can be lost." => "Configure the container runtime with the overlay's MTU, and recreate the containers.",
     NoIpv6 Error "The network is dual-stack, but a host or its containers have no IPv6 address." => "Restart overlayd on that host, and then restart its containers.",
     Cni Error "The CNI config file is missing or incorrect, the CNI bridge still has an address from a previous subnet, or another bridge uses the same subnet." => "Restart overlayd. If the bridge has an old address, stop the containers that are attached to it. If two runtimes share the subnet, disable one of them.",
