@@ -395,6 +395,36 @@ fn missing_container_list_shows_in_the_log_the_metrics_and_the_strict_exit_code(
     })
 }
 
+#[test]
+fn replaced_binary_fails_the_strict_check_until_overlayd_restarts() -> Result<()> {
+    const FINDING: &str = "[upgrade-unfinished]";
+    let fabric = Fabric::new(&ADDRESSES[..1])?;
+    let overlay = Overlay::new(&fabric, crate::mesh_pair::CONFIG)?;
+    let [binary, staged] = ["overlayd", "staged"].map(|name| overlay.file(name));
+    let install = || {
+        std::fs::copy(programs::ours("overlayd")?, &staged)?;
+        anyhow::Ok(std::fs::rename(&staged, &binary)?)
+    };
+
+    install()?;
+    for _ in 0..2 {
+        let mut command = fabric.hosts[0].ns.command(&binary)?;
+        command.arg(format!("-etcd-endpoints=http://{ROUTER}:2379"));
+        command.args(["-iface=eth0", "-subnet-file"]).arg(overlay.file("subnet.env"));
+        let _overlayd = Process::spawn("overlayd", command, &overlay.file("overlayd.log"))?;
+        wait_for("a report without the finding", TIMEOUT, || {
+            let out = health_outside(&fabric, &[])?;
+            ensure!(out.ok()?.contains("hosts: 1 of 1 report") && !out.stdout.contains(FINDING), "{out}");
+            Ok(())
+        })?;
+
+        install()?;
+        let out = health_outside(&fabric, &["--strict"])?;
+        ensure!(out.exits(1)?.contains(FINDING), "{out}");
+    }
+    Ok(())
+}
+
 /// Fetches `/metrics` from the overlayd in `ns`.
 fn metrics(ns: &Namespace) -> Result<String> {
     let out = ns.run("curl", "-s http://127.0.0.1:8089/metrics")?;

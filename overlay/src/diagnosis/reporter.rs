@@ -2,7 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "this I/O layer reads the clock")]
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -174,6 +174,7 @@ impl Reporter {
         faults.extend(problems.into_iter().map(|(code, text)| Fault::new(code, text, "")));
         faults.extend(device_faults(&self.netlink, &self.me).await);
         faults.extend(conntrack_fault());
+        faults.extend(replaced_binary());
 
         let warning = |it: problem::Problem| Warning {
             age_s: it.age().map(|age| age.as_secs()),
@@ -209,4 +210,14 @@ impl Reporter {
             isolation: self.isolation.summary(),
         }
     }
+}
+
+/// Returns a fault if another file has taken the place of the running binary.
+fn replaced_binary() -> Option<Fault> {
+    let link = std::fs::read_link("/proc/self/exe").ok()?;
+    let path = Path::new(link.to_str()?.strip_suffix(" (deleted)")?);
+
+    let what = "overlayd has not been restarted since its binary was replaced";
+    let fix = "finish the upgrade with `cli cluster upgrade`, or restart overlayd";
+    path.exists().then(|| Fault::new(Code::UpgradeUnfinished, what, fix))
 }

@@ -391,6 +391,17 @@ impl Client {
         })
     }
 
+    /// Returns the release of Weft that the member at `client_url` runs. etcd and releases up to 0.5.0 do not
+    /// report one.
+    ///
+    /// # Errors
+    /// Fails if the member is unreachable.
+    pub async fn release(&self, client_url: &str) -> Result<Option<String>, ClientError> {
+        let endpoint = self.endpoint(client_url)?;
+        let response = self.send_to(&endpoint, &HttpCall::get("/v2/stats/self".to_owned())).await?;
+        Ok(response.headers.get("x-weft-release").and_then(|value| value.to_str().ok()).map(str::to_owned))
+    }
+
     /// Returns the DER certificate chain of the server at `client_url`, leaf first, or an empty list without
     /// TLS. The chain is not verified, so expired certificates are returned too. Only a TLS handshake is
     /// sent.

@@ -61,6 +61,8 @@ pub(super) struct MemberCheck {
     pub(super) save_time_ms: Option<u64>,
     /// Whether the member admits clients without a certificate, although it has a client CA.
     pub(super) ignores_client_ca: bool,
+    /// The release of Weft that the member runs, if it reports one.
+    pub(super) release: Option<String>,
 }
 
 impl MemberCheck {
@@ -199,6 +201,7 @@ async fn check_once(client: &Client, member: Member) -> MemberCheck {
         check.peer_certificate = identity.peer_certificate;
         check.save_time_ms = identity.save_time_ms;
         check.ahead_s = identity.date.and_then(|date| clocks::ahead_s(&date, now));
+        check.release = client.release(&url).await.unwrap_or_default();
         if url.starts_with("https:") {
             check.ignores_client_ca = client.ignores_client_ca(&url).await.unwrap_or_default();
         }

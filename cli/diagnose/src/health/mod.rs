@@ -25,6 +25,7 @@ mod outage;
 mod overlay;
 mod paths;
 mod query;
+mod releases;
 mod renewal;
 mod report;
 mod verdict;
@@ -211,7 +212,10 @@ fn evaluate(
             let hosts = nodes::Hosts::new(&overlay.in_use, reports, roster, &HostNames::new());
             uses.extend(hosts.certificates());
             clock_offsets.extend(hosts.clocks());
-            sections.nodes = Some(hosts.evaluate(&overlay.needs));
+
+            let mut section = hosts.evaluate(&overlay.needs);
+            section.problems.append(releases::evaluate(hosts.releases(), checks, !roster.is_empty()));
+            sections.nodes = Some(section);
         }
         if let Some(hosts) = &sections.nodes {
             overlay.encrypted = hosts.encryption.as_ref().is_some_and(EncryptedPaths::are_all_encrypted);

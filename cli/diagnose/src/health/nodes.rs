@@ -122,6 +122,10 @@ impl<'a> Hosts<'a> {
         })
     }
 
+    pub(super) fn releases(&self) -> Vec<(&str, String)> {
+        self.reports().map(|(lease, report)| (&*report.overlayd, self.short_name(lease.subnet))).collect()
+    }
+
     pub(super) fn clocks(&self) -> impl Iterator<Item = ClockOffset> {
         let HostReports { fresh, earlier, running, .. } = &self.responses;
         let reported = fresh

@@ -8,7 +8,7 @@ use crate::problem::{Code, Problems, Severity};
 /// The problems that need attention, but do not show that anything in the cluster fails.
 ///
 /// A missing report is among them because flanneld never sends one. A host that should have reported counts as silent.
-const RISKS: [Code; 8] = [
+const RISKS: [Code; 9] = [
     Code::SlowDisk,
     Code::BackupOld,
     Code::Certificate,
@@ -17,6 +17,7 @@ const RISKS: [Code; 8] = [
     Code::ContainerOutside,
     Code::NoReport,
     Code::Unread,
+    Code::UpgradeUnfinished,
 ];
 
 /// Returns the verdict. `silent` names the hosts that should report, but do not.

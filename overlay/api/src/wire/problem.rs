@@ -74,6 +74,10 @@ codes! {
     NoReport NotTested "A host did not send a report. It may be down, overloaded, or running flanneld." => "Run `systemctl status overlayd` on that host.",
     OverlaydStopped Error "overlayd has stopped on a host." => "Start overlayd on that host again.",
     CrashLoop Warning "overlayd has failed or was killed four times within 30 minutes." => "Look for the cause in overlayd's log on that host, and in `journalctl -k` for a lack of memory.",
+    UpgradeUnfinished Error "The cluster runs several releases, or overlayd has not been restarted since its \
+        binary was replaced."
+        => "Run `cli cluster upgrade`. If you have installed Weft by hand, install the same \
+        release on all hosts, and restart its services.",
     HostAddress Error "A host has lost its underlay address or interface, or it reaches other hosts through a different one." => "Restore the address or interface, or select the correct interface with `-iface`. To record a new address, run `cli cluster up root@NEW`.",
     Overlap Error "A host's overlay subnet conflicts with another network that the host uses, and makes addresses in that network unreachable." => "Restart overlayd and the container runtime on that host, or change `Network` in the network config.",
     NetworkOverlap Warning "The overlay network overlaps another network that a host uses." => "Set `Network` in the network config to a range that no host uses.",

@@ -38,6 +38,7 @@ pub(in crate::api) fn self_stats(api: &ApiContext) -> Response<ResponseBody> {
         let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         response.headers_mut().insert("x-save-time-ms", HeaderValue::from(ms));
     }
+    response.headers_mut().insert("x-weft-release", HeaderValue::from_static(env!("CARGO_PKG_VERSION")));
     response
 }
 
