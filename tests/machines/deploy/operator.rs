@@ -63,6 +63,7 @@ fn ssh_is_enough_from_creation_to_purge() -> Result<()> {
     a_jump_host_and_sudo_work(site).context("a jump host")?;
     a_damaged_history_is_reported(site).context("a damaged history")?;
     a_host_that_is_cut_off_is_avoided(site).context("a partition")?;
+    a_stopped_docker_is_one_finding(site).context("a stopped Docker")?;
     a_reboot_leaves_no_warning(site).context("a reboot")?;
     a_lost_host_is_one_finding(site).context("a lost host")?;
     containers_survive_the_cluster(site).context("leaving")
@@ -128,6 +129,18 @@ fn a_host_that_is_cut_off_is_avoided(site: &Site<'_>) -> Result<()> {
     })?;
 
     first.nft("delete table ip cut")?;
+    wait_until_healthy(site).map(drop)
+}
+
+fn a_stopped_docker_is_one_finding(site: &Site<'_>) -> Result<()> {
+    site.on(2, "systemctl stop docker.socket docker")?;
+    let report = wait_for("the host's finding", TIMEOUT, || {
+        Ok(site.expect("cli health --strict", 1, "[service-down] web3: no Docker container runs")?.stdout)
+    })?;
+    ensure!(report.matches("[service-").count() == 1, "{report}");
+    ensure!(report.contains("elsewhere: db.shop\n") && report.contains("replicas: web.shop\n"), "{report}");
+
+    site.on(2, "systemctl start docker")?;
     wait_until_healthy(site).map(drop)
 }
 

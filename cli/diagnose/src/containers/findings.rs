@@ -36,6 +36,9 @@ pub(crate) struct Findings {
     /// The services that lack replicas only because these hosts are silent.
     #[serde(skip)]
     pub(crate) on_silent_hosts: BTreeMap<String, Vec<String>>,
+    /// The services that lack replicas only because Docker runs no container on these hosts.
+    #[serde(skip)]
+    pub(crate) on_idle_hosts: BTreeMap<String, Vec<String>>,
 }
 
 impl Findings {
@@ -63,6 +66,7 @@ impl Findings {
             outside: entries.len() - in_overlay,
             problems,
             on_silent_hosts: replicas::on_silent_hosts(inventory),
+            on_idle_hosts: replicas::on_idle_hosts(inventory),
             notes: [
                 group_by_finding(shadowed(inventory, &entries)),
                 group_by_finding(inventory.hosts.iter().filter_map(drained_note)),

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cli_common::section::{count, english_list, grouped};
 use overlay_api::{
-    containers::Name,
+    containers::{Name, Runtime},
     services::{
         Registry,
         availability::{Availability, Failure},
     },
 };
 
-use super::inventory::{Entry, Inventory};
+use super::inventory::{Entry, Host, Inventory};
 use crate::problem::{Code, Problems};
 
 pub(super) fn check_availability(inventory: &Inventory, problems: &mut Problems) {
@@ -25,13 +25,26 @@ pub(super) fn check_availability(inventory: &Inventory, problems: &mut Problems)
 
 /// Returns the deployed services whose missing replicas all belong on hosts that publish nothing, each with those hosts.
 pub(super) fn on_silent_hosts(inventory: &Inventory) -> BTreeMap<String, Vec<String>> {
-    let is_silent =
-        |name: &str| !inventory.hosts.iter().any(|host| host.name == name && host.published.is_some());
+    missing_on(inventory, |name| {
+        !inventory.hosts.iter().any(|host| host.name == name && host.published.is_some())
+    })
+}
 
+/// Like [`on_silent_hosts`], for the hosts whose lists have no Docker container at all.
+pub(super) fn on_idle_hosts(inventory: &Inventory) -> BTreeMap<String, Vec<String>> {
+    missing_on(inventory, |name| {
+        let list = inventory.hosts.iter().filter(|host| host.name == name).find_map(Host::list);
+        list.is_some_and(|list| {
+            list.restarting.is_empty() && list.containers.iter().all(|it| it.runtime != Runtime::Docker)
+        })
+    })
+}
+
+fn missing_on(inventory: &Inventory, is_affected: impl Fn(&str) -> bool) -> BTreeMap<String, Vec<String>> {
     let mut services = BTreeMap::new();
     for (name, replicas) in inventory.availability() {
         let Some(record) = inventory.registry.deployed(name.as_str()) else { continue };
-        let unseen = record.replicas.iter().filter(|(host, _)| is_silent(host));
+        let unseen = record.replicas.iter().filter(|(host, _)| is_affected(host));
 
         let unseen_count: u64 = unseen.clone().map(|(_, count)| u64::from(*count)).sum();
         if unseen_count > 0 && unseen_count >= replicas.unavailable() {

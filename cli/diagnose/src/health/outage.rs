@@ -1,12 +1,15 @@
 //! Groups the problems that one silent host causes, so that the text output has one finding for one incident. The JSON
 //! output and the exit code still count every problem. This module performs no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cli_common::{hosts::Host, section::english_list};
 
 use super::{member::MemberCheck, nodes::SilentHost, report::ExtraSections};
-use crate::problem::{Code, Problems};
+use crate::{
+    containers::findings::Findings,
+    problem::{Code, Problems},
+};
 
 /// The codes that say that a host is silent.
 pub(super) const CAUSES: [Code; 3] = [Code::NoReport, Code::OverlaydStopped, Code::NoLease];
@@ -32,7 +35,7 @@ const SERVICE_CONSEQUENCES: [(Code, &str); 2] = [
     (Code::ServiceDegraded, "services that go on with fewer replicas"),
 ];
 
-/// A service whose missing replicas belong on silent hosts.
+/// A service whose missing replicas belong on silent or idle hosts.
 struct AffectedService {
     name: String,
     code: Code,
@@ -59,6 +62,7 @@ pub(super) fn group(
     };
 
     let services = explain_services(extras, &silent);
+    extras.containers.iter_mut().for_each(group_by_idle_host);
     let mut sections: Vec<&mut Problems> = extras.host_problems_mut().chain([member_problems]).collect();
     let mut effects = BTreeSet::new();
     for problems in &mut sections {
@@ -105,6 +109,35 @@ fn explain_services(extras: &mut ExtraSections, silent: &[SilentHost]) -> Vec<Af
         }));
     }
     services
+}
+
+/// Replaces the findings of several services with one for each host on which Docker runs nothing.
+fn group_by_idle_host(section: &mut Findings) {
+    let Findings { problems, on_idle_hosts, .. } = section;
+    if on_idle_hosts.len() < 2 {
+        return;
+    }
+
+    let codes = SERVICE_CONSEQUENCES.map(|(code, _)| code);
+    let mut services = Vec::new();
+    for code in codes {
+        services.extend(problems.explain(code, |name| {
+            Some(AffectedService { name: name.to_owned(), code, hosts: on_idle_hosts.get(name)?.clone() })
+        }));
+    }
+
+    // A host's list does not show whether Docker has stopped, or only all of its containers.
+    let text = "no Docker container runs there: check `systemctl status docker`. If Docker is running, \
+                `cli ps` and `cli logs` show the cause, and `cli deploy` starts missing replicas";
+    // The services that are down come first, and so determine a host's code.
+    let mut hosts = BTreeMap::new();
+    for service in &services {
+        for host in &service.hosts {
+            hosts.entry(host).or_insert(service.code);
+        }
+    }
+    problems.add_each(hosts.into_iter().map(|(host, code)| (host.clone(), code, text.to_owned())));
+    problems.set_consequences(&codes, |hosts| describe_services(hosts, &services));
 }
 
 fn describe_services(hosts: &[String], services: &[AffectedService]) -> Vec<String> {
