@@ -65,7 +65,7 @@ pub(crate) fn choose(
     let arguments = arguments.context("an argument is not valid UTF-8")?;
     with_runtime(false, async {
         let ssh = Ssh::new();
-        let result = take_route(ssh.as_ref(), (&inventory, &text), &arguments, out).await;
+        let result = take_route(ssh.as_ref(), (&inventory, &text), &request, &arguments, out).await;
         if let Ok(ssh) = ssh {
             ssh.close().await;
         }
@@ -86,13 +86,14 @@ fn announce(inventory: &Inventory, text: &str) {
 async fn take_route(
     ssh: Result<&Ssh, &std::io::Error>,
     (inventory, text): (&Inventory, &str),
+    request: &Request,
     arguments: &[&str],
     out: &mut dyn Write,
 ) -> Result<Option<ExitCode>> {
     let shown = inventory.path.display();
     let without_files = Access::without_files(text).with_context(|| shown.to_string())?;
 
-    match race::first_route(ssh, text).await {
+    match race::first_route(ssh, text, request.needs_all_members).await {
         Ok(Route::Direct(access)) => access.adopt(),
         Ok(Route::Ssh { host, cli }) => {
             let code = cli.run(arguments, out).await.with_context(|| host.clone())?;

@@ -33,6 +33,8 @@ pub(super) enum Route {
 
 enum Attempt<'a> {
     Direct(Result<Access>),
+    /// Only some members answer. A host can tell whether the others are down, or do not admit this machine.
+    Partial(Access),
     /// The result says whether the host needs `sudo`.
     Login(&'a Host, Result<bool, LoginError>),
 }
@@ -41,6 +43,7 @@ enum Attempt<'a> {
 pub(super) async fn first_route(
     ssh: Result<&Ssh, &io::Error>,
     inventory: &str,
+    needs_all_members: bool,
 ) -> Result<Route, Vec<String>> {
     let direct = Access::with_certificate(inventory);
     let ssh = match ssh {
@@ -60,13 +63,24 @@ pub(super) async fn first_route(
         Outcomes { ssh, cluster: Fingerprints::read(inventory), without_quorum: None, failures: Vec::new() };
     let mut may_need_prompt = Vec::new();
 
+    let mut partial = None;
+    let direct = async {
+        match direct.await {
+            Ok(access) if needs_all_members && !access.reaches_all_members().await => {
+                Attempt::Partial(access)
+            }
+            result => Attempt::Direct(result),
+        }
+    };
+
     let mut attempts = FuturesUnordered::new();
-    attempts.push(direct.map(Attempt::Direct).boxed_local());
+    attempts.push(direct.boxed_local());
     let mut head_start = DIRECT_HEAD_START;
     loop {
         match timeout(head_start, attempts.next()).await {
             Ok(Some(Attempt::Direct(Ok(access)))) => return Ok(Route::Direct(access)),
             Ok(Some(Attempt::Direct(Err(error)))) => outcomes.failures.push(with_causes(&error)),
+            Ok(Some(Attempt::Partial(access))) => partial = Some(access),
             Ok(Some(Attempt::Login(host, login))) => {
                 if matches!(login, Err(LoginError::Login(_))) {
                     may_need_prompt.push(host);
@@ -84,6 +98,10 @@ pub(super) async fn first_route(
                 .push(ssh.needs_sudo(&host.ssh).map(move |login| Attempt::Login(host, login)).boxed_local());
         }
         head_start = LOGIN_HEAD_START;
+    }
+
+    if let Some(access) = partial {
+        return Ok(Route::Direct(access));
     }
 
     // `ssh` may need a password, or the confirmation of a host key.

@@ -18,6 +18,8 @@ pub(super) struct Request {
     pub(super) has_credentials: bool,
     /// Whether options name both the CA and a certificate.
     pub(super) has_files: bool,
+    /// Whether the command judges every member by connecting to it.
+    pub(super) needs_all_members: bool,
 }
 
 impl Request {
@@ -51,6 +53,7 @@ impl Request {
             scope,
             has_credentials: has_ca || has_certificate || has_any(&["key_file", "username", "user"]),
             has_files: has_ca && has_certificate,
+            needs_all_members: ["health", "cluster-health"].contains(&command),
         })
     }
 }

@@ -53,6 +53,7 @@ fn ssh_is_enough_from_creation_to_purge() -> Result<()> {
 
     let up = "mkdir infra; cd infra; cli cluster up root@web1 root@web2 root@web3 --subnet-len 23 --yes";
     site.expect(up, 0, "This cluster is called web1, and is selected")?;
+    one_open_store_port_hides_no_member(site).context("one open port")?;
     site.ok("mv ~/.config/weft/web1/ca-key.pem ~/offline.pem")?;
 
     site.write("shop/compose.yaml", PROJECT)?;
@@ -67,6 +68,20 @@ fn ssh_is_enough_from_creation_to_purge() -> Result<()> {
     a_reboot_leaves_no_warning(site).context("a reboot")?;
     a_lost_host_is_one_finding(site).context("a lost host")?;
     containers_survive_the_cluster(site).context("leaving")
+}
+
+fn one_open_store_port_hides_no_member(site: &Site<'_>) -> Result<()> {
+    let operator = &site.fabric().outside;
+    operator.nft(&format!("insert rule ip cloud out ip daddr {} tcp dport 2379 accept", HOSTS[1]))?;
+    let report = site.ok("cli health")?;
+    ensure!(report.matches("got healthy result").count() == 3, "{report}");
+
+    // Without SSH, the open port is still used.
+    operator.nft("insert rule ip cloud out tcp dport 22 reject with tcp reset")?;
+    site.expect("cli health", 0, "1 of 3 members are healthy")?;
+
+    operator.nft(&format!("delete table ip cloud; {ONLY_SSH}"))?;
+    Ok(())
 }
 
 fn everyday_commands_work(site: &Site<'_>) -> Result<()> {

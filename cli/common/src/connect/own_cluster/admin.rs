@@ -15,7 +15,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use futures_util::future::select_ok;
+use futures_util::future::{join_all, select_ok};
 use pki::{
     cluster::{self, ClusterSpec, EXPIRY, file_names},
     disk,
@@ -68,6 +68,13 @@ impl Access {
         let mut endpoints = Self::without_files(inventory)?.endpoints;
         let files = log_in(&mut endpoints, &Fingerprints::read(inventory), SystemTime::now().into()).await?;
         Ok(Self { endpoints, files })
+    }
+
+    /// Returns whether every endpoint completes a TLS handshake with this machine.
+    pub async fn reaches_all_members(&self) -> bool {
+        let Some(ca) = self.files.first() else { return false };
+        let handshakes = self.endpoints.chunks(1).map(|endpoint| first_certificate(endpoint, &ca.path));
+        join_all(handshakes).await.iter().all(Option::is_some)
     }
 
     /// Makes these settings the defaults of this command. Call it before the command creates a client.
