@@ -130,6 +130,13 @@ fn addresses(site: &Site<'_>) -> Result<()> {
     ensure!(site.on(1, list)? == before, "a replica has changed its address");
 
     site.on(1, "docker inspect -f '{{.HostConfig.RestartPolicy.Name}}' odd-app-1 | grep -x always")?;
+
+    // A replica whose address is taken nevertheless gets another one.
+    let address = before.lines().last().unwrap_or_default();
+    site.on(1, "docker rm -f stranger; docker kill odd-late-1")?;
+    site.on(1, &format!("docker run -d --name stranger --network weft --ip {address} busybox sleep 9999"))?;
+    site.ok(DEPLOY)?;
+    site.ok("cli exec app.odd busybox wget -qO- http://late/hostname")?;
     site.on(1, "docker rm -f stranger").map(drop)
 }
 

@@ -27,6 +27,21 @@ fn addresses_at(position: u16, subnets: &[Subnet]) -> Option<Vec<IpAddr>> {
 }
 
 impl Owners {
+    /// Makes the addresses of the user's own containers the last choice, even after those are removed.
+    pub(super) fn reserve(&mut self, subnets: &[Subnet], reserved: &[IpAddr]) {
+        for position in 0..u16::MAX {
+            let Some(addresses) = addresses_at(position, subnets) else { break };
+            if addresses.iter().any(|address| reserved.contains(address)) {
+                self.set(position, "");
+            }
+        }
+    }
+
+    fn set(&mut self, position: u16, service: &str) {
+        self.0.retain(|(other, _)| *other != position);
+        self.0.push((position, service.to_owned()));
+    }
+
     /// Returns the addresses for a new replica, or `None` if all are `taken`.
     pub(super) fn assign(
         &mut self,
@@ -38,7 +53,7 @@ impl Owners {
             let addresses = addresses_at(position, subnets);
             addresses.is_some_and(|addresses| addresses.iter().all(|address| !taken.contains(address)))
         };
-        self.0.sort_by_key(|(position, _)| !is_free(*position));
+        self.0.sort_by_key(|(position, owner)| (owner.is_empty(), !is_free(*position)));
 
         let own = self.0.iter().filter(|(_, owner)| owner == service).map(|(position, _)| *position);
         let used: Vec<u16> = self.0.iter().map(|(position, _)| *position).collect();
@@ -46,8 +61,7 @@ impl Owners {
         let unused = all.filter(|position| !used.contains(position));
         let chosen = own.chain(unused).chain(used.iter().copied()).find(|position| is_free(*position))?;
 
-        self.0.retain(|(position, _)| *position != chosen);
-        self.0.push((chosen, service.to_owned()));
+        self.set(chosen, service);
         addresses_at(chosen, subnets)
     }
 }
@@ -84,6 +98,17 @@ mod tests {
                 }
             }
             assert_eq!(taken.len(), FIXED_ADDRESSES, "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn address_of_the_user_is_avoided_after_its_container_is_removed() {
+        let (mut owners, subnets) = (Owners::default(), ["10.1.9.128/25".parse().unwrap()]);
+        let reserved = [IpAddr::from([10, 1, 9, 253])];
+        owners.reserve(&subnets, &reserved);
+
+        for service in 0..200 {
+            assert_ne!(owners.assign(&service.to_string(), &subnets, &[]).unwrap(), reserved);
         }
     }
 

@@ -118,10 +118,10 @@ fn members(containers: &[InspectedContainer]) -> Vec<Member> {
     containers.iter().filter_map(Member::from_container).collect()
 }
 
-/// Disconnects a container from the network. Errors are ignored, because the next request then fails too.
-pub(super) async fn disconnect(docker: &Docker<'_>, member: &Member) {
+/// Disconnects a container from the network. A move can ignore errors, because its next request then fails too.
+pub(super) async fn disconnect(docker: &Docker<'_>, member: &Member) -> Result<(), ApiError> {
     let body = json!({"Container": member.id, "Force": true});
-    let _ = docker.post(&format!("networks/{NAME}/disconnect"), Some(&body)).await;
+    docker.post(&format!("networks/{NAME}/disconnect"), Some(&body)).await
 }
 
 /// The network is outdated, but it is too early to disconnect its containers again.
@@ -205,7 +205,7 @@ async fn reconcile(docker: &Docker<'_>, desired: &DesiredNetwork, actual: Option
     if current_id.is_none() {
         if let Some(actual) = actual {
             for member in leaving.drain(..) {
-                disconnect(docker, &member).await;
+                let _ = disconnect(docker, &member).await;
             }
             match docker.delete(&format!("networks/{NAME}")).await {
                 Err(ApiError::Failed(why)) if network(docker, NAME).await?.is_some() => {
@@ -225,7 +225,7 @@ async fn reconcile(docker: &Docker<'_>, desired: &DesiredNetwork, actual: Option
         ));
     }
     for member in &leaving {
-        disconnect(docker, member).await;
+        let _ = disconnect(docker, member).await;
     }
     reconnect(docker, &moving, &desired.subnets(), desired.is_outside, "new").await
 }
@@ -277,7 +277,7 @@ pub(super) async fn remove(spare: Option<Subnet>) -> Result<()> {
         return reconcile(&docker, &desired, Some(&actual)).await;
     }
     for member in members(&containers) {
-        disconnect(&docker, &member).await;
+        let _ = disconnect(&docker, &member).await;
     }
     docker.delete(&format!("networks/{NAME}")).await?;
     Ok(())

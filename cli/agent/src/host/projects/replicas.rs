@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use cli_common::json::{fields, items};
 use cli_protocol::projects::{Container, Definition, Hold, Launch, State, requests::Start};
-use overlay_api::containers::engine::FullId;
+use overlay_api::containers::{NETWORK, engine::FullId};
 use serde_json::{Value, json};
 
 use super::{
@@ -112,7 +112,7 @@ impl Replicas<'_> {
             let policy = json!({"Name": name, "MaximumRetryCount": retries.parse::<u32>()?});
             self.docker.post(&format!("{path}/update"), Some(&json!({"RestartPolicy": policy}))).await?;
         }
-        self.docker.post_and_wait(&format!("{path}/start"), None).await?;
+        self.docker.post_and_wait(&format!("{path}/start"), None).await.context("Docker")?;
         Ok(ids)
     }
 
@@ -121,6 +121,11 @@ impl Replicas<'_> {
         let settings = self.directory.settings(service, revision);
         let mut places = fields(&settings["networks"]).map(|(_, network)| network).chain([&settings]);
         if places.any(|place| place["mac_address"].is_string()) {
+            return Ok(());
+        }
+
+        // An address in the Compose file must stay even if it is taken.
+        if ["ipv4_address", "ipv6_address"].iter().any(|key| settings["networks"][NETWORK][key].is_string()) {
             return Ok(());
         }
 
@@ -160,7 +165,7 @@ impl Replicas<'_> {
                 self.docker.post(&format!("containers/{id}/unpause"), None).await?;
             }
 
-            let failed = || format!("cannot remove {}", container.name);
+            let failed = || format!("cannot remove {}: Docker", container.name);
             self.docker.post_and_wait(&format!("containers/{id}/stop"), None).await.with_context(failed)?;
             self.docker.remove(id).await.with_context(failed)?;
         }
