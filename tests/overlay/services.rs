@@ -104,6 +104,9 @@ impl<'f> ServiceHost<'f> {
     /// Stops overlayd, and starts the fallback DNS server as its systemd unit does.
     fn stop_with_fallback(&mut self) -> Result<Process> {
         self.node.stop()?;
+        // A firewall reload may remove the load balancer before the fallback server starts.
+        self.node.host.ns.nft("delete table ip overlayd-services-1")?;
+
         let mut fallback = self.node.host.ns.command(programs::ours("overlayd")?)?;
         fallback.args(&self.flags).arg("-dns-only").arg("-subnet-file").arg(&self.subnet_env);
         Process::spawn("fallback", fallback, &self.subnet_env.with_file_name("fallback.log"))

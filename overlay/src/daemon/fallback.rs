@@ -70,7 +70,9 @@ async fn maintain_rules_until_daemon_starts(config: &Config, catalog: &Catalog) 
 
     // The rules in dockerd's chains do not depend on the replicas.
     let settings = balancer::Settings { docker_rules: false, ..config.into() };
-    let _services = if !is_claimed(vni) && balancer::exists(vni) {
+    // A flush may have removed the load balancer. A host that is leaving its cluster has no snapshot either.
+    let needs_balancer = balancer::exists(vni) || load_snapshot(config).is_some();
+    let _services = if needs_balancer && !is_claimed(vni) {
         Some(Services::start(settings, Some(catalog), Some(network), &mut tasks))
     } else {
         None
