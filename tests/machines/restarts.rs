@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::machine::Root;
 use weft_tests::programs;
-use weft_tests::wait::{TIMEOUT, wait_for};
+use weft_tests::wait::{ONE_TRY, TIMEOUT, wait_for};
 
 /// Starts a network with one subnet. With such a long `RestartSec`, no check depends on the machine's speed.
 const START: &str = r#"
@@ -71,6 +71,9 @@ fn killed_overlayd_restarts_at_once_unless_it_keeps_crashing_or_is_being_stopped
         systemctl daemon-reload; systemctl restart overlayd; rm /run/overlayd.service.killed
         systemctl --no-block stop overlayd")?;
     run(KILL)?;
+
+    // Queries are lost when systemd closes the sockets.
+    client.set_read_timeout(Some(ONE_TRY))?;
     wait_for("the fallback server", TIMEOUT, resolve)?;
     wait_for_state("failed")
 }
