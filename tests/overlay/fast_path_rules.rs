@@ -307,12 +307,7 @@ fn connections_survive_and_close_when_invalid_packets_are_dropped() -> Result<()
             // Whichever packet conntrack saw last, the entry of an idle connection must not expire within
             // minutes.
             for host in &fabric.hosts {
-                let (state, seconds) = conntrack_entry(&host.ns, path.address, port)?;
-                ensure!(
-                    state == "ESTABLISHED" && seconds > 400_000,
-                    "{}: {state} for {seconds} s",
-                    host.address
-                );
+                wait_entry_lasts_days(&host.ns, path.address, port)?;
             }
         }
         wait_taken(&directions, || closed.exchange(2 << 20).and_then(|()| reset.exchange(2 << 20)))?;
@@ -331,6 +326,15 @@ fn connections_survive_and_close_when_invalid_packets_are_dropped() -> Result<()
         }
     }
     Ok(())
+}
+
+/// Waits until the host's conntrack entry for the TCP connection to this server has the full timeout.
+pub(crate) fn wait_entry_lasts_days(host: &Namespace, address: IpAddr, port: u16) -> Result<()> {
+    wait_for("the entry of the idle connection to last for days", SOON, || {
+        let (state, seconds) = conntrack_entry(host, address, port)?;
+        ensure!(state == "ESTABLISHED" && seconds > 400_000, "{}: {state} for {seconds} s", host.name());
+        Ok(())
+    })
 }
 
 /// Waits until the host's conntrack entry for the TCP connection to this server is gone or expires within 10

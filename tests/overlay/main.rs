@@ -16,6 +16,7 @@ mod dns;
 mod dockerd;
 mod fast_path;
 mod fast_path_compared;
+mod fast_path_conntrack;
 mod fast_path_devices;
 mod fast_path_external;
 mod fast_path_kube_proxy;

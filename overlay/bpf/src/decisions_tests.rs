@@ -384,6 +384,19 @@ fn entry_ends_with_its_connection_and_is_relearned_for_the_next() {
 }
 
 #[test]
+fn closed_side_of_a_connection_is_sampled_but_never_takes_the_fast_path_again() {
+    let [ack, fin] = [ack_header(), TcpHeader { fin: true, ..ack_header() }]
+        .map(|tcp| ip_packet("172.21.1.130", "10.96.0.1", Some(tcp), 0));
+    let mut entry = learned_entry(&ack);
+    entry.decide(&parse(&fin), &settings(), NOW);
+    assert_eq!(entry.decide(&parse(&ack), &settings(), NEXT_PERIOD), Action::Sample);
+
+    entry.hold(2);
+    complete_sample(&mut entry, &ack, 2, NEXT_PERIOD);
+    assert_eq!(entry.decide(&parse(&ack), &settings(), NEXT_PERIOD), Action::SlowPath);
+}
+
+#[test]
 fn peer_entry_is_limited_by_sampled_size_and_validity() {
     let [small, large] = [900, 901]
         .map(|payload| parse(&ip_packet("172.21.1.130", "172.22.2.2", Some(ack_header()), payload)));

@@ -263,6 +263,8 @@ pub struct PathCounters {
 pub struct CpuCounters {
     pub sent: PathCounters,
     pub received: PathCounters,
+    /// Grows whenever conntrack sees a packet of a cached TCP flow, and may thus have set a wrong timeout.
+    pub tcp_updates: u64,
 }
 
 /// overlayd's view of the programs' per-CPU state: the counters, followed by opaque scratch space.

@@ -12,6 +12,7 @@
 //! entry while it cannot use its own. The host's firewall then sees only the inner packets.
 
 use crate::fast_path::Settings;
+use crate::history::History;
 use crate::packet::{Packet, TCP, TcpEvent};
 use crate::rewrite::Rewrite;
 use crate::sample::{NO_SAMPLE, Sample, SampleId, Validity};
@@ -94,6 +95,8 @@ pub struct FlowEntry {
     /// The index of the device through which the encapsulated sample left the host, or 0 if it is unknown.
     pub uplink: u32,
     pub outer_headers: OuterHeaders,
+    /// This field comes last, because packets on the fast path do not use it.
+    pub history: History,
 }
 
 /// The path that a packet takes.
@@ -126,6 +129,7 @@ impl Default for FlowEntry {
             max_encap_len: 0,
             uplink: 0,
             outer_headers: [0; 64],
+            history: History::default(),
         }
     }
 }
@@ -155,6 +159,7 @@ impl FlowEntry {
             TcpEvent::Syn => Action::SlowPath,
             // Keep the flow on the slow path, so that conntrack also sees the final ACK.
             TcpEvent::Close | TcpEvent::Reset => {
+                self.history.has_closed = 1;
                 self.suspend(settings, now);
                 Action::SlowPath
             }
@@ -171,6 +176,7 @@ impl FlowEntry {
         self.validity.expires_at = 0;
         self.device = 0;
         self.uplink = 0;
+        self.history = History::default();
         self.is_new_connection = true;
         self.hold(NO_SAMPLE);
     }
@@ -230,6 +236,11 @@ impl FlowEntry {
         }
         compiler_barrier(self);
         self.renew(&sample.validity, result.egress, settings, now);
+        self.history.was_cached = 1;
+        // Any packet from the closed side of a half-closed connection may be the final ACK.
+        if self.history.has_closed != 0 {
+            self.egress = Egress::SlowPath;
+        }
         if result.packet.has_data || !self.is_new_connection {
             self.last_result_at = now;
         }

@@ -15,6 +15,7 @@
 //! | [`vxlan`] | reads and writes the outer headers |
 //! | [`sample`] | describes sampled packets, and decides which results can be cached |
 //! | [`flow_entry`] | defines the entries of the flow cache, and decides which path a packet takes |
+//! | [`history`] | records a flow's slow-path packets, from which overlayd corrects conntrack |
 //! | [`endpoint`] | identifies the container behind a bridge port |
 //! | [`external`] | remembers the external destinations, whose flows need no entry |
 //! | [`fast_path`] | defines the fast path's settings, counters and map sizes |
@@ -31,6 +32,7 @@ pub mod endpoint;
 pub mod external;
 pub mod fast_path;
 pub mod flow_entry;
+pub mod history;
 #[cfg(any(target_arch = "bpf", clippy))]
 pub mod kernel;
 pub mod packet;
@@ -54,7 +56,7 @@ pub unsafe trait Pod: Copy + Default {}
 
 #[allow(unsafe_code, reason = "the compiler cannot check a layout")]
 mod plain {
-    use crate::{Pod, endpoint, fast_path, packet, tunnel};
+    use crate::{Pod, endpoint, fast_path, history, packet, tunnel};
 
     macro_rules! plain {
         ($($name:ty: $bytes:literal,)+) => {$(
@@ -72,7 +74,9 @@ mod plain {
         endpoint::Endpoint: 28,
         fast_path::Settings: 400,
         fast_path::Activity: 16,
-        fast_path::RawCpuState: 832,
+        fast_path::RawCpuState: 840,
+        history::RawFlowKey: 64,
+        history::RawFlowEntry: 200,
         tunnel::PeerKey: 8,
         tunnel::PeerTraffic: 48,
     }

@@ -73,6 +73,15 @@ pub struct Fingerprint {
     transport: [u32; 4],
 }
 
+impl Fingerprint {
+    /// Returns a digest of the TCP header, which stays the same when the segment is retransmitted.
+    pub fn tcp_digest(&self) -> u32 {
+        let [sequence, acknowledgement, flags_and_window, _] = self.transport;
+        // The factors keep small changes of two fields from cancelling each other out.
+        sequence ^ acknowledgement.wrapping_mul(0x2545_f491) ^ flags_and_window.wrapping_mul(0x4f6c_dd1d)
+    }
+}
+
 /// The size of a packet according to the kernel, which may differ from what its headers claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Size {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use nix::errno::Errno;
-use nix::libc::linger;
+use nix::libc::{self, linger};
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrStorage, setsockopt, sockopt};
 
 use super::{PERIOD, Path, Ports, check, pattern};
@@ -63,12 +63,8 @@ impl Connection {
         for (from, to, name) in
             [(&self.client, &self.server, "server"), (&self.server, &self.client, "client")]
         {
-            thread::scope(|scope| {
-                let sending = scope.spawn(|| send(from, bytes));
-                receive(to, bytes)?;
-                sending.join().map_err(|_| anyhow!("the sender panicked"))?
-            })
-            .with_context(|| format!("{bytes} bytes to the {name} at {:?}", to.local_addr()))?;
+            transfer(from, to, bytes)
+                .with_context(|| format!("{bytes} bytes to the {name} at {:?}", to.local_addr()))?;
         }
         Ok(())
     }
@@ -108,6 +104,32 @@ impl Connection {
         ensure!(result == Err(ErrorKind::ConnectionReset), "{result:?} instead of a reset");
         Ok(())
     }
+}
+
+/// Sends `bytes` bytes from one end of a connection to the other, and verifies them.
+///
+/// # Errors
+/// See [`Connection::exchange`].
+pub fn transfer(from: &TcpStream, to: &TcpStream, bytes: usize) -> Result<()> {
+    thread::scope(|scope| {
+        let sending = scope.spawn(|| send(from, bytes));
+        receive(to, bytes)?;
+        sending.join().map_err(|_| anyhow!("the sender panicked"))?
+    })
+}
+
+/// Waits until the peer has acknowledged all that was written to the socket, including a FIN.
+///
+/// # Errors
+/// Fails if the wait times out.
+pub fn wait_acknowledged(socket: &TcpStream) -> Result<()> {
+    wait_for("an acknowledgement", TIMEOUT, || {
+        let mut bytes: libc::c_int = 0;
+        // SAFETY: the request writes one int, which lives until the call returns.
+        Errno::result(unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) })?;
+        ensure!(bytes == 0, "{bytes} bytes are unacknowledged");
+        Ok(())
+    })
 }
 
 fn connect(source: SocketAddr, target: SocketAddr) -> Result<TcpStream> {

@@ -1,11 +1,12 @@
 //! The user-space handle to the eBPF fast path. It creates the maps, loads the programs, writes their
-//! settings, and reads their counters and recorded TCP resets. `overlay::backend::fast_path` decides at which
-//! devices the programs are attached.
+//! settings, and reads their counters and their records of TCP flows. `overlay::backend::fast_path` decides
+//! at which devices the programs are attached.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::time::Duration;
 
 use nix::time::{ClockId, clock_getres};
 use overlay_bpf::endpoint::Endpoint;
@@ -13,9 +14,9 @@ use overlay_bpf::external::{self, ExternalDestination};
 use overlay_bpf::fast_path::{
     Activity, MAX_CPUS, MAX_ENDPOINTS, MAX_FLOWS, MAX_RESETS, RawCpuState, SAMPLES_PER_CPU, Settings,
 };
-use overlay_bpf::flow_entry::FlowEntry;
-use overlay_bpf::packet::{Address, Flow, address};
-use overlay_bpf::sample::{FlowKey, Sample};
+use overlay_bpf::history::{History, RawFlowEntry, RawFlowKey};
+use overlay_bpf::packet::{Address, Flow, TCP, address};
+use overlay_bpf::sample::Sample;
 
 use super::programs;
 use super::sys::bpf::{self, Map, MapKind, MapSpec, PerCpu, ProgramType};
@@ -54,7 +55,9 @@ const NAMES: [(Program, &str); 7] = [
 #[derive(Debug)]
 pub struct Programs {
     loaded: BTreeMap<Program, OwnedFd>,
+    read_clock: OwnedFd,
     settings: Map<u32, Settings>,
+    flows: Map<RawFlowKey, RawFlowEntry>,
     cpu_states: PerCpu<RawCpuState>,
     endpoints: Map<Endpoint, u32>,
     resets: Map<Flow, u32>,
@@ -62,6 +65,18 @@ pub struct Programs {
     activity: Map<u32, Activity>,
     /// The settings that depend on the kernel alone.
     pub base_settings: Settings,
+}
+
+/// The TCP flows in the flow cache.
+#[derive(Debug)]
+pub struct TcpFlows {
+    /// The source and destination of each flow before NAT, and its history. They can occur more than once.
+    pub histories: Vec<([SocketAddr; 2], History)>,
+    /// A time after all those in the histories, and the length of their unit.
+    pub now: u32,
+    pub jiffy: Duration,
+    /// Whether the cache is so full that it may have evicted entries.
+    pub may_have_evicted: bool,
 }
 
 impl Programs {
@@ -75,11 +90,7 @@ impl Programs {
         let array = |name, entries| MapSpec { kind: MapKind::ARRAY, name, entries };
         let cpu_states = PerCpu::create("cpu_states")?;
         let samples = Map::<u32, Sample>::create(array("samples", 1 + count * SAMPLES_PER_CPU))?;
-        let flows = Map::<FlowKey, FlowEntry>::create(MapSpec {
-            kind: MapKind::LRU_HASH,
-            name: "flows",
-            entries: MAX_FLOWS,
-        })?;
+        let flows = Map::create(MapSpec { kind: MapKind::LRU_HASH, name: "flows", entries: MAX_FLOWS })?;
         let endpoints =
             Map::create(MapSpec { kind: MapKind::LRU_HASH, name: "endpoints", entries: MAX_ENDPOINTS })?;
         let resets = Map::create(MapSpec { kind: MapKind::HASH, name: "resets", entries: MAX_RESETS })?;
@@ -104,7 +115,19 @@ impl Programs {
         let base_settings = probe_kernel(&settings, load("probe_flags")?.as_fd())?;
         let loaded = NAMES.into_iter().map(|(program, name)| Ok((program, load(name)?)));
         let loaded = loaded.collect::<io::Result<_>>()?;
-        Ok(Self { loaded, settings, cpu_states, endpoints, resets, reported_resets, activity, base_settings })
+        let read_clock = load("read_clock")?;
+        Ok(Self {
+            loaded,
+            read_clock,
+            settings,
+            flows,
+            cpu_states,
+            endpoints,
+            resets,
+            reported_resets,
+            activity,
+            base_settings,
+        })
     }
 
     pub fn fd(&self, program: Program) -> BorrowedFd<'_> {
@@ -129,19 +152,6 @@ impl Programs {
     /// and then forgets them. Returns `None` if there are none. Until `report` returns, the programs block
     /// new connections between the same addresses.
     pub fn drain_resets<T>(&self, report: impl FnOnce(&[[SocketAddr; 2]]) -> T) -> Option<T> {
-        let socket_addresses = |flow: &Flow| {
-            let socket_address = |address: Address, port: [u8; 2]| {
-                let bytes = address.map(u32::to_ne_bytes);
-                let ipv6 = || IpAddr::from(std::array::from_fn::<u8, 16, _>(|n| bytes[n / 4][n % 4]));
-                SocketAddr::new(
-                    if flow.version == 4 { bytes[0].into() } else { ipv6() },
-                    u16::from_be_bytes(port),
-                )
-            };
-            let [from @ .., _, _] = flow.ports;
-            let [_, _, to @ ..] = flow.ports;
-            [socket_address(flow.source, from), socket_address(flow.destination, to)]
-        };
         // Read the count first. If the set is empty afterwards, all of those resets have been reported.
         let recorded = self.activity.get(0).ok()?.resets;
         let first = match self.resets.next_key(None) {
@@ -159,6 +169,42 @@ impl Programs {
             let _ = self.resets.remove(flow);
         }
         Some(result)
+    }
+
+    /// Returns the settings that the programs use now.
+    ///
+    /// # Errors
+    /// Fails if the map cannot be read.
+    pub fn settings(&self) -> io::Result<Settings> {
+        self.settings.get(0)
+    }
+
+    /// Lists the TCP flows in the flow cache, including those whose entries have expired.
+    ///
+    /// # Errors
+    /// Fails if the map or the programs' clock cannot be read.
+    pub fn tcp_flows(&self) -> io::Result<TcpFlows> {
+        let mut histories = Vec::new();
+        let mut entries = 0;
+        self.flows.for_each(|key, entry| {
+            entries += 1;
+            if key.flow.protocol == TCP && entry.history.seen_at != 0 {
+                histories.push((socket_addresses(&key.flow), entry.history));
+            }
+        })?;
+
+        let (now, _) = bpf::test_run(self.read_clock.as_fd(), &[0; 64], &mut [0; 64])?;
+        let jiffy = clock_getres(ClockId::CLOCK_MONOTONIC_COARSE)?.into();
+        // Eviction begins before the map is full, because each CPU reserves some free entries.
+        Ok(TcpFlows { histories, now, jiffy, may_have_evicted: entries >= MAX_FLOWS / 2 })
+    }
+
+    /// Returns a number that grows whenever conntrack sees a packet of a cached TCP flow.
+    ///
+    /// # Errors
+    /// Fails if the map cannot be read.
+    pub fn tcp_updates(&self) -> io::Result<u64> {
+        Ok(self.cpu_states.values()?.iter().map(|cpu| cpu.counters.tcp_updates).sum())
     }
 
     /// Returns the packet counts of all CPUs as `[sent, received]`.
@@ -181,6 +227,18 @@ impl Programs {
     pub fn attach_tcx(&self, program: Program, device: u32, is_egress: bool) -> io::Result<OwnedFd> {
         bpf::attach_tcx(self.fd(program), device, is_egress)
     }
+}
+
+/// Returns the source and the destination of a flow.
+fn socket_addresses(flow: &Flow) -> [SocketAddr; 2] {
+    let socket_address = |address: Address, port: [u8; 2]| {
+        let bytes = address.map(u32::to_ne_bytes);
+        let ipv6 = || IpAddr::from(std::array::from_fn::<u8, 16, _>(|n| bytes[n / 4][n % 4]));
+        SocketAddr::new(if flow.version == 4 { bytes[0].into() } else { ipv6() }, u16::from_be_bytes(port))
+    };
+    let [from @ .., _, _] = flow.ports;
+    let [_, _, to @ ..] = flow.ports;
+    [socket_address(flow.source, from), socket_address(flow.destination, to)]
 }
 
 /// Returns the number of TCX programs at the egress or ingress of a device, including those of other

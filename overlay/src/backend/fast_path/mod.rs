@@ -11,6 +11,7 @@
 //! | `reconciler` | attaches and detaches the programs as containers come and go |
 //! | `unattached_ports` | counts the packets at ports without programs |
 //! | `resets` | reports TCP resets to conntrack |
+//! | `timeouts` | corrects conntrack's TCP states and timeouts |
 //! | `switch` | turns the fast path on and off, and reports its status |
 
 mod conflicts;
@@ -19,6 +20,7 @@ mod plan;
 mod reconciler;
 mod resets;
 mod switch;
+mod timeouts;
 mod unattached_ports;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +39,6 @@ pub(crate) use self::external::ExternalPolicy;
 use self::plan::AttachPlan;
 use self::reconciler::{PolledState, Reconciler};
 use self::switch::Switch;
-use crate::host::kernel::conntrack;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::notifications::TopologyChanges;
 use crate::host::kernel::topology::LinkInfo;
@@ -83,6 +84,8 @@ pub(crate) fn start(
     let task = async move {
         match prepare(support).await {
             Ok((programs, tunnel, changes)) => {
+                timeouts::restore_sysctl().await;
+                let networks = families.iter().map(|config| config.network).collect();
                 let slot = Slot::fast_path(vni);
                 let plan = AttachPlan::default();
                 let attached = BTreeMap::new();
@@ -102,6 +105,7 @@ pub(crate) fn start(
                 };
                 tokio::join!(
                     resets::report_to_conntrack(Arc::clone(&reconciler.programs)),
+                    timeouts::keep_correcting(Arc::clone(&reconciler.programs), networks, external_policy),
                     reconciler.run(changes)
                 );
             }
@@ -127,10 +131,7 @@ async fn prepare(support: FastPathSupport) -> anyhow::Result<(Arc<Programs>, Opt
         FastPathSupport::Device => (None, None),
         FastPathSupport::Uplink { vtep, peers } => (Some(vtep), Some(peers)),
     };
-    let loading = tokio::task::spawn_blocking(move || {
-        conntrack::load();
-        Programs::load(peers)
-    });
+    let loading = tokio::task::spawn_blocking(move || Programs::load(peers));
     let programs = loading.await.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| {
         anyhow!("cannot load the eBPF programs, which need Linux 5.10 or later, and root or CAP_BPF: {error}")
     })?;
@@ -139,8 +140,10 @@ async fn prepare(support: FastPathSupport) -> anyhow::Result<(Arc<Programs>, Opt
     Ok((Arc::new(programs), tunnel, changes))
 }
 
-/// Removes the tc filters that the previous overlayd process left. They have been idle since it exited.
+/// Removes the settings and the idle tc filters that the previous overlayd process left.
 pub(crate) async fn remove(netlink: Netlink, vni: Vni) {
+    timeouts::restore_sysctl().await;
+
     let slot = Slot::fast_path(vni);
     let devices = netlink.topology().await.unwrap_or_default();
     for (device, hook) in filters_in(&devices, slot) {

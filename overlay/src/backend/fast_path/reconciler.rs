@@ -8,6 +8,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use overlay_bpf::fast_path::{ExternalFlows, Prefix, Prefixes, Settings};
 use overlay_bpf::vxlan::{SourcePorts, Vtep};
 use overlay_datapath::kernel::fast_path::{Program, Programs, count_tcx_programs};
@@ -28,7 +29,7 @@ use crate::host::kernel::notifications::TopologyChanges;
 use crate::host::kernel::rule_effects::{self, RuleEffects};
 use crate::host::kernel::topology::LinkInfo;
 use crate::host::kernel::traffic_control::{Slot, TcHook};
-use crate::host::kernel::{offloads, sysctl};
+use crate::host::kernel::{conntrack, offloads, sysctl};
 use crate::host::system::cpu_time::measure_cpu_time;
 use crate::problem::log_info;
 
@@ -66,6 +67,8 @@ pub(super) struct PolledState {
     are_rules_current: bool,
     /// The nftables rule that keeps external traffic on the slow path, with [`ExternalPolicy::WhenSafe`].
     unsafe_rule: Option<String>,
+    /// Whether conntrack has responded over netlink, through which overlayd corrects its entries.
+    has_conntrack: bool,
 }
 
 /// Keeps the attached programs in line with an [`AttachPlan`]. Dropping it turns the fast path off.
@@ -201,6 +204,10 @@ impl Reconciler {
 
     /// Attaches the programs where they belong now. Returns whether nothing is left to do.
     async fn reconcile(&mut self) -> Result<bool, NetlinkError> {
+        if !self.polled.has_conntrack {
+            self.polled.has_conntrack = matches!(spawn_blocking(conntrack::load).await, Ok(Ok(())));
+        }
+
         let devices = self.netlink.topology().await?;
         let is_on_path = |device: &&LinkInfo| {
             let is_overlay_or_uplink =
@@ -293,7 +300,11 @@ impl Reconciler {
     /// Publishes the current settings to the programs and to the status report. This is also the heartbeat.
     fn publish(&mut self) {
         let mut limitations: Vec<String> = self.plan.limitations.iter().cloned().collect();
-        let tracking = sysctl::track_sampled_connections();
+        let tracking = if self.polled.has_conntrack {
+            sysctl::track_sampled_connections()
+        } else {
+            Err(anyhow!("conntrack does not respond over netlink: run `modprobe nf_conntrack_netlink`"))
+        };
         match &tracking {
             Ok(changed) => changed
                 .iter()

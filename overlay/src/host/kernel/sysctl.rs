@@ -132,16 +132,66 @@ pub(crate) fn accept_local(device: &str) -> io::Result<()> {
 /// error if conntrack is not loaded, because a rule could load it later with the default values, which would
 /// break connections.
 pub(crate) fn track_sampled_connections() -> anyhow::Result<Vec<String>> {
-    let established = read_tcp_tracking("timeout_established")
+    read_tcp_tracking("timeout_established")
         .context("conntrack is not loaded, so it cannot be configured: run `modprobe nf_conntrack`")?;
     raise_tcp_tracking(&[
         // Otherwise packets and resets outside the tracked window would be INVALID.
         ("be_liberal", 1),
         ("ignore_invalid_rst", 1),
-        // Conntrack sees data without its acknowledgement, and would expire an idle connection after five
-        // minutes.
-        ("timeout_unacknowledged", established),
     ])
+}
+
+/// Conntrack's timeouts for TCP, in seconds.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TcpTimeouts {
+    pub established: u32,
+    pub fin_wait: u32,
+    pub close_wait: u32,
+    pub last_ack: u32,
+    pub time_wait: u32,
+    pub close: u32,
+    /// The limit while data is unacknowledged.
+    pub unacknowledged: u32,
+    /// The limit after repeated segments or a zero window.
+    pub max_retrans: u32,
+}
+
+/// Returns conntrack's timeouts for TCP, or `None` if it is not loaded.
+pub(crate) fn tcp_timeouts() -> Option<TcpTimeouts> {
+    let read = |name: &str| u32::try_from(read_tcp_tracking(&format!("timeout_{name}"))?).ok();
+    Some(TcpTimeouts {
+        established: read("established")?,
+        fin_wait: read("fin_wait")?,
+        close_wait: read("close_wait")?,
+        last_ack: read("last_ack")?,
+        time_wait: read("time_wait")?,
+        close: read("close")?,
+        unacknowledged: read("unacknowledged")?,
+        max_retrans: read("max_retrans")?,
+    })
+}
+
+/// The kernel's default for [`TcpTimeouts::unacknowledged`].
+pub(crate) const DEFAULT_UNACKNOWLEDGED_SECONDS: u32 = 300;
+
+/// Returns whether conntrack has the settings of the fast path of releases up to 0.5.0, which raised the
+/// timeout for unacknowledged data to that for established connections.
+pub(crate) fn has_raised_unacknowledged_timeout() -> bool {
+    let Some(timeouts) = tcp_timeouts() else { return false };
+    let is_relaxed =
+        ["be_liberal", "ignore_invalid_rst"].iter().all(|name| read_tcp_tracking(name) != Some(0));
+    // kube-proxy may have lowered the timeout for established connections since.
+    is_relaxed
+        && timeouts.unacknowledged >= timeouts.established
+        && timeouts.unacknowledged > DEFAULT_UNACKNOWLEDGED_SECONDS
+}
+
+/// Sets the timeout for unacknowledged data to the kernel's default.
+///
+/// # Errors
+/// Fails if the parameter cannot be written.
+pub(crate) fn reset_unacknowledged_timeout() -> io::Result<()> {
+    write(&tcp_tracking_path("timeout_unacknowledged"), &DEFAULT_UNACKNOWLEDGED_SECONDS.to_string())
 }
 
 /// Makes conntrack keep translating the TCP connections that both ends still use. Returns the settings that were

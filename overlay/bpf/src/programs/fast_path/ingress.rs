@@ -14,6 +14,7 @@ use super::{
 use crate::external::ExternalDestination;
 use crate::fast_path::SAMPLES_PER_CPU;
 use crate::flow_entry::{Action, FlowEntry};
+use crate::history::low_word;
 use crate::kernel::{self, Skb, Verdict};
 use crate::packet::{TCP, TcpEvent};
 use crate::sample::{Ingress, NO_SAMPLE, Origin, SampleId, Validity};
@@ -191,7 +192,12 @@ impl CpuState {
         if ingress == Ingress::Port && skb.hash() == 0 && entry.hash != 0 {
             skb.set_hash(entry.hash);
         }
-        match entry.decide(&self.packet, &SETTINGS, kernel::jiffies()) {
+        let action = entry.decide(&self.packet, &SETTINGS, kernel::jiffies());
+        if action != Action::FastPath {
+            entry.history.seen_at = low_word(kernel::jiffies());
+            self.count_tcp_update(entry);
+        }
+        match action {
             Action::FastPath => return self.redirect(skb, link, entry),
             Action::Sample if may_learn(skb) => self.start_sample(skb, link, entry),
             Action::Sample => entry.hold(NO_SAMPLE),
@@ -275,6 +281,7 @@ impl CpuState {
     /// entry is held, so the flow stays on the slow path until the packet reaches an egress program.
     fn start_sample(&mut self, skb: &mut Skb, link: LinkType, entry: &mut FlowEntry) {
         self.packet.parse_fingerprint(self.frame.head(link));
+        entry.history.record_sample(self.packet.fingerprint.tcp_digest());
         self.sample_count = self.sample_count.wrapping_add(1);
         self.sample_id = 1 + kernel::cpu_id() * SAMPLES_PER_CPU + self.sample_count % SAMPLES_PER_CPU;
         entry.hash = skb.get_hash_recalc();

@@ -1,6 +1,8 @@
 //! Lists, closes, recreates and deletes conntrack entries over netlink. The message and attribute numbers are
 //! from `linux/netfilter/nfnetlink_conntrack.h`.
 
+pub(crate) mod tcp;
+
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
@@ -53,9 +55,11 @@ const CLOSED_SECONDS: u32 = 10;
 
 /// Makes the kernel load the conntrack module, by requesting its statistics. Packets are not tracked until a
 /// rule needs conntrack.
-pub(crate) fn load() {
-    // Ignore the result: the presence of the conntrack sysctls shows whether the module is loaded.
-    let _ = Socket::new(PROTOCOL).and_then(|socket| query(&socket, STATISTICS, 0, &[], |_| Some(())));
+///
+/// # Errors
+/// Fails if the kernel has no netlink interface for conntrack.
+pub(crate) fn load() -> io::Result<()> {
+    query(&Socket::new(PROTOCOL)?, STATISTICS, 0, &[], |_| Some(())).map(drop)
 }
 
 /// Closes the entries of these TCP connections, like `conntrack -U --state CLOSE`. NAT still applies to late
