@@ -121,7 +121,7 @@ pub fn transfer(from: &TcpStream, to: &TcpStream, bytes: usize) -> Result<()> {
 /// Waits until the peer has acknowledged all that was written to the socket, including a FIN.
 ///
 /// # Errors
-/// Fails if the wait times out.
+/// Fails if that takes longer than [`TIMEOUT`].
 pub fn wait_acknowledged(socket: &TcpStream) -> Result<()> {
     wait_for("an acknowledgement", TIMEOUT, || {
         let mut bytes: libc::c_int = 0;
