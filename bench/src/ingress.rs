@@ -36,8 +36,11 @@ pub(crate) fn run() -> Result<BenchReport> {
     }
     Ok(BenchReport {
         method: vec![
-            "three booted machines; 10 requests a second with a timeout of 3 s, to two Traefiks in turn".to_owned(),
-            "Traefik retries as in the guide; the host that goes down has one of three replicas, and no Traefik".to_owned(),
+            "three booted machines; 10 requests a second with a timeout of 3 s, to two Traefiks in turn"
+                .to_owned(),
+            "Traefik retries as in the guide; the host that goes down has one of three replicas, and no \
+             Traefik"
+                .to_owned(),
         ],
         machine: BenchMachine::with_any_build(),
         columns: ["event", "failed requests"].map(str::to_owned).to_vec(),

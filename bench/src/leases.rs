@@ -361,8 +361,8 @@ fn report(args: &LeasesArgs, implementations: &[Implementation], measured: &[Lea
                  new leases; best of {} alternating rounds",
                 args.burst, args.rounds
             ),
-            "host and store are namespaces on one machine, without TLS; netlink requests alone: neighbours, FDB entries \
-             and flannel's routes, encoded in advance"
+            "host and store are namespaces on one machine, without TLS; netlink requests alone: \
+             neighbours, FDB entries and flannel's routes, encoded in advance"
                 .to_owned(),
         ],
         machine: BenchMachine::current(),

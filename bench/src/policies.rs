@@ -129,8 +129,13 @@ pub(crate) fn run(args: &PoliciesArgs) -> Result<BenchReport> {
     let all_pods = args.namespaces * PODS;
     Ok(BenchReport {
         method: vec![
-            format!("kube-apiserver with {policies} policies and {all_pods} pods, {} on each Node; {} rounds", args.namespaces, args.rounds),
-            "cost is the CPU time of one thread that runs both client and server, between two Nodes with the fast path".to_owned(),
+            format!(
+                "kube-apiserver with {policies} policies and {all_pods} pods, {} on each Node; {} rounds",
+                args.namespaces, args.rounds
+            ),
+            "cost is the CPU time of one thread that runs both client and server, between two Nodes with \
+             the fast path"
+                .to_owned(),
         ],
         machine: BenchMachine::current(),
         columns: ["", "median", "lowest", "highest"].map(str::to_owned).to_vec(),

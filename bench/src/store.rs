@@ -231,13 +231,18 @@ pub(crate) fn run(args: &StoreBenchArgs) -> Result<BenchReport> {
     Ok(BenchReport {
         method: vec![
             format!(
-                "three members each on loopback without TLS, alternating, on fresh data; {} rounds of {} s, medians",
+                "three members each on loopback without TLS, alternating, on fresh data; {} rounds of {} \
+                 s, medians",
                 args.rounds, args.seconds
             ),
             rival,
             args.api.method(),
             args.sync_ms.map_or_else(
-                || "cpu is the CPU time of all three members per request; load is the CPU time of the load generator".to_owned(),
+                || {
+                    "cpu is the CPU time of all three members per request; load is the CPU time of the \
+                     load generator"
+                        .to_owned()
+                },
                 |ms| format!("each sync is delayed by {ms} ms; cpu is not meaningful under strace"),
             ),
         ],

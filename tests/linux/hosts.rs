@@ -32,7 +32,8 @@ fn subnets_that_overlap_host_networks_are_not_leased_or_routed() {
     assert!(a != "10.99.0.0" && b != "10.99.0.0" && a != b, "{a} {b}");
     assert!(
         first.log().contains(
-            "the overlay network 10.99.0.0/22 overlaps 10.99.0.0/24, the network of interface eth0: no subnets are leased there"
+            "the overlay network 10.99.0.0/22 overlaps 10.99.0.0/24, the network of interface eth0: no \
+             subnets are leased there"
         ),
         "{}",
         first.log()
@@ -122,7 +123,8 @@ fn subnets_that_overlap_host_networks_are_not_leased_or_routed() {
     assert!(own.starts_with(&route) && own.lines().count() == 1, "{own}");
     assert!(
         first.log().contains(&format!(
-            "Found lease ({a}/24) for current IP (10.99.0.2) but it overlaps {a}/24, the network of interface lan1, deleting"
+            "Found lease ({a}/24) for current IP (10.99.0.2) but it overlaps {a}/24, the network of \
+             interface lan1, deleting"
         )),
         "{}",
         first.log()

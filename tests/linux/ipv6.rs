@@ -170,7 +170,8 @@ fn wireguard_stops_using_a_deprecated_address_at_runtime_and_after_a_restart() {
         hosts.sh(
             1,
             &format!(
-                "ip addr add {new}::3/64 dev eth0 nodad; ip addr change {old}::3/64 dev eth0 nodad preferred_lft 0"
+                "ip addr add {new}::3/64 dev eth0 nodad; ip addr change {old}::3/64 dev eth0 nodad \
+                 preferred_lft 0"
             ),
         );
     };

@@ -36,7 +36,8 @@ impl Fixture {
         let hosts = Hosts::new(&config("wireguard"));
         hosts.sh(
             0,
-            "ip addr add fd99::2/64 dev eth0 nodad; ip addr add 172.17.9.2 dev lo; ip addr add fd00:17:0:9::2 dev lo",
+            "ip addr add fd99::2/64 dev eth0 nodad; ip addr add 172.17.9.2 dev lo; ip addr add \
+             fd00:17:0:9::2 dev lo",
         );
         hosts.sh(
             1,
@@ -48,7 +49,8 @@ impl Fixture {
             hosts.sh(
                 1,
                 &format!(
-                    "ip {family} route add default via {host} dev eth0 table 52; ip {family} rule add pref 52 lookup 52"
+                    "ip {family} route add default via {host} dev eth0 table 52; ip {family} rule add pref \
+                     52 lookup 52"
                 ),
             );
         }
@@ -169,7 +171,8 @@ fn the_hosts_own_networks_pass_and_an_old_route_to_containers_does_not() {
     hosts.sh(0, "ip addr add 172.17.10.2 dev lo");
     hosts.sh(
         1,
-        "ip rule del pref 52; ip route add 172.17.8.0/22 via 10.99.0.2; ip route add 172.17.9.0/24 via 10.99.0.2",
+        "ip rule del pref 52; ip route add 172.17.8.0/22 via 10.99.0.2; ip route add 172.17.9.0/24 via \
+         10.99.0.2",
     );
     hosts.ping(1, "172.17.9.2");
     let daemon = fixture.start();

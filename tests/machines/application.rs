@@ -275,7 +275,8 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
         .ok()?;
     ensure!(hosts_with_fast_path(app)? == HOSTS.len(), "a host still uses the kernel data path");
     let address = app.machine(1)?.run(
-        "docker inspect --format '{{.NetworkSettings.GlobalIPv6Address}}' $(docker run --detach --label weft.allow=pinger busybox busybox sleep 9999)",
+        "docker inspect --format '{{.NetworkSettings.GlobalIPv6Address}}' $(docker run --detach --label \
+         weft.allow=pinger busybox busybox sleep 9999)",
     )?;
     // Use one container for all attempts, because the other host allows it only after it has learned the
     // container's name.

@@ -266,7 +266,11 @@ fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
     expect_stdout(&site.run("cli kv get shop")?, "shop\nsaved")?;
     site.run_expecting("cli ping-mesh", &["mesh is complete: 3 hosts, 6 of 6 paths"])?;
     // The timer's service saves a backup whenever one is due, and the backup of any host can be restored.
-    web1.run("systemctl is-active weft-backup.timer && rm /var/backups/weft/store-*.db && systemctl start weft-backup")?.ok()?;
+    web1.run(
+        "systemctl is-active weft-backup.timer && rm /var/backups/weft/store-*.db && systemctl start \
+         weft-backup",
+    )?
+    .ok()?;
     site.run_expecting("cli health", &[" min old (web1:/var/backups/weft/store-", ".db), no problems"])?;
     web1.run("echo cut short >/var/backups/weft/store-2999-01-01-000000.db")?.ok()?;
     let restored = site.run_confirmed(&format!("cli kv put shop later; {newest}"))?;
@@ -413,7 +417,8 @@ fn becomes_a_cluster_of_its_own((web2, disk): (&Machine, &Root), site: &Site<'_>
     let has_filter = || Ok::<_, anyhow::Error>(web2.run("iptables-save")?.ok()?.contains("OVERLAYD-TUNNEL"));
     ensure!(has_filter()?, "the tunnel's firewall rules are missing");
     let ended = site.run(
-        "mkdir alone; cd alone; cli cluster up root@192.168.31.65 --yes; cli cluster down --restart-docker --yes",
+        "mkdir alone; cd alone; cli cluster up root@192.168.31.65 --yes; cli cluster down --restart-docker \
+         --yes",
     )?;
     ended.ok()?;
     expect_stdout(&ended, "there is no cluster any more")?;
@@ -427,7 +432,10 @@ fn becomes_a_cluster_of_its_own((web2, disk): (&Machine, &Root), site: &Site<'_>
         .with("192.168.31.67", "192.168.31.65")?
         .command()?;
     site.run(&format!("{purge} --yes"))?.ok()?;
-    let left = web2.run("find /etc /usr /var -xdev -name '*weft*' -o -name 'overlayd*'; grep weft /etc/passwd /etc/group || true")?;
+    let left = web2.run(
+        "find /etc /usr /var -xdev -name '*weft*' -o -name 'overlayd*'; grep weft /etc/passwd /etc/group \
+         || true",
+    )?;
     ensure!(left.ok()?.is_empty(), "{left}");
     Ok(())
 }
@@ -448,7 +456,10 @@ fn reports_failing_services(web3: &Machine, site: &Site<'_>) -> Result<()> {
 
 /// Checks that a removed host has Docker's default network again, and no trace of the overlay.
 fn has_nothing_left(host: &Machine) -> Result<()> {
-    let left = host.run("ip addr show docker0; ip route; iptables-save; ls /etc/profile.d; grep -ah '' /proc/[0-9]*/cmdline || true")?;
+    let left = host.run(
+        "ip addr show docker0; ip route; iptables-save; ls /etc/profile.d; grep -ah '' \
+         /proc/[0-9]*/cmdline || true",
+    )?;
     expect_stdout(&left, "inet 172.17.0.1/16")?;
     for trace in [
         "flannel",

@@ -233,7 +233,8 @@ fn restores_a_backup(site: &Site<'_>) -> Result<()> {
     site.on_first("cli set /shop saved; cli backup save store.db; cli set /shop later")?;
     let [a, b, c] = HOSTS;
     site.run(format!(
-        "scp root@{a}:store.db .; for host in {a} {b} {c}; do scp store.db root@$host:; ssh -n root@$host systemctl stop store; done"
+        "scp root@{a}:store.db .; for host in {a} {b} {c}; do scp store.db root@$host:; ssh -n root@$host \
+         systemctl stop store; done"
     ))?;
     for (number, (machine, address)) in (1..).zip(site.machines.iter().zip(HOSTS)) {
         let restore = block("docs/reference/backups.md#restoring-manually", 0)?

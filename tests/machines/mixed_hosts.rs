@@ -108,7 +108,8 @@ fn direct_routing_ends_when_a_host_joins_whose_switch_port_drops_it() -> Result<
         expect_stdout(&machines[0].run("cli overlay datapath")?, "external fast path on for TCP")?;
 
         site.fabric.outside.nft(
-            "table bridge cloud { chain c { type filter hook forward priority 0; iifname host66 ip saddr 10.77.0.0/16 drop; }; }",
+            "table bridge cloud { chain c { type filter hook forward priority 0; iifname host66 ip saddr \
+             10.77.0.0/16 drop; }; }",
         )?;
         site.run_expecting(
             "cli cluster up --yes root@192.168.31.66",

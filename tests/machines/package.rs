@@ -286,8 +286,11 @@ fn the_tarball_works_without_the_tools_of_a_newer_systemd() -> Result<()> {
 fn units_are_valid_and_sandboxed() -> Result<()> {
     let root = root_with_package()?;
     root.run("dpkg -i /root/weft.deb")?.ok()?;
-    let verify = root
-        .run("systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-backup.service weft-backup.timer weft-containers.service weft-drain.service weft-network.service 2>&1")?;
+    let verify = root.run(
+        "systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service \
+         overlayd-filter.service overlayd-names.service weft-backup.service weft-backup.timer \
+         weft-containers.service weft-drain.service weft-network.service 2>&1",
+    )?;
     ensure!(verify.ok()?.is_empty(), "systemd reports problems: {verify}");
     for (unit, limit) in [("store", 25), ("overlayd", 50), ("weft-containers", 35)] {
         let rate = |limit: u32| {
@@ -423,7 +426,8 @@ fn services_work_with_the_privileges_of_their_units() -> Result<()> {
     let settings = "/etc/weft/overlayd.env";
     machine
         .run(&format!(
-            "iconv -f UTF-8 -t UTF-16 {settings} >/root/saved && cat /root/saved >{settings} && systemctl restart overlayd"
+            "iconv -f UTF-8 -t UTF-16 {settings} >/root/saved && cat /root/saved >{settings} && systemctl \
+             restart overlayd"
         ))?
         .ok()?;
     expect_output(
@@ -458,7 +462,12 @@ fn services_work_with_the_privileges_of_their_units() -> Result<()> {
     ensure!(verified.ok()?.lines().all(|line| line.contains("deprecated")), "{verified}");
     expect_output(&machine.run(HEALTH)?, "cluster is healthy")?;
     ensure!(docker_subnet(&machine)? == subnet, "the subnet changed with the units for older systemd");
-    machine.run("rm /etc/systemd/system/store.service /etc/systemd/system/overlayd*.service; systemctl daemon-reload")?.ok()?;
+    machine
+        .run(
+            "rm /etc/systemd/system/store.service /etc/systemd/system/overlayd*.service; systemctl \
+             daemon-reload",
+        )?
+        .ok()?;
     machine.run("systemctl restart store overlayd")?.ok()?;
 
     // If the store is down after a reboot and the lease is still valid, containers still get their subnet.
@@ -610,7 +619,8 @@ fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<
     let delete = start_pod(machine, subnet, 2)?;
     machine
         .run(&format!(
-            "{delete}ip netns delete pod; ip link delete cni0; sed -i /CNI_CONF/d /etc/weft/overlayd.env; systemctl restart overlayd"
+            "{delete}ip netns delete pod; ip link delete cni0; sed -i /CNI_CONF/d /etc/weft/overlayd.env; \
+             systemctl restart overlayd"
         ))?
         .ok()
         .map(drop)

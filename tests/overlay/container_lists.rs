@@ -164,7 +164,10 @@ fn list_tracks_docker_containers_even_while_dockerd_is_down() -> Result<()> {
 
     host.run("$client start web; $client inspect -f '{{.State.Pid}}' web >/run/web.pid")?;
     host.wait_for_list("10.1.2.7, 10.1.2.8, cache, kv, web")?;
-    host.run("kill $(cat /run/dockerd.started); while [ -d /proc/$(cat /run/dockerd.started) ]; do sleep 0.1; done")?;
+    host.run(
+        "kill $(cat /run/dockerd.started); while [ -d /proc/$(cat /run/dockerd.started) ]; do sleep 0.1; \
+         done",
+    )?;
     host.wait_for_list("10.1.2.7, 10.1.2.8, cache, kv, no Docker, web")?;
     host.run("kill -KILL $(cat /run/web.pid)")?;
     host.wait_for_list("10.1.2.7, cache, kv, no Docker")?;

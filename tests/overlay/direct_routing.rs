@@ -92,7 +92,10 @@ fn runtime_cannot_masquerade_direct_traffic_and_the_rules_end_with_the_setting()
     let mut testbed = Testbed::with_docker(&fabric, DIRECT, &[RUST, RUST])?;
     let host = &fabric.hosts[A].ns;
     // Like podman, this masquerades everything in a table of its own.
-    host.nft("table inet runtime { chain c { type nat hook postrouting priority 100; iifname docker0 masquerade; }; }")?;
+    host.nft(
+        "table inet runtime { chain c { type nat hook postrouting priority 100; iifname docker0 \
+         masquerade; }; }",
+    )?;
 
     for (path, reverse) in testbed.paths(A, B).zip(testbed.paths(B, A)) {
         wait_for("the client's own address", SOON, || {

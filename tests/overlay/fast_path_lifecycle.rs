@@ -26,7 +26,10 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Adds an nftables counter for the datagrams that the host forwards.
 fn count_forwarded(host: &Namespace) -> Result<()> {
-    host.nft("table inet seen { chain forward { type filter hook forward priority -10; meta l4proto udp counter; }; }")
+    host.nft(
+        "table inet seen { chain forward { type filter hook forward priority -10; meta l4proto udp \
+         counter; }; }",
+    )
 }
 
 /// Checks, with the counter of [`count_forwarded`], that the flows take the slow path.

@@ -197,7 +197,8 @@ fn container_can_forward_packets_received_over_the_fast_path() -> Result<()> {
         .run("iptables", &format!("-t nat -A PREROUTING -i eth0 -p tcp -j DNAT --to-destination {address}"))?
         .ok()?;
     router.ns.nft(
-        "table ip refused { chain out { type filter hook output priority 0; icmp type 3 icmp code frag-needed counter; }; }",
+        "table ip refused { chain out { type filter hook output priority 0; icmp type 3 icmp code \
+         frag-needed counter; }; }",
     )?;
 
     let path = Path { from: &testbed.containers[A].ns, to: &server, address: address.into() };

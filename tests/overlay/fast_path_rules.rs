@@ -122,7 +122,8 @@ fn flows_that_the_host_marks_or_changes_leave_the_fast_path() -> Result<()> {
     for (statements, check) in treatments {
         let rules = statements.join("; meta l4proto udp ");
         host.nft(&format!(
-            "table inet treat {{ chain forward {{ type filter hook forward priority mangle; meta l4proto udp {rules}; }}; }}"
+            "table inet treat {{ chain forward {{ type filter hook forward priority mangle; meta l4proto \
+             udp {rules}; }}; }}"
         ))?;
         all_arrive(check).context(rules.clone())?;
         check_not_taken(&through(&testbed.nodes[..=A]), || all_arrive(check)).context(rules)?;
@@ -264,7 +265,8 @@ fn tee_rule_mirrors_every_packet_of_a_flow() -> Result<()> {
     let flows = testbed.flows_on_the_fast_path(FlowOptions::default())?;
     let source = testbed.containers[A].address;
     fabric.outside.nft(&format!(
-        "table ip sensor {{ chain in {{ type filter hook prerouting priority 0; ip saddr {source} counter drop; }}; }}"
+        "table ip sensor {{ chain in {{ type filter hook prerouting priority 0; ip saddr {source} counter \
+         drop; }}; }}"
     ))?;
     // With both rules in place, the original packet is marked and its copy is not.
     for rule in
@@ -289,7 +291,8 @@ fn connections_survive_and_close_when_invalid_packets_are_dropped() -> Result<()
     let testbed = Testbed::with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     for host in &fabric.hosts {
         host.ns.nft(
-            "table inet strict { chain forward { type filter hook forward priority -10; ct state invalid counter drop; }; }",
+            "table inet strict { chain forward { type filter hook forward priority -10; ct state invalid \
+             counter drop; }; }",
         )?;
     }
     let directions = through(&testbed.nodes);

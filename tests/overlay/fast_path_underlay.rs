@@ -92,7 +92,8 @@ fn datagrams_corrupted_by_a_switch_are_not_delivered() -> Result<()> {
     let testbed = Testbed::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     let _flows = testbed.flows_on_the_fast_path(FlowOptions::default())?;
     fabric.outside.nft(&format!(
-        "table bridge faulty {{ chain in {{ type filter hook prerouting priority 0; {} @th,1280,16 set 1; }}; }}",
+        "table bridge faulty {{ chain in {{ type filter hook prerouting priority 0; {} @th,1280,16 set 1; \
+         }}; }}",
         payload_filter::NFT_MATCH
     ))?;
     // Datagrams without a UDP checksum are protected only by the tunnel's checksum.

@@ -75,7 +75,11 @@ impl<'f> Cluster<'f> {
         api.add_node("b", HOSTS[B], &["fd00:244:0:1::/64", "10.244.128.0/17"])?;
         let pods = [api.pod(A, "a", NET_CONF)?, api.pod(B, "b", NET_CONF)?];
         let mut daemons = [pods[A].start(&[])?, pods[B].start(&[])?];
-        daemons[A].wait_for_log("the Node a has no podCIDR: waiting for one. kube-controller-manager assigns it with --allocate-node-cidrs", TIMEOUT)?;
+        daemons[A].wait_for_log(
+            "the Node a has no podCIDR: waiting for one. kube-controller-manager assigns it with \
+             --allocate-node-cidrs",
+            TIMEOUT,
+        )?;
         pods[A].check_readiness(false)?;
         ensure!(node(&api, "a")?["metadata"]["annotations"].is_null());
         let spec =

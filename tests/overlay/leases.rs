@@ -96,7 +96,8 @@ fn invalid_leases_are_ignored_and_reported() -> Result<()> {
         format!("ignoring the lease {b}/25: it overlaps {b}/24 of 192.168.31.65"),
         "ignoring the lease 172.17.200.0/24: it has the PublicIP 127.0.0.1, which is a loopback address"
             .to_owned(),
-        "ignoring the lease 172.17.204.0/24: it has the PublicIP 192.168.31.255, the broadcast address of interface eth0"
+        "ignoring the lease 172.17.204.0/24: it has the PublicIP 192.168.31.255, the broadcast address of \
+         interface eth0"
             .to_owned(),
     ] {
         ensure!(log.contains(&expected), "no {expected:?} in\n{log}");
@@ -391,7 +392,8 @@ fn cloned_host_generates_a_new_vtep_address() -> Result<()> {
     let ns = &fabric.hosts[B].ns;
     // A cloned machine has a device with the original's MAC address.
     ns.ip(&format!(
-        "link add flannel.1 address {mac} type vxlan id 1 dev eth0 local 192.168.31.65 dstport 8472 nolearning"
+        "link add flannel.1 address {mac} type vxlan id 1 dev eth0 local 192.168.31.65 dstport 8472 \
+         nolearning"
     ))?;
     let mut cloned = overlay.node(B, &[])?;
     let log = cloned.process()?.log();

@@ -153,8 +153,8 @@ fn tunnel_probes_decide_when_container_traffic_cannot_be_probed() -> Result<()> 
     let out = pair.wait_mesh_lines(&[
         &no_bridge,
         &format!(
-            "{B} (<S>): iptables drops the probes of other hosts: `INPUT policy DROP`; to fix that until the next boot, run on \
-             {B}: iptables -A INPUT -s 172.17.0.0/16 -p udp --dport 8473 -j ACCEPT"
+            "{B} (<S>): iptables drops the probes of other hosts: `INPUT policy DROP`; to fix that until \
+             the next boot, run on {B}: iptables -A INPUT -s 172.17.0.0/16 -p udp --dport 8473 -j ACCEPT"
         ),
         &format!("{A} -> {B}: unreachable: none of 3 probes answered"),
         "mesh is broken: 2 hosts, 1 of 2 paths",
@@ -167,14 +167,18 @@ fn tunnel_probes_decide_when_container_traffic_cannot_be_probed() -> Result<()> 
     fabric.set_cable(1, false)?;
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
     pair.wait_mesh_lines(&[
-        &format!("container traffic was not probed at {A}: there is no bridge for containers yet; docker \
-            creates it when it starts, other runtimes with the first container"),
         &format!(
-            "{} at {B} (<S>): no report: overlayd is down there or cannot reach the store, or the host runs flanneld",
+            "container traffic was not probed at {A}: there is no bridge for containers yet; docker \
+            creates it when it starts, other runtimes with the first container"
+        ),
+        &format!(
+            "{} at {B} (<S>): no report: overlayd is down there or cannot reach the store, or the host \
+             runs flanneld",
             name.trim()
         ),
         &format!(
-            "{A} -> {B}: not tested: {B} has not taken part, and answers no probe, nor a ping on the underlay"
+            "{A} -> {B}: not tested: {B} has not taken part, and answers no probe, nor a ping on the \
+             underlay"
         ),
         "mesh is not fully tested: 2 hosts, 0 of 2 paths; none has failed, 2 not tested",
     ])?;
@@ -396,7 +400,8 @@ fn rule_that_drops_new_connections_is_reported() -> Result<()> {
     fabric.hosts[1].ns.run("iptables", &format!("-I {rule}"))?.ok()?;
     let out = pair.wait_mesh_lines(&[
         &format!(
-            "{B} (<S>): {DROP_MESSAGE}: `{rule}`; to fix that until the next boot, run on {B}: iptables -I FORWARD 1 {ACCEPT_OVERLAY}"
+            "{B} (<S>): {DROP_MESSAGE}: `{rule}`; to fix that until the next boot, run on {B}: iptables -I \
+             FORWARD 1 {ACCEPT_OVERLAY}"
         ),
         &format!("{A} -> {B}: containers cannot reach each other: their packets are lost from {A} to {B}"),
         "mesh is broken: 2 hosts, 1 of 2 paths",
@@ -413,7 +418,8 @@ fn drop_rule_with_an_arbitrary_match_is_reported() -> Result<()> {
     fabric.hosts[1].ns.run("iptables", &format!("-I {rule}"))?.ok()?;
     let out = pair.wait_mesh_lines(&[
         &format!(
-            "{B} (<S>): {DROP_MESSAGE}: `{rule}`; to fix that until the next boot, run on {B}: iptables -I FORWARD 1 {ACCEPT_OVERLAY}"
+            "{B} (<S>): {DROP_MESSAGE}: `{rule}`; to fix that until the next boot, run on {B}: iptables -I \
+             FORWARD 1 {ACCEPT_OVERLAY}"
         ),
         &format!("{A} -> {B}: containers cannot reach each other: their packets are lost from {A} to {B}"),
         &format!("{B} -> {A}: containers cannot reach each other: their answers are lost from {A} to {B}"),
@@ -473,8 +479,9 @@ fn bridge_address_outside_the_subnet_is_reported() -> Result<()> {
     host.ns.ip("address add 172.30.0.1/16 dev docker0")?;
     pair.wait_mesh_lines(&[
         &format!(
-            "{B} (<S>): docker0 has 172.30.0.1 and not <W>, so its containers are unreachable; to fix that, configure Docker to \
-             take its options from subnet.env, and run on {B}: systemctl restart docker"
+            "{B} (<S>): docker0 has 172.30.0.1 and not <W>, so its containers are unreachable; to fix \
+             that, configure Docker to take its options from subnet.env, and run on {B}: systemctl restart \
+             docker"
         ),
         &format!("{A} -> {B}: containers cannot reach each other"),
         &format!("{B} -> {A}: containers cannot reach each other"),
@@ -592,8 +599,9 @@ fn underlay_that_drops_large_packets_is_reported() -> Result<()> {
     let lost = "packets of more than 1354 bytes are lost, and containers send up to 1450";
     pair.wait_mesh_lines(&[
         &format!(
-            "the network between the hosts drops packets that are larger than 1354 bytes plus the tunnel's 50; correct its \
-             MTU, or restart overlayd, the container runtime and the containers on every host after you run: {command}"
+            "the network between the hosts drops packets that are larger than 1354 bytes plus the tunnel's \
+             50; correct its MTU, or restart overlayd, the container runtime and the containers on every \
+             host after you run: {command}"
         ),
         &format!("{A} -> {B}: {lost}"),
         &format!("{B} -> {A}: {lost}"),

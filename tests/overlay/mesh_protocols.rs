@@ -66,7 +66,8 @@ fn path_that_loses_or_corrupts_only_tcp_is_broken() -> Result<()> {
     // The offsets are those of the inner IP protocol, and of a part of the inner TCP payload.
     for fault in ["drop", "ip length > 1000 drop", "ip length > 1000 @th,1600,16 set 1 udp checksum set 0"] {
         fabric.outside.nft(&format!(
-            "table bridge nic {{ chain c {{ type filter hook forward priority 0; udp dport 8472 @th,312,8 6 {fault}; }}; }}"
+            "table bridge nic {{ chain c {{ type filter hook forward priority 0; udp dport 8472 @th,312,8 \
+             6 {fault}; }}; }}"
         ))?;
         wait_for(fault, TIMEOUT, || {
             let out = fabric.cli("ping-mesh")?;

@@ -333,7 +333,10 @@ fn wait_until_monitored(observer: &Node<'_>, peers: &[&Node<'_>]) -> Result<()> 
     rules.extend(observer.env.ipv6_bip.is_some().then(|| ("ip6 seen", "icmpv6".to_owned())));
     let counters = || peers.iter().flat_map(|peer| rules.iter().map(|rule| (&peer.host.ns, rule)));
     for (ns, (table, rule)) in counters() {
-        ns.nft(&format!("table {table} {{ chain out {{ type filter hook output priority 0; {rule} type echo-reply counter; }}; }}"))?;
+        ns.nft(&format!(
+            "table {table} {{ chain out {{ type filter hook output priority 0; {rule} type echo-reply \
+             counter; }}; }}"
+        ))?;
     }
     counters().try_for_each(|(ns, (table, _))| {
         wait_for("more than one round of pings", TIMEOUT, || {

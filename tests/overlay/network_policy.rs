@@ -819,7 +819,11 @@ impl<'f> Cluster<'f> {
             let old = self.add_pod("lab", &format!("old{last}"), &json!({"app": "trusted"}), &spec)?;
             self.attach("new", &self.spare[0], A, last)?;
             self.stays("tool job", "new tool, tool new, new job, job new, new outside1, new db")?;
-            self.stays("", "new job UDP 8473, new tool TCP 8473, job new TCP 8473, job new UDP 8473, tool new UDP 50000 8473")?;
+            self.stays(
+                "",
+                "new job UDP 8473, new tool TCP 8473, job new TCP 8473, job new UDP 8473, tool new UDP \
+                 50000 8473",
+            )?;
             self.nodes[A].announce(&old, &self.endpoints["new"].addresses)?;
             // Pause overlayd, to prove that it installed the rules before it responded.
             self.daemons[A].signal(nix::sys::signal::SIGSTOP)?;

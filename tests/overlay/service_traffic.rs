@@ -222,7 +222,10 @@ impl<'f> Fixture<'f> {
              iptables -I DOCKER-ISOLATION-STAGE-2 -o {bridge} -j DROP",
             ns.name()
         ))?;
-        ns.sh(&format!("ip address add {address}/25 dev eth1; ip link set eth1 up; ip route replace default via {gateway}"))?;
+        ns.sh(&format!(
+            "ip address add {address}/25 dev eth1; ip link set eth1 up; ip route replace default via \
+             {gateway}"
+        ))?;
         Ok(address.into())
     }
 }

@@ -81,11 +81,19 @@ pub(crate) fn run(args: &IdleArgs) -> Result<BenchReport> {
     }
     Ok(BenchReport {
         method: vec![
-            format!("means over {} s; bytes sent with Ethernet headers, without ARP; CPU time as a share of one core", args.seconds),
-            "VXLAN, and TLS to the store; with Weft, every host lists one replica of a service with an address".to_owned(),
+            format!(
+                "means over {} s; bytes sent with Ethernet headers, without ARP; CPU time as a share of \
+                 one core",
+                args.seconds
+            ),
+            "VXLAN, and TLS to the store; with Weft, every host lists one replica of a service with an \
+             address"
+                .to_owned(),
         ],
         machine: BenchMachine::current(),
-        columns: ["", "worker, B/s", "worker, CPU", "store host, B/s", "store host, CPU"].map(str::to_owned).to_vec(),
+        columns: ["", "worker, B/s", "worker, CPU", "store host, B/s", "store host, CPU"]
+            .map(str::to_owned)
+            .to_vec(),
         rounds: json!({"seconds": seconds, "before": before, "after": after}),
         rows,
     })

@@ -84,7 +84,11 @@ pub(super) fn render(project: &Project, options: &Options) -> Result<(String, Ve
                 "the project's networks all become {NAME}, and no longer isolate its services from each other"
             ));
         }
-        notes.push("other projects can connect to these services, unless you pass --isolate or the cluster isolates projects".to_owned());
+        notes.push(
+            "other projects can connect to these services, unless you pass --isolate or the cluster \
+             isolates projects"
+                .to_owned(),
+        );
     }
     Ok((text, notes))
 }
@@ -168,7 +172,8 @@ impl<'a> Conversion<'a> {
 
         if labels.contains_key(INTERNAL) {
             volumes.push(format!(
-                "{{type: bind, source: {INTERNAL_MARKER}, target: /.weft-internal, read_only: true, bind: {{create_host_path: false}}}}"
+                "{{type: bind, source: {INTERNAL_MARKER}, target: /.weft-internal, read_only: true, bind: \
+                 {{create_host_path: false}}}}"
             ));
             if service.has("ports") {
                 lines += "    ports: !reset []\n";
@@ -215,8 +220,8 @@ impl<'a> Conversion<'a> {
         if !is_supported || (service.has("dns") && self.options.is_plain()) {
             let fix = if is_supported { ": pass --isolate or --write" } else { "" };
             self.notes.push(format!(
-                "{} has DNS settings of its own, so it may not resolve containers on other hosts, and may get \
-                 those of another project{fix}",
+                "{} has DNS settings of its own, so it may not resolve containers on other hosts, and may \
+                 get those of another project{fix}",
                 name(key)
             ));
             return None;
@@ -389,8 +394,8 @@ impl<'a> Conversion<'a> {
                 format!("the network {shared} admits its members in all projects that `cli deploy` runs")
             } else {
                 format!(
-                    "the services leave Docker's network {shared} for the overlay: convert all projects that share it \
-                     with --isolate, or keep it with --local {shown}{condition}"
+                    "the services leave Docker's network {shared} for the overlay: convert all projects \
+                     that share it with --isolate, or keep it with --local {shown}{condition}"
                 )
             });
         }

@@ -72,7 +72,8 @@ impl CertinfoArgs {
             );
         }
         if self.serial.is_some() || self.aki.is_some() || self.db_config.is_some() {
-            return "--serial is not supported, because there is no database of certificates: pass the certificate's file with -cert"
+            return "--serial is not supported, because there is no database of certificates: pass the \
+                    certificate's file with -cert"
                 .to_owned();
         }
         "need a certificate (provide one with -cert)".to_owned()

@@ -133,7 +133,8 @@ impl GencertArgs {
         request.require_no_ca(&file)?;
         if request.subject.is_empty() && request.hosts.is_empty() {
             self.log.warn(format_args!(
-                "{file}: the request has no CN, names or hosts, so the certificate does not identify its owner"
+                "{file}: the request has no CN, names or hosts, so the certificate does not identify its \
+                 owner"
             ));
         }
         let now = OffsetDateTime::now_utc();

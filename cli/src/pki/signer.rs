@@ -112,8 +112,8 @@ impl ProfileArgs {
     pub(super) fn warn_of_no_effect(&self, log: &LogArgs) -> anyhow::Result<()> {
         if self.read(log)?.is_some() {
             log.warn(
-                "-config and -profile have no effect on a new CA, only on certificates that it signs: set its expiry in the \"ca\" \
-                 section of its request",
+                "-config and -profile have no effect on a new CA, only on certificates that it signs: set \
+                 its expiry in the \"ca\" section of its request",
             );
         }
         Ok(())

@@ -206,15 +206,21 @@ fn harmless_input_is_accepted_with_a_warning() {
     let sign = "cfssl gencert -ca ca.pem -ca-key ca-key.pem -config= -profile= -remote=";
     for (command, warning) in [
         (
-            "cfssl print-defaults config > c.json; cfssl gencert -initca -config=c.json -profile=www ca-csr.json".to_owned(),
+            "cfssl print-defaults config > c.json; cfssl gencert -initca -config=c.json -profile=www \
+             ca-csr.json"
+                .to_owned(),
             "warning: -config and -profile have no effect on a new CA, only on certificates that it signs: \
              set its expiry in the \"ca\" section of its request\n",
         ),
         (
-            "cfssl gencert -ca ca.pem -ca-key ca-key.pem -hostname a.example -profile=client ca-csr.json".to_owned(),
+            "cfssl gencert -ca ca.pem -ca-key ca-key.pem -hostname a.example -profile=client ca-csr.json"
+                .to_owned(),
             "warning: -profile has no effect without -config: the certificate is for servers and clients\n",
         ),
-        (format!("{sign} gap.json"), "warning: gap.json: hosts: an empty host is ignored; is a variable not set?\n"),
+        (
+            format!("{sign} gap.json"),
+            "warning: gap.json: hosts: an empty host is ignored; is a variable not set?\n",
+        ),
         (
             format!("{sign} -hostname=10.0.0.2, gap.json 2>&1 >/dev/null | tail -n 2 >&2"),
             "warning: -hostname: an empty host is ignored; is a variable not set?\n",
@@ -222,7 +228,8 @@ fn harmless_input_is_accepted_with_a_warning() {
     ] {
         let stderr = sh(dir, &command).1;
         // cfssl logs this line for each certificate that it signs.
-        let (before, serial) = stderr.split_once(" [INFO] signed certificate with serial number ").expect(&stderr);
+        let (before, serial) =
+            stderr.split_once(" [INFO] signed certificate with serial number ").expect(&stderr);
         assert_eq!(&before[..before.len() - "2006/01/02 15:04:05".len()], warning, "{command}");
         assert!(serial.trim_end().parse::<f64>().is_ok(), "{stderr}");
     }

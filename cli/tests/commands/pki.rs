@@ -262,7 +262,8 @@ fn json_protects_existing_files_and_reports_upstream_errors() {
     assert_eq!(refused.code, 1);
     assert!(
         refused.err.contains(
-            "these files exist: ca-key.pem, ca.pem, ca.csr; nothing was written (to replace them, add --force)"
+            "these files exist: ca-key.pem, ca.pem, ca.csr; nothing was written (to replace them, add \
+             --force)"
         ),
         "{}",
         refused.err
@@ -309,7 +310,13 @@ fn init_creates_all_certificates_and_protects_existing_files() {
     );
     assert_eq!(all.matches("(signed by a/ssl/ca.pem)").count(), 4, "{all}");
     assert_eq!(all.matches(" matches\n").count(), 5, "{all}");
-    assert!(all.contains("names:       DNS:localhost, IP:192.168.31.63, IP:192.168.31.65, IP:192.168.31.66, IP:127.0.0.1, IP:::1\n"), "{all}");
+    assert!(
+        all.contains(
+            "names:       DNS:localhost, IP:192.168.31.63, IP:192.168.31.65, IP:192.168.31.66, \
+             IP:127.0.0.1, IP:::1\n"
+        ),
+        "{all}"
+    );
     assert_eq!(all.matches("digital signature, key encipherment, client auth\n").count(), 3, "{all}");
 
     // A second run changes nothing; with --reuse-ca --force it replaces everything but the CA.

@@ -255,8 +255,8 @@ impl HostNetworks {
             if externally_assigned { "Give the cluster a pod network that no host uses" } else { fix };
         let inside = self.covering.iter().map(|covering| {
             format!(
-                "the overlay network {network} lies inside {covering}: machines there that have the address of a container cannot be \
-                 reached. {covering_fix}"
+                "the overlay network {network} lies inside {covering}: machines there that have the \
+                 address of a container cannot be reached. {covering_fix}"
             )
         });
         let leads_to_peer = |r: &ReachableNetwork| {

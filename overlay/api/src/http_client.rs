@@ -132,7 +132,11 @@ async fn connect_through_proxy(
             return Ok(Box::new(tcp));
         }
         _ => {
-            return Err("only http://, https:// and socks5:// are supported: correct its URL, or add the server to NO_PROXY".into());
+            return Err(
+                "only http://, https:// and socks5:// are supported: correct its URL, or add the server to \
+                 NO_PROXY"
+                    .into(),
+            );
         }
     };
     open_tunnel(&mut stream, host, port, proxy.basic_auth()).await?;

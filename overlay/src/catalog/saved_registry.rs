@@ -64,8 +64,8 @@ impl SavedRegistry {
             if let Err(error) = self.save(&registry) {
                 let _ = file::remove(&self.marker);
                 problems.set([format!(
-                    "service addresses may not work if overlayd starts while the store is unreachable: {} cannot \
-                     be written: {error}",
+                    "service addresses may not work if overlayd starts while the store is unreachable: {} \
+                     cannot be written: {error}",
                     self.path.display()
                 )]);
                 sleep(RETRY_DELAY).await;

@@ -282,8 +282,8 @@ impl Planner {
             }
             Some(Route { target, .. }) => plan.problems.push(format!(
                 "the VPC route to {own} in {table} points to {target}, so other hosts cannot reach this \
-                 host's containers. It may belong to someone else, so overlayd leaves it alone: delete it, or \
-                 choose a different Network"
+                 host's containers. It may belong to someone else, so overlayd leaves it alone: delete it, \
+                 or choose a different Network"
             )),
         }
     }

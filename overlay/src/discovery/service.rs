@@ -125,8 +125,8 @@ async fn report_problems(mut list: watch::Receiver<LocalList>, prefixes: Prefixe
             setting.set(summary.is_none_or(|it| it.prefixes != prefixes).then(|| {
                 let shared = summary.map_or("no labels".to_owned(), |it| format!("\"{}\"", it.prefixes));
                 format!(
-                    "overlayd serves the labels \"{prefixes}\", but {UNIT} shares {shared}: set {VARIABLE} in \
-                     /etc/weft/overlayd.env, restart both services, and check `journalctl -u {UNIT}`"
+                    "overlayd serves the labels \"{prefixes}\", but {UNIT} shares {shared}: set {VARIABLE} \
+                     in /etc/weft/overlayd.env, restart both services, and check `journalctl -u {UNIT}`"
                 )
             }));
         }

@@ -122,7 +122,10 @@ impl HostSettings {
             resolvers.servers.is_empty().then(|| "overlayd itself is the only name server".to_owned());
         let why = unreadable.filter(|_| self.options.upstream.is_empty()).or(no_upstream);
         self.resolver_problems.set(why.map(|why| {
-            format!("containers cannot resolve external names, because {why}: set another name server in {path} or with -dns-upstream")
+            format!(
+                "containers cannot resolve external names, because {why}: set another name server in \
+                 {path} or with -dns-upstream"
+            )
         }));
         if self.server.resolvers.send_replace(resolvers.clone()).servers != resolvers.servers {
             info!("forwarding other DNS queries to {:?}", resolvers.servers);

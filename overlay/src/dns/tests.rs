@@ -657,7 +657,8 @@ fn a_later_version_of_edns_gets_badvers() {
 
 #[test]
 fn upstream_servers_exclude_overlayd_itself() {
-    let file = b"nameserver 10.1.1.1\nnonsense\nnameserver 127.0.0.53\nnameserver fe80::1%eth0\nsearch Corp.Example. .\n";
+    let file = b"nameserver 10.1.1.1\nnonsense\nnameserver 127.0.0.53\nnameserver fe80::1%eth0\nsearch \
+                Corp.Example. .\n";
     let server = |text: &str| text.parse::<SocketAddr>().unwrap();
     let parse = |file: &[u8], upstream: &[SocketAddr]| {
         Resolvers::parse(file, upstream, Some(server("10.1.1.1:53")), |_| Some(2))

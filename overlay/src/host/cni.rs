@@ -134,7 +134,8 @@ async fn watch_root_owned_list(file: PathBuf, own: PathBuf) {
                 problem.resolve();
             }
             Ok(_) => problem.warn(&format!(
-                "the CNI list {path} has been changed, so new containers may not get this host's subnet: {fix}"
+                "the CNI list {path} has been changed, so new containers may not get this host's subnet: \
+                 {fix}"
             )),
             Err(error) if error.kind() == ErrorKind::NotFound => problem.warn(&format!(
                 "the CNI list {path} is missing, so new containers do not get this host's subnet: {fix}"
@@ -177,7 +178,8 @@ async fn remove_stale_bridge(netlink: Netlink, network: CniNetwork) {
                     "some containers have IPv6 addresses that other hosts cannot reach"
                 };
                 waiting.warn(&format!(
-                    "{impact} while {bridge} has the earlier address {}: {STOP_CONTAINERS}; overlayd then removes the bridge",
+                    "{impact} while {bridge} has the earlier address {}: {STOP_CONTAINERS}; overlayd then \
+                     removes the bridge",
                     stale.address
                 ));
             }

@@ -72,7 +72,8 @@ pub(crate) fn from_before_reboot(config: &Config, public_ip: IpAddr) -> Option<S
         let is_valid = is_reserved(config, saved) || saved.belongs_to(public_ip, now_s());
         if !is_valid {
             info!(
-                "the lease from before the reboot has expired or belongs to another host: containers wait for a new one"
+                "the lease from before the reboot has expired or belongs to another host: containers wait \
+                 for a new one"
             );
         }
         is_valid

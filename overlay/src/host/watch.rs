@@ -315,8 +315,8 @@ impl HostWatch {
                     "To move them to a different subnet, restart overlayd and then the container runtime"
                 };
                 self.shadowing_problem.warn(&format!(
-                    "this host's own subnet {own} overlaps {reached}, which cannot be reached while containers use the subnet. \
-                     {fix}"
+                    "this host's own subnet {own} overlaps {reached}, which cannot be reached while \
+                     containers use the subnet. {fix}"
                 ));
             }
             None => drop(self.shadowing_problem.resolve()),

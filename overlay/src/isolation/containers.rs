@@ -158,7 +158,10 @@ impl Containers {
         peers.merge_into(&mut self.inventory, &mut self.boots, own[0], now.ms);
 
         let mut unenforced = Vec::from_iter((list == LocalList::Missing).then(|| {
-            format!("the labels of new containers are not known, because there is no list of containers: start {UNIT}")
+            format!(
+                "the labels of new containers are not known, because there is no list of containers: start \
+                 {UNIT}"
+            )
         }));
         let list = if let LocalList::Present(list) = list { Some(list) } else { None };
         unenforced.extend(list.iter().flat_map(labels::without_effect));

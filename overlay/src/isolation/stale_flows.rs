@@ -157,7 +157,8 @@ impl StaleFlows {
         let text = serde_json::to_string(&self.state).unwrap_or_default();
         self.save_problems.set(file::write_secret(&self.file, &text).err().map(|error| {
             format!(
-                "overlayd will not notice addresses that change hands while it is stopped, because it cannot write {}: {error}",
+                "overlayd will not notice addresses that change hands while it is stopped, because it \
+                 cannot write {}: {error}",
                 self.file.display()
             )
         }));

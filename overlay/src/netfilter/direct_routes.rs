@@ -156,8 +156,8 @@ impl Reconcile for DirectRoutes {
         let rules = format!("the rules of direct routing for {}", self.settings.own.family());
         let result = self.update(targets).await.map_err(|error| {
             anyhow!(
-                "machines in the LAN may be able to use containers' addresses, because {rules} cannot be set: {error}; \
-                 run `modprobe -a nf_tables nft_nat`, or `cli cluster up --no-direct-routing`"
+                "machines in the LAN may be able to use containers' addresses, because {rules} cannot be \
+                 set: {error}; run `modprobe -a nf_tables nft_nat`, or `cli cluster up --no-direct-routing`"
             )
         });
         self.reporter.report(

@@ -149,8 +149,8 @@ impl State {
         };
         self.unloadable_rulesets.set(SAVED_RULESETS.into_iter().filter(is_unloadable).map(|file| {
             format!(
-                "the firewall in {file} will not load, because an older nft has saved the {family} table {} there in a form \
-                 that it cannot read: delete that table from the file",
+                "the firewall in {file} will not load, because an older nft has saved the {family} table \
+                 {} there in a form that it cannot read: delete that table from the file",
                 table_name(vni)
             )
         }));

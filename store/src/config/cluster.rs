@@ -37,8 +37,8 @@ pub(super) fn discovery(parsed: &Parsed, notes: &mut Vec<Note>) -> Result<Option
     let registry = registry(parsed, sources > 0, notes)?;
     if sources + usize::from(registry.is_some()) > 1 {
         return Err(ConfigError::Conflict(
-            "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \"discovery\", \
-             \"discovery-endpoints\" or \"discovery-srv\""
+            "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
+             \"discovery\", \"discovery-endpoints\" or \"discovery-srv\""
                 .to_owned(),
         ));
     }

@@ -253,8 +253,8 @@ pub(super) fn check_scheme(
                 "--auto-tls and --peer-auto-tls have no effect on {url}: it must begin with https"
             ))),
             (Scheme::Http, Some(_)) => notes.push(Note::Warn(format!(
-                "The scheme of {side} url {url} is HTTP while {side} key/cert files are presented. Ignored key/cert \
-                 files."
+                "The scheme of {side} url {url} is HTTP while {side} key/cert files are presented. Ignored \
+                 key/cert files."
             ))),
             _ => {}
         }
@@ -275,8 +275,8 @@ pub(super) fn security_warnings(listen_peer: &[Url], client_tls: &Tls, peer_tls:
     });
     let unverified = open(Scheme::Https).filter(|_| peer_tls.self_signed_validity.is_some()).map(|url| {
         format!(
-            "--peer-auto-tls: everybody who can reach {url} can change all keys, because members do not verify each other; \
-             'cli pki init' creates certificates that they can verify"
+            "--peer-auto-tls: everybody who can reach {url} can change all keys, because members do not \
+             verify each other; 'cli pki init' creates certificates that they can verify"
         )
     });
     let has_no_ca = peer_tls.self_signed_validity.is_none() && peer_tls.trusted_ca.is_none();
@@ -293,7 +293,9 @@ pub(super) fn security_warnings(listen_peer: &[Url], client_tls: &Tls, peer_tls:
             .to_owned()
     });
     let any_host = peer_tls.skip_san_verification.then(|| {
-        "--peer-skip-client-san-verification: anyone with a certificate from the peer CA can act as any member".to_owned()
+        "--peer-skip-client-san-verification: anyone with a certificate from the peer CA can act as any \
+         member"
+            .to_owned()
     });
     plain
         .into_iter()

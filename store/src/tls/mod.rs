@@ -400,16 +400,18 @@ pub fn describe_client(error: &io::Error) -> String {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match tls {
         Some(E::NoCertificatesPresented) => {
-            "it presented no certificate, which --client-cert-auth requires; give it one signed by the CA in --trusted-ca-file"
+            "it presented no certificate, which --client-cert-auth requires; give it one signed by the CA \
+             in --trusted-ca-file"
                 .to_owned()
         }
         Some(E::AlertReceived(rustls::AlertDescription::CertificateExpired)) => {
-            "it refuses this member's certificate: expired or not valid yet; compare the clocks, or reissue it"
+            "it refuses this member's certificate: expired or not valid yet; compare the clocks, or \
+             reissue it"
                 .to_owned()
         }
         Some(E::AlertReceived(alert)) => format!(
-            "it refuses this member's certificate ({alert:?}): it needs the certificate of the issuing CA (etcdctl: \
-             --cacert or --ca-file), and a name or address for which the certificate is valid"
+            "it refuses this member's certificate ({alert:?}): it needs the certificate of the issuing CA \
+             (etcdctl: --cacert or --ca-file), and a name or address for which the certificate is valid"
         ),
         _ => describe(error),
     }
@@ -479,16 +481,20 @@ fn describe_certificate(error: &CertificateError) -> String {
         C::UnknownIssuer | C::BadSignature => {
             "its certificate is signed by a CA that is not in the trusted CA file (wrong CA)".to_owned()
         }
-        C::NotValidForName => "its certificate is not valid for this name (SAN missing); reissue it".to_owned(),
+        C::NotValidForName => {
+            "its certificate is not valid for this name (SAN missing); reissue it".to_owned()
+        }
         C::NotValidForNameContext { expected, presented } => format!(
             "its certificate is not valid for {} (names: {}): SAN missing; reissue it or change the URL",
             expected.to_str(),
             if presented.is_empty() { "none".to_owned() } else { presented.join(", ") }
         ),
-        C::Revoked => "its certificate was revoked: it is in the CRL file, or in the store's /weft/revoked".to_owned(),
+        C::Revoked => {
+            "its certificate was revoked: it is in the CRL file, or in the store's /weft/revoked".to_owned()
+        }
         C::InvalidPurpose | C::InvalidPurposeContext { .. } => {
-            "its certificate lacks the usage that is needed here (extended key usage: a member needs both server auth \
-             and client auth); reissue it"
+            "its certificate lacks the usage that is needed here (extended key usage: a member needs both \
+             server auth and client auth); reissue it"
                 .to_owned()
         }
         C::Other(why) => why.to_string(),

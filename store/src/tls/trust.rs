@@ -265,8 +265,8 @@ impl ClientCertVerifier for Trust {
         if self.owner == CertificateOwner::Clients && version_1::is_v1(certificate) {
             version_1::verify(certificate, &trusted.listed, &trusted.crls, now)?;
             return Ok(self.accept_with(
-                "a client presents an X.509 certificate of version 1, which has no key usage extensions; reissue it with the \
-                 extended key usage clientAuth",
+                "a client presents an X.509 certificate of version 1, which has no key usage extensions; \
+                 reissue it with the extended key usage clientAuth",
             ));
         }
         let verified = trusted.clients.verify_client_cert(certificate, intermediates, now);
@@ -289,8 +289,8 @@ impl ClientCertVerifier for Trust {
         }
         if is_lax && lacks_purpose(refusal) && verify(&[CertificateRole::Server]).is_ok() {
             return Ok(self.accept_with(
-                "a member presents a certificate for servers only, which is accepted without --peer-client-cert-auth; \
-                 reissue it for client authentication too",
+                "a member presents a certificate for servers only, which is accepted without \
+                 --peer-client-cert-auth; reissue it for client authentication too",
             ));
         }
         verified

@@ -132,7 +132,8 @@ impl Checks {
         let has_entry = replaced || index <= truncated || term_of(index).is_some_and(|found| found >= term);
         self.ensure(has_entry, || {
             format!(
-                "member {member} acknowledged entry {index} of term {term}, but its log ends at {last} after a crash"
+                "member {member} acknowledged entry {index} of term {term}, but its log ends at {last} \
+                 after a crash"
             )
         });
     }
@@ -144,7 +145,8 @@ impl Checks {
         let first = *self.entries.entry(index).or_insert(both);
         self.ensure(first == both, || {
             format!(
-                "member {member} applied entry {index} with a different content or outcome from the first member that applied it"
+                "member {member} applied entry {index} with a different content or outcome from the first \
+                 member that applied it"
             )
         });
     }
@@ -226,7 +228,8 @@ impl Checks {
         let left_ns = op.expires_ns().map(|at| at - wall_ns);
         self.ensure(left_ns == Some(ttl_ns), || {
             format!(
-                "entry {} has a TTL of {ttl_ns} ns, but by the clock of its leader {leader:x} it expires in {left_ns:?}",
+                "entry {} has a TTL of {ttl_ns} ns, but by the clock of its leader {leader:x} it expires \
+                 in {left_ns:?}",
                 entry.index
             )
         });

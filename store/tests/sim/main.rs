@@ -177,9 +177,14 @@ fn run(plan: Plan) -> Result<SimReport, String> {
 fn assert_seed_passes(seed: u64) -> SimReport {
     run(plan(seed, None)).unwrap_or_else(|_| {
         let again = run(Plan { trace: true, ..plan(seed, None) });
-        let why = again.err().unwrap_or_else(|| "the second run passed: the simulation is not deterministic".into());
+        let why = again
+            .err()
+            .unwrap_or_else(|| "the second run passed: the simulation is not deterministic".into());
         // Print the seed first, because logs truncate long output.
-        panic!("seed {seed} failed; repeat it with\n  WEFT_SIM_SEED={seed} cargo test -p store --test sim -- one_seed --ignored --nocapture\n{why}");
+        panic!(
+            "seed {seed} failed; repeat it with\n  WEFT_SIM_SEED={seed} cargo test -p store --test sim -- \
+             one_seed --ignored --nocapture\n{why}"
+        );
     })
 }
 

@@ -122,7 +122,10 @@ fn a_server_and_two_homes_run_one_application() -> Result<()> {
     site.expect(&ping_mesh, 0, "2 hosts, 2 of 2 paths")?;
 
     let home1 = &fabric.hosts[1].ns;
-    home1.sh("ip -4 address flush dev eth0; ip address add 192.168.1.14/24 dev eth0; ip route add default via 192.168.1.1")?;
+    home1.sh(
+        "ip -4 address flush dev eth0; ip address add 192.168.1.14/24 dev eth0; ip route add default via \
+         192.168.1.1",
+    )?;
     site.ok(&format!("sed -i s/{AT_HOME}/192.168.1.14/ ~/.ssh/config"))?;
     site.expect("cli cluster up root@home1 --yes", 0, "home1 has the address 192.168.1.14")?;
     wait_for_page(site, 80)

@@ -213,7 +213,11 @@ fn containers_survive_the_cluster(site: &mut Site<'_>) -> Result<()> {
     site.expect(&format!("cd infra; {purge} --yes --restart-docker"), 0, "web1: Weft is uninstalled")?;
     site.expect("cli cluster list", 0, "No cluster is remembered")?;
 
-    let left = site.on(0, "find /etc /usr /var -xdev ! -type d '(' -path '*weft*' -o -name 'overlayd*' ')' ! -path '/var/lib/docker/*' | sort; grep weft /etc/passwd /etc/group || true")?;
+    let left = site.on(
+        0,
+        "find /etc /usr /var -xdev ! -type d '(' -path '*weft*' -o -name 'overlayd*' ')' ! -path \
+         '/var/lib/docker/*' | sort; grep weft /etc/passwd /etc/group || true",
+    )?;
     ensure!(
         left == "/etc/tmpfiles.d/weft-mounts.conf\n/etc/weft/resolv.conf\n/etc/weft/supports-internal-networks",
         "{left}"

@@ -31,7 +31,10 @@ fn example_is_deployed_updated_and_removed_as_documented() -> Result<()> {
     let [readme_deploy, readme_curl] = block("README.md#three-hosts", 1)?.commands()?;
     ensure!([&readme_deploy, &readme_curl] == [&deploy, &curl], "the README and the tutorial differ");
     site.ok(&format!("{up} --yes"))?;
-    fabric.outside.nft("add table ip cloud; add chain ip cloud out { type filter hook output priority 0; }; add rule ip cloud out tcp dport 2379 reject")?;
+    fabric.outside.nft(
+        "add table ip cloud; add chain ip cloud out { type filter hook output priority 0; }; add rule ip \
+         cloud out tcp dport 2379 reject",
+    )?;
     site.expect(&deploy, 3, "redis: start 1 replica on web1, as a single instance")?;
     ensure!(site.containers("shop")?.is_empty(), "a plan without confirmation has changed something");
     site.expect(
@@ -40,7 +43,9 @@ fn example_is_deployed_updated_and_removed_as_documented() -> Result<()> {
         "shop is deployed, with 7 replicas running on web1, web2 and web3",
     )?;
     site.expect(&format!("no_proxy='*' {curl}"), 0, "Welcome to the shop! This is visit 1,")?;
-    let images = site.ok("for host in web1 web2 web3; do ssh root@$host docker inspect -f {{.Image}} shop-web-1; done | sort -u")?;
+    let images = site
+        .ok("for host in web1 web2 web3; do ssh root@$host docker inspect -f {{.Image}} shop-web-1; done \
+             | sort -u")?;
     ensure!(images.lines().count() == 1, "the replicas have different images: {images}");
 
     let [ps, logs, exec] = block("docs/start/application.md#looking-at-the-application", 0)?.commands()?;
@@ -79,7 +84,11 @@ fn example_is_deployed_updated_and_removed_as_documented() -> Result<()> {
     site.expect(&format!("{undeploy} --yes"), 0, "shop is removed")?;
     ensure!(site.containers("shop")?.is_empty(), "containers are left");
     site.expect("cli service list", 0, "no service has a stable address")?;
-    let left = site.on(0, "docker volume ls -q; docker images -q 'weft.invalid/*'; cd /srv/weft/shop; find files revisions -type f")?;
+    let left = site.on(
+        0,
+        "docker volume ls -q; docker images -q 'weft.invalid/*'; cd /srv/weft/shop; find files revisions \
+         -type f",
+    )?;
     ensure!(left == "shop_data", "{left}");
     Ok(())
 }

@@ -43,7 +43,8 @@ impl Plugin {
         }
         let version = negotiate(requested, &supported).ok_or_else(|| {
             let text = format!(
-                "the plugins {name} and {ipam} have no common CNI version of {WITH_LISTS} or later: install newer standard CNI plugins"
+                "the plugins {name} and {ipam} have no common CNI version of {WITH_LISTS} or later: \
+                 install newer standard CNI plugins"
             );
             Failure::new(INCOMPATIBLE, text)
         })?;

@@ -184,7 +184,8 @@ async fn show(layout: &Layout, format: TextOrJson, out: &mut dyn Write) -> Resul
                     let [first, last] = automatic;
                     let [from, to] = fixed;
                     lines.push(format!(
-                        "{runtime}: {NAME} has {subnet}: automatic addresses {first} to {last}, fixed ones {from} to {to}"
+                        "{runtime}: {NAME} has {subnet}: automatic addresses {first} to {last}, fixed ones \
+                         {from} to {to}"
                     ));
                 }
             }

@@ -126,7 +126,10 @@ fn host(line: &str) -> Result<Host> {
     let name = fields.next().unwrap_or_default();
     let address = fields.next().unwrap_or_default();
     let address = address.parse().map_err(|_| {
-        anyhow!("{address:?} is not an IPv4 address; a line has a name and an address, as in `web1 192.168.31.63 store`")
+        anyhow!(
+            "{address:?} is not an IPv4 address; a line has a name and an address, as in `web1 \
+             192.168.31.63 store`"
+        )
     })?;
     ensure!(is_name(name), "{name:?} is not a valid host name");
     let mut host = Host::new(name, address);

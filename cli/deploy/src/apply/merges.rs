@@ -118,8 +118,8 @@ impl Merges {
                 && item.services.is_disjoint(accepted)
             {
                 preview.problems.push(format!(
-                    "{name}: {} differs from {path} on {host}, and it is not known which is newer. To use this \
-                     machine's file, delete that one. To use that one, add --accept-data {name}",
+                    "{name}: {} differs from {path} on {host}, and it is not known which is newer. To use \
+                     this machine's file, delete that one. To use that one, add --accept-data {name}",
                     item.shown
                 ));
             }
@@ -183,14 +183,14 @@ impl Item {
         let mut notes = Vec::new();
         if summary.has_contents && matches!(self.input, MergeInput::Attributes(_)) {
             notes.push(format!(
-                "{shown} belongs to its host, and is copied only once. To deploy changes of its files, mount it \
-                 with :ro in all services, or mount those files separately"
+                "{shown} belongs to its host, and is copied only once. To deploy changes of its files, \
+                 mount it with :ro in all services, or mount those files separately"
             ));
         }
         if summary.conflict.is_some() {
             notes.push(format!(
-                "{shown} has also changed on {host}, so this machine's version is not deployed. To deploy it, \
-                 copy the files that differ to {path} there"
+                "{shown} has also changed on {host}, so this machine's version is not deployed. To deploy \
+                 it, copy the files that differ to {path} there"
             ));
         }
         if summary.kept > 0 {
@@ -202,8 +202,8 @@ impl Item {
         }
         if summary.keeps_attributes {
             notes.push(format!(
-                "{shown} keeps its owners and modes on {host}, which differ from this machine's. To change them, \
-                 run chown or chmod on {path} there"
+                "{shown} keeps its owners and modes on {host}, which differ from this machine's. To change \
+                 them, run chown or chmod on {path} there"
             ));
         }
         notes

@@ -72,7 +72,8 @@ pub(crate) async fn save_adopted(session: &Session<'_>, adopted: &Release, world
 
             if let Err(error) = save_definition(session.cluster.host(host)?, container).await {
                 session.screen.print(&format!(
-                    "Note: {} cannot be restored if its successor fails, because its Compose files cannot be read: {}",
+                    "Note: {} cannot be restored if its successor fails, because its Compose files cannot \
+                     be read: {}",
                     container.name,
                     with_causes(&error)
                 ));

@@ -133,7 +133,10 @@ fn list_problems(host: &Host, is_managed: bool) -> Vec<String> {
     };
     let truncated = (list.left_out > 0).then(|| {
         let missing = count(list.left_out, "container");
-        format!("{missing} without names: a host's list is limited to {MAX_CONTAINERS} containers and 4 MiB; run fewer there")
+        format!(
+            "{missing} without names: a host's list is limited to {MAX_CONTAINERS} containers and 4 MiB; \
+             run fewer there"
+        )
     });
     list.unreachable.iter().copied().map(describe_unreachable).chain(truncated).collect()
 }

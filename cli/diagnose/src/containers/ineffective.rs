@@ -36,16 +36,16 @@ fn own_labels(entry: &Entry<'_>) -> Vec<String> {
     let mut texts = Vec::new();
     if let Some(key) = &container.unknown_label {
         texts.push(format!(
-            "the label {key} of {name} has no effect: use {ALLOW}, {NETWORKS}, {INTERNAL} or {OWN_DNS}, and recreate \
-             the container"
+            "the label {key} of {name} has no effect: use {ALLOW}, {NETWORKS}, {INTERNAL} or {OWN_DNS}, \
+             and recreate the container"
         ));
     }
 
     let is_isolated = container.allow.is_some() || container.member_of.is_some() || container.is_internal;
     if is_isolated && is_attached_to(container, "host") {
         texts.push(format!(
-            "the isolation labels of {name} have no effect, because it uses the host's network: attach it to the \
-             overlay, or use the host's firewall"
+            "the isolation labels of {name} have no effect, because it uses the host's network: attach it \
+             to the overlay, or use the host's firewall"
         ));
     }
     texts

@@ -53,7 +53,8 @@ pub(super) fn evaluate(compared: Vec<ClockOffset>) -> Option<Clocks> {
                 Code::Clock,
                 [of],
                 format!(
-                    "the clock of {of} is {amount} {direction} this machine's: run `timedatectl set-ntp true` there"
+                    "the clock of {of} is {amount} {direction} this machine's: run `timedatectl set-ntp \
+                     true` there"
                 ),
             );
         }

@@ -28,26 +28,33 @@ pub(super) fn evaluate(
     const CAUSE: &str = "its overlayd runs without -dns, or is an older release";
     let is_any_enforcing = hosts.iter().any(|it| it.1.is_some());
     let has_protected = hosts.iter().filter_map(|it| it.1).any(|it| it.protected > 0);
-    let fault = |state: Option<IsolationStatus>| {
-        match (mode, state) {
-        (IsolationMode::Isolation, None) => Some((Code::Isolation, format!("its containers are unprotected although the network config sets Isolate: {CAUSE}"))),
-        (IsolationMode::Labels, None) if has_protected => {
-            Some((Code::PoliciesNotEnforced, format!("the weft.allow label has no effect there, and labels on other hosts cannot allow its containers: {CAUSE}")))
-        }
+    let fault = |state: Option<IsolationStatus>| match (mode, state) {
+        (IsolationMode::Isolation, None) => Some((
+            Code::Isolation,
+            format!("its containers are unprotected although the network config sets Isolate: {CAUSE}"),
+        )),
+        (IsolationMode::Labels, None) if has_protected => Some((
+            Code::PoliciesNotEnforced,
+            format!(
+                "the weft.allow label has no effect there, and labels on other hosts cannot allow its \
+                 containers: {CAUSE}"
+            ),
+        )),
         (IsolationMode::Policies(1..), None) if is_any_enforcing => Some((
             Code::Isolation,
-            "NetworkPolicies do not protect its pods, because its overlayd runs without -network-policy, unlike on other Nodes".to_owned(),
+            "NetworkPolicies do not protect its pods, because its overlayd runs without -network-policy, \
+             unlike on other Nodes"
+                .to_owned(),
         )),
         (IsolationMode::Policies(number @ 1..), None) => Some((
             Code::PoliciesNotEnforced,
             format!(
-                "the cluster has {}, and overlayd enforces none: unless another program does, run `cli kube \
-                 install` with --network-policy",
+                "the cluster has {}, and overlayd enforces none: unless another program does, run `cli \
+                 kube install` with --network-policy",
                 count(number, "NetworkPolicy object")
             ),
         )),
         _ => None,
-    }
     };
     hosts
         .iter()

@@ -375,8 +375,9 @@ fn describe_fault(code: Code, report: &NodeReport, requirements: &Requirements) 
         Code::BridgeAddress => {
             let addresses: Vec<_> = bridge.addresses.iter().map(|address| output::name(address)).collect();
             format!(
-                "docker0 has {} instead of {}/{}, so other hosts cannot reach the containers: run `systemctl restart docker` there; \
-                 if that does not help, give dockerd the options of `cli docker-opts`, as Weft's drop-in docker.conf does",
+                "docker0 has {} instead of {}/{}, so other hosts cannot reach the containers: run \
+                 `systemctl restart docker` there; if that does not help, give dockerd the options of `cli \
+                 docker-opts`, as Weft's drop-in docker.conf does",
                 if addresses.is_empty() { "no address".to_owned() } else { addresses.join(", ") },
                 subnet.first_host(),
                 subnet.len()
@@ -388,10 +389,13 @@ fn describe_fault(code: Code, report: &NodeReport, requirements: &Requirements) 
                 runtime => runtime.new_mtu_advice(*wanted),
             };
             let mtu = bridge.containers_mtu?;
-            format!("containers have an MTU of {mtu} and the overlay has {wanted}, so large datagrams can be lost: {fix}")
+            format!(
+                "containers have an MTU of {mtu} and the overlay has {wanted}, so large datagrams can be \
+                 lost: {fix}"
+            )
         }
-        _ => "ip_forward is 0, so containers cannot reach other hosts: run `sysctl -w net.ipv4.ip_forward=1` there, which lasts until \
-              the next boot"
+        _ => "ip_forward is 0, so containers cannot reach other hosts: run `sysctl -w \
+              net.ipv4.ip_forward=1` there, which lasts until the next boot"
             .to_owned(),
     })
 }

@@ -168,8 +168,8 @@ fn add_other_vnis(state: &NetworkState, problems: &mut Problems) {
     problems.add_each(state.leases.iter().filter_map(|lease| {
         let vni = lease.value.backend_data.as_ref()?["VNI"].as_u64().filter(|vni| *vni != wanted)?;
         let text = format!(
-            "the tunnel has the VNI {vni} and the network config has {wanted}, and hosts with different VNIs cannot \
-             reach each other: {restart} there, or correct Backend.VNI"
+            "the tunnel has the VNI {vni} and the network config has {wanted}, and hosts with different \
+             VNIs cannot reach each other: {restart} there, or correct Backend.VNI"
         );
         Some((state.holder(lease), Code::ConfigDiffers, text))
     }));

@@ -42,8 +42,8 @@ pub(super) fn evaluate(
     });
     let conflicts = conflicts.into_iter().map(|(host, macs)| {
         let text = format!(
-            "the MAC addresses {} all answer for its address: unless they are NICs of that host, give the other \
-             machine a different address",
+            "the MAC addresses {} all answer for its address: unless they are NICs of that host, give the \
+             other machine a different address",
             english_list(macs.iter().map(|mac| output::name(mac)))
         );
         (names[&host].clone(), Code::SameAddress, text)

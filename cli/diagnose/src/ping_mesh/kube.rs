@@ -79,23 +79,25 @@ fn may_need_restart(mesh: &Mesh) -> bool {
 /// Returns the name and a message for each Node that no probe reaches and whose address comes from an
 /// annotation in `overwrites`. Probes cannot distinguish a wrong address from a closed port.
 fn suspect_address_overrides(mesh: &Mesh, overwrites: &BTreeMap<IpAddr, String>) -> Vec<(String, String)> {
-    let line =
-        |node: &MeshHost| {
-            let name = &node.name;
-            let address = node.public_ip;
-            let key = overwrites.get(&address)?;
-            let paths = || mesh.pairs().filter(|(_, to, _)| to.subnet == node.subnet).map(|(.., path)| path);
-            let is_lost = paths().any(|path| matches!(path, PathResult::Unreachable { .. }))
-                && !paths().any(|path| {
-                    matches!(path, PathResult::Reached { .. } | PathResult::ContainersBlocked { .. })
-                });
-            is_lost.then(|| {
-            (name.clone(), format!(
-                "no probe reaches {name} at {address}, which its annotation {key} specifies: check first \
-                 that a router translates that address to this Node, and otherwise correct or remove the \
-                 annotation"
-            ))
+    let line = |node: &MeshHost| {
+        let name = &node.name;
+        let address = node.public_ip;
+        let key = overwrites.get(&address)?;
+        let paths = || mesh.pairs().filter(|(_, to, _)| to.subnet == node.subnet).map(|(.., path)| path);
+        let is_lost = paths().any(|path| matches!(path, PathResult::Unreachable { .. }))
+            && !paths().any(|path| {
+                matches!(path, PathResult::Reached { .. } | PathResult::ContainersBlocked { .. })
+            });
+        is_lost.then(|| {
+            (
+                name.clone(),
+                format!(
+                    "no probe reaches {name} at {address}, which its annotation {key} specifies: check \
+                     first that a router translates that address to this Node, and otherwise correct or \
+                     remove the annotation"
+                ),
+            )
         })
-        };
+    };
     mesh.nodes.iter().filter_map(line).collect()
 }

@@ -131,7 +131,9 @@ impl MeshHost {
                 "no bridge has the Node's podCIDR yet; the next pod that starts there sets it up".to_owned()
             }
             Unprobed::NoBridge => {
-                "there is no bridge for containers yet; docker creates it when it starts, other runtimes with the first container".to_owned()
+                "there is no bridge for containers yet; docker creates it when it starts, other runtimes \
+                 with the first container"
+                    .to_owned()
             }
             Unprobed::Taken { address } => {
                 format!("a container has the address {address}, which the probes need")
@@ -139,7 +141,8 @@ impl MeshHost {
             Unprobed::Failed { error } if error == EARLIER_RELEASE => error.clone(),
             Unprobed::Failed { error } => quoted(error),
             Unprobed::Unknown => {
-                "overlayd there is from a later release, and reports a reason that this cli does not know".to_owned()
+                "overlayd there is from a later release, and reports a reason that this cli does not know"
+                    .to_owned()
             }
         })
     }

@@ -35,11 +35,8 @@ impl PathResult {
         match self {
             Self::NoReport => String::new(),
             Self::Reached { sent, received, .. } => {
-                let caveat = if to.no_report.is_some() {
-                    ", or its kernel rate-limits the replies"
-                } else {
-                    ""
-                };
+                let caveat =
+                    if to.no_report.is_some() { ", or its kernel rate-limits the replies" } else { "" };
                 format!("{} of {sent} probes lost{caveat}", sent.saturating_sub(*received))
             }
             Self::ContainersBlocked { fault, .. } => describe_fault(*fault, from, to),
@@ -61,7 +58,8 @@ impl PathResult {
                     format!("not tested: {} {TOO_BUSY}", if is_sender { &from.name } else { &to.name })
                 }
                 Inconclusive::EarlierRelease => {
-                    "not tested: probes were lost, and an overlayd of an earlier release may have started probing late"
+                    "not tested: probes were lost, and an overlayd of an earlier release may have started \
+                     probing late"
                         .to_owned()
                 }
                 Inconclusive::Differs => format!("not tested: {ATTEMPTS_DIFFER}"),

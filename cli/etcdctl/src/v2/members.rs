@@ -134,7 +134,8 @@ async fn remove(client: &Client, id: &str, out: &mut (dyn Write + Send)) -> Resu
         let program = program_name(&argv).unwrap_or("cli");
         let hints = members.iter().filter(named).map(|Member { name, id, .. }| {
             format!(
-                "Found a member named {name}; if this is correct, please use its ID, eg:\n\t{program} member remove {id}\n"
+                "Found a member named {name}; if this is correct, please use its ID, eg:\n\t{program} \
+                 member remove {id}\n"
             )
         });
         let hints: String = hints.collect();

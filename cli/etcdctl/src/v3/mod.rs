@@ -245,9 +245,13 @@ fn snapshot_status(file: &OsStr, style: Style, out: &mut dyn Write) -> Result<()
     let store_args: [OsString; 3] = ["status".into(), file.to_owned(), "--output=json".into()];
     let output = store_binary::store_stdout(&store_args)
         .map_err(|error| V3CommandError::Snapshot(format!("{error:#}")))?;
-    let status: SnapshotStatus = serde_json::from_slice(&output.ok_or(V3CommandError::Reported)?).map_err(|error| {
-        V3CommandError::Snapshot(format!("cannot parse the output of the `store` binary: {error}; install `store` and `cli` from the same release"))
-    })?;
+    let status: SnapshotStatus =
+        serde_json::from_slice(&output.ok_or(V3CommandError::Reported)?).map_err(|error| {
+            V3CommandError::Snapshot(format!(
+                "cannot parse the output of the `store` binary: {error}; install `store` and `cli` from \
+                 the same release"
+            ))
+        })?;
     print::print(out, &status, style)
 }
 

@@ -461,8 +461,14 @@ impl Session<'_> {
         plan.extend(interrupted.is_some().then(|| "resume the interrupted rollout".to_owned()));
         plan.push(match (order.is_empty(), is_install) {
             (true, _) => "leave it to Kubernetes to replace the pods, without any check".to_owned(),
-            (false, true) => format!("try the image on {}. Switch one, and then the others; roll back if a new pod then fails to reach others", count(order.len(), "Node")),
-            (false, false) => "switch one Node, and then the others; roll back if flanneld does not start".to_owned(),
+            (false, true) => format!(
+                "try the image on {}. Switch one, and then the others; roll back if a new pod then fails \
+                 to reach others",
+                count(order.len(), "Node")
+            ),
+            (false, false) => {
+                "switch one Node, and then the others; roll back if flanneld does not start".to_owned()
+            }
         });
         if !self.confirm(&plan, [role.clone(), vec![wanted.applied_to(daemon_set, None)]].concat())? {
             return Ok(());
@@ -536,11 +542,23 @@ impl Session<'_> {
         let set = name(&installed.daemon_set);
         let product = if wanted.runs_weft(installed.daemon_index) { "Weft" } else { "flannel" };
         self.screen.print(&if has_waited {
-            format!("{product} runs.{}", if wanted.record.images.is_empty() { "" } else { " `cli kube uninstall` brings flannel back." })
+            format!(
+                "{product} runs.{}",
+                if wanted.record.images.is_empty() {
+                    ""
+                } else {
+                    " `cli kube uninstall` brings flannel back."
+                }
+            )
         } else if wanted.strategy["type"] == "OnDelete" {
-            "The DaemonSet is written. Its strategy is OnDelete, so a Node switches when you delete its pod.".to_owned()
+            "The DaemonSet is written. Its strategy is OnDelete, so a Node switches when you delete its \
+             pod."
+                .to_owned()
         } else {
-            format!("The DaemonSet is written. Follow it with: kubectl rollout status -n {namespace} daemonset/{set}")
+            format!(
+                "The DaemonSet is written. Follow it with: kubectl rollout status -n {namespace} \
+                 daemonset/{set}"
+            )
         });
         if let Manager::Helm { namespace, release } = &installed.manager {
             if !wanted.runs_weft(installed.daemon_index) {
@@ -553,14 +571,15 @@ impl Session<'_> {
                 ));
             }
             self.screen.print(&format!(
-                "The next Helm upgrade would undo this change. Update the release, using your chart and its version:\n  \
-                 helm upgrade {release} CHART -n {namespace} --reuse-values --set-string {}",
+                "The next Helm upgrade would undo this change. Update the release, using your chart and \
+                 its version:\n  helm upgrade {release} CHART -n {namespace} --reuse-values --set-string {}",
                 values.join(",")
             ));
             if wanted.has_added_bpf() {
                 self.screen.print(
-                    "flannel's chart has no value for CAP_BPF, so each Helm upgrade turns the eBPF fast path off, and \
-                     the Nodes use the kernel data path. Run `cli kube install` again afterwards.",
+                    "flannel's chart has no value for CAP_BPF, so each Helm upgrade turns the eBPF fast \
+                     path off, and the Nodes use the kernel data path. Run `cli kube install` again \
+                     afterwards.",
                 );
             }
         }
@@ -642,8 +661,10 @@ impl Session<'_> {
                 .list("/api/v1/namespaces/kube-system/pods", &managers, |pod| Some(pod.clone()))
                 .await?;
             let kubeadm = self.api.find("/api/v1/namespaces/kube-system/configmaps/kubeadm-config").await?;
-            manifest::pod_range(&pods, &kubeadm.unwrap_or_default(), nodes)
-                .context("cannot determine the pod CIDR from the control plane: pass kube-controller-manager's --cluster-cidr as --network")?
+            manifest::pod_range(&pods, &kubeadm.unwrap_or_default(), nodes).context(
+                "cannot determine the pod CIDR from the control plane: pass kube-controller-manager's \
+                 --cluster-cidr as --network",
+            )?
         } else {
             (args.network.clone(), "--network")
         };

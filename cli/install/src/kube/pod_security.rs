@@ -33,9 +33,9 @@ pub(super) async fn violation(api: &Api, set: &Value) -> Result<Option<String>> 
     };
     Ok(is_forbidden.then(|| {
         format!(
-            "the Pod Security level of the namespace {namespace} forbids the DaemonSet's pods, which need the \
-             host's network and files. To allow them, run: kubectl label --overwrite namespace {namespace} \
-             {LABEL}=privileged"
+            "the Pod Security level of the namespace {namespace} forbids the DaemonSet's pods, which need \
+             the host's network and files. To allow them, run: kubectl label --overwrite namespace \
+             {namespace} {LABEL}=privileged"
         )
     }))
 }

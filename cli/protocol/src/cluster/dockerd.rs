@@ -170,7 +170,8 @@ pub fn warnings(docker: &Docker, subnet_env: &str) -> Vec<String> {
     }
     if docker.is_on("ip-masq") {
         messages.push(
-            "Docker keeps its \"ip-masq\", so containers on other hosts may see this host's address as the sender: remove that setting"
+            "Docker keeps its \"ip-masq\", so containers on other hosts may see this host's address as the \
+             sender: remove that setting"
                 .to_owned(),
         );
     }

@@ -103,7 +103,10 @@ impl Layout {
     pub fn new(settings: Settings, subnet_env: &str) -> Result<Self> {
         let divided = |subnet: Subnet| {
             let mut slices = Slices::divide(subnet, settings.network).with_context(|| {
-                format!("the subnet {subnet} is too small to share with the network weft: lower SubnetLen in the network config")
+                format!(
+                    "the subnet {subnet} is too small to share with the network weft: lower SubnetLen in \
+                     the network config"
+                )
             })?;
             if settings.has_wide_range && subnet.family() == Family::V4 {
                 slices.docker = slices.docker.map(Slice::widened);

@@ -58,10 +58,16 @@ impl Runtime {
     pub fn new_mtu_advice(self, mtu: u16) -> String {
         match self {
             Self::Docker => {
-                format!("start dockerd with --mtu={mtu}, as `cli docker-opts` writes it, and recreate the containers")
+                format!(
+                    "start dockerd with --mtu={mtu}, as `cli docker-opts` writes it, and recreate the \
+                     containers"
+                )
             }
-            Self::Cni => "recreate the containers, and start overlayd with -cni-conf, which passes the MTU to their runtime"
-                .to_owned(),
+            Self::Cni => {
+                "recreate the containers, and start overlayd with -cni-conf, which passes the MTU to their \
+                 runtime"
+                    .to_owned()
+            }
             Self::Podman => RESTART_PODMAN_CONTAINERS.to_owned(),
             Self::Unknown => format!("give the container runtime the MTU {mtu}, and recreate the containers"),
         }

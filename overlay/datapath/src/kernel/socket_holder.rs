@@ -26,11 +26,10 @@ impl fmt::Display for SocketHolder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Process { id, name } => write!(f, "process {id} ({name})"),
-            Self::Kernel => {
-                f.write_str(
-                    "the kernel, probably for a VXLAN device (`ip -d link show type vxlan`) or an overlayd that is restarting",
-                )
-            }
+            Self::Kernel => f.write_str(
+                "the kernel, probably for a VXLAN device (`ip -d link show type vxlan`) or an overlayd \
+                 that is restarting",
+            ),
             Self::Unknown => f.write_str("an unknown process"),
         }
     }

@@ -186,7 +186,9 @@ impl Reconciler {
         match self.external_policy {
             ExternalPolicy::Always => return Ok(ExternalFlows::ALL),
             ExternalPolicy::Never => {
-                return Err("it needs Backend.ExternalFastPath in the network config, and no -datapath-fast-path-external=false".to_owned());
+                return Err("it needs Backend.ExternalFastPath in the network config, and no \
+                            -datapath-fast-path-external=false"
+                    .to_owned());
             }
             ExternalPolicy::WhenSafe => {}
         }

@@ -260,8 +260,8 @@ impl Cloud for Aws {
             self.read_tables(&[("route-table-id", &configured)], &mut state).await?;
             for missing in configured.iter().filter(|table| !state.tables.contains(table)) {
                 state.problems.push(format!(
-                    "the VPC route table {missing} does not exist: correct Backend.RouteTableID in the network config, \
-                     and restart overlayd"
+                    "the VPC route table {missing} does not exist: correct Backend.RouteTableID in the \
+                     network config, and restart overlayd"
                 ));
             }
         }

@@ -84,7 +84,10 @@ async fn token_from_key(file: &str) -> Result<(Endpoint, Option<String>), CloudE
     let key: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
     let url = key["token_uri"].as_str().unwrap_or("https://oauth2.googleapis.com/token");
     let assertion = assertion(&key, url, now().unix_timestamp()).ok_or_else(|| {
-        key_error("it must be the JSON key of a service account. Without the variable, overlayd uses the instance's account")
+        key_error(
+            "it must be the JSON key of a service account. Without the variable, overlayd uses the \
+             instance's account",
+        )
     })?;
     let endpoint = Endpoint::api(&[], url)?;
     let body =

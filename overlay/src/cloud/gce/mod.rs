@@ -87,23 +87,27 @@ impl Gce {
             (404, _) | (_, "RESOURCE_NOT_FOUND") => return Ok(None),
             (401, _) => {
                 self.token_provider.invalidate();
-                CloudError::Transient("GCE rejected the token: check the instance's service account".to_owned())
+                CloudError::Transient(
+                    "GCE rejected the token: check the instance's service account".to_owned(),
+                )
             }
             (_, "rateLimitExceeded" | "userRateLimitExceeded" | "RATE_LIMIT_EXCEEDED") => api.throttled(),
-            (409, _) | (_, "RESOURCE_ALREADY_EXISTS" | "resourceNotReady" | "RESOURCE_NOT_READY" | "INTERNAL_ERROR") => {
+            (409, _)
+            | (_, "RESOURCE_ALREADY_EXISTS" | "resourceNotReady" | "RESOURCE_NOT_READY" | "INTERNAL_ERROR") => {
                 CloudError::Transient(format!("GCE returned an error: {message}"))
             }
             (_, "quotaExceeded" | "QUOTA_EXCEEDED") => CloudError::Permanent(format!(
-                "no more routes are allowed ({message}): raise that quota, remove hosts that no longer exist, or use the vxlan backend"
+                "no more routes are allowed ({message}): raise that quota, remove hosts that no longer \
+                 exist, or use the vxlan backend"
             )),
             (_, "insufficientPermissions") => CloudError::Permanent(
-                "the instance lacks the access scope compute-rw: stop it, and add the scope with `gcloud compute instances \
-                 set-service-account`"
+                "the instance lacks the access scope compute-rw: stop it, and add the scope with `gcloud \
+                 compute instances set-service-account`"
                     .to_owned(),
             ),
-            (403, "forbidden") => {
-                CloudError::Permanent(format!("the service account lacks a permission ({message}): grant it {permissions}"))
-            }
+            (403, "forbidden") => CloudError::Permanent(format!(
+                "the service account lacks a permission ({message}): grant it {permissions}"
+            )),
             (status, _) => CloudError::Permanent(format!("GCE returned HTTP {status}: {message}")),
         })
     }

@@ -431,10 +431,10 @@ mod tests {
                 .ends_with("run: nft add rule ip filter INPUT ip saddr 10.0.0.2/32 meta l4proto 4 accept")
         );
         let firewalld = Rule { table: "firewalld".to_owned(), ..nft };
-        assert!(
-            fix(&firewalld, Encapsulation::IpInIp)
-                .starts_with("run: firewall-cmd --permanent --add-rich-rule='rule family=ipv4 source address=10.0.0.2/32 protocol value=4 accept' &&")
-        );
+        assert!(fix(&firewalld, Encapsulation::IpInIp).starts_with(
+            "run: firewall-cmd --permanent --add-rich-rule='rule family=ipv4 source address=10.0.0.2/32 \
+             protocol value=4 accept' &&"
+        ));
         let ufw = Rule { before: vec!["-j ufw-before-input".to_owned()], ..policy };
         assert_eq!(
             fix(&ufw, Encapsulation::IpInIp),

@@ -225,8 +225,8 @@ impl Netlink {
             NetlinkError::Kernel { what, errno: Errno::EEXIST } => NetlinkError::Other {
                 what,
                 why: format!(
-                    "another device already has VNI {} on UDP port {port}: find it with `ip -d link show type vxlan` \
-                     and delete it, or set another VNI in the network config",
+                    "another device already has VNI {} on UDP port {port}: find it with `ip -d link show \
+                     type vxlan` and delete it, or set another VNI in the network config",
                     options.vni
                 ),
             },

@@ -132,7 +132,8 @@ pub(super) fn difference(in_use: &NetworkConfig, stored: &str) -> Option<&'stati
         );
     }
     (NetworkConfig { is_backend_missing: in_use.is_backend_missing, ..stored } != *in_use).then_some(
-        "overlayd runs with a different network config from the one in the store: restart overlayd, or revert the change",
+        "overlayd runs with a different network config from the one in the store: restart overlayd, or \
+         revert the change",
     )
 }
 

@@ -172,7 +172,8 @@ impl ProtectionMonitor {
                 Protection::NetworkPolicy => "-network-policy",
             };
             format!(
-                "{}, and nobody requested that: restart overlayd with {setting}, or accept it with `{} {protection}`",
+                "{}, and nobody requested that: restart overlayd with {setting}, or accept it with `{} \
+                 {protection}`",
                 protection.loss(),
                 self.command
             )

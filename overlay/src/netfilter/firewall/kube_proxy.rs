@@ -35,7 +35,7 @@ pub(super) async fn check(warning: &mut Problems, family: Family, iptables: Opti
         None => ("the module br_netfilter is not loaded".to_owned(), "modprobe br_netfilter && "),
     };
     warning.warn(&format!(
-        "pods get no answer from kube-proxy's Services with pods on this host, because {cause}: run `{load}sysctl -w {parameter}=1`, \
-         which lasts until the next boot"
+        "pods get no answer from kube-proxy's Services with pods on this host, because {cause}: run \
+         `{load}sysctl -w {parameter}=1`, which lasts until the next boot"
     ));
 }

@@ -108,8 +108,8 @@ impl Installer {
         };
         let result = self.write(wanted).map_err(|error| {
             anyhow!(
-                "the {} service addresses are not up to date, because nftables refuses the rules: {error}; they \
-                 need Linux 5.10 with the modules nft_chain_nat, nft_ct, nft_fib, nft_masq, nft_nat, \
+                "the {} service addresses are not up to date, because nftables refuses the rules: {error}; \
+                 they need Linux 5.10 with the modules nft_chain_nat, nft_ct, nft_fib, nft_masq, nft_nat, \
                  nft_numgen and nft_reject",
                 self.family
             )
@@ -157,8 +157,8 @@ impl Installer {
         }
         self.sweep_problems.set(failure.map(|error| {
             format!(
-                "flows stay with replicas that are gone, because the conntrack table cannot be read: {error}; \
-                 run `modprobe nf_conntrack_netlink`"
+                "flows stay with replicas that are gone, because the conntrack table cannot be read: \
+                 {error}; run `modprobe nf_conntrack_netlink`"
             )
         }));
         result.ok()

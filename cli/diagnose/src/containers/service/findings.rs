@@ -27,15 +27,18 @@ pub(super) fn check(cluster: &Cluster<'_>, registry: &Registry) -> Problems {
     let outdated = outdated_hosts(cluster).into_iter();
     problems.add_each(outdated.map(|host| (host.to_owned(), Code::ServiceAddress, OUTDATED.to_owned())));
     problems.add_each(registry.assigned().flat_map(|(name, service)| {
-        let addresses = service.addresses.iter().filter_map(|it| cluster.pool.conflict(*it)).map(|conflict| {
-            format!(
-                "the service address is at risk, because {conflict}. Undo that, or remove the service and add it \
-                 again to give it a new address"
-            )
-        });
+        let addresses =
+            service.addresses.iter().filter_map(|it| cluster.pool.conflict(*it)).map(|conflict| {
+                format!(
+                    "the service address is at risk, because {conflict}. Undo that, or remove the service \
+                     and add it again to give it a new address"
+                )
+            });
         let ports = service.published.iter().filter_map(|mapping| {
             let (port, purpose) = (mapping.host, cluster.purpose_of(mapping.host)?);
-            Some(format!("the hosts need the published port {port} for {purpose}: close it with --unpublish {port}"))
+            Some(format!(
+                "the hosts need the published port {port} for {purpose}: close it with --unpublish {port}"
+            ))
         });
         let bindings = service.published.iter().filter_map(|mapping| binding_obstacle(cluster, *mapping));
         addresses.chain(ports).chain(bindings).map(move |text| (name.to_string(), Code::ServiceAddress, text))
@@ -81,14 +84,18 @@ pub(super) fn binding_obstacle(cluster: &Cluster<'_>, mapping: PortMapping) -> O
 pub(super) fn port_notes(cluster: &Cluster<'_>, service: &Service) -> Vec<String> {
     let mut notes = Vec::new();
     if !service.published.is_empty() {
-        notes.push("published ports bypass ufw and the INPUT chain, as Docker's do. `cli help services` shows how to restrict them".to_owned());
+        notes.push(
+            "published ports bypass ufw and the INPUT chain, as Docker's do. `cli help services` shows how \
+             to restrict them"
+                .to_owned(),
+        );
     }
 
     if service.published.iter().any(|mapping| mapping.bound_to.is_none()) {
         for family in Family::ALL.into_iter().filter(|family| !cluster.families.contains(family)) {
             notes.push(format!(
-                "{family} clients cannot reach the published ports, because the overlay network has no {family}. See \
-                 `cli help services`, or use `ports` in the Compose file"
+                "{family} clients cannot reach the published ports, because the overlay network has no \
+                 {family}. See `cli help services`, or use `ports` in the Compose file"
             ));
         }
     }

@@ -40,7 +40,8 @@ impl<R: Remote> Cluster<'_, R> {
             match self.remove_leaver(&leaver).await {
                 Ok(()) => removed.push(leaver),
                 Err(error) => self.fail(&format!(
-                    "{} has not been removed from the cluster yet: {}. When that is fixed, run `cli cluster up`",
+                    "{} has not been removed from the cluster yet: {}. When that is fixed, run `cli \
+                     cluster up`",
                     leaver.entry.host.name,
                     with_causes(&error)
                 )),
@@ -153,7 +154,10 @@ impl<R: Remote> Cluster<'_, R> {
             let unconfirmed = self.unconfirmed_revocations(&self.roster.revocations_of(entry)).await?;
             if !unconfirmed.is_empty() {
                 let unconfirmed = unconfirmed.join("\n  ");
-                self.fail(&format!("{subject} is no longer in the cluster, but its certificates may still be accepted:\n  {unconfirmed}"));
+                self.fail(&format!(
+                    "{subject} is no longer in the cluster, but its certificates may still be accepted:\n  \
+                     {unconfirmed}"
+                ));
                 continue;
             }
             let is_complete = self.roster.can_revoke(entry);
@@ -193,7 +197,10 @@ impl<R: Remote> Cluster<'_, R> {
                 continue;
             }
             self.screen.step(&if revocations.len() == old_keys.len() {
-                format!("{name} has only the permissions that overlayd needs. Its old key is revoked at every member")
+                format!(
+                    "{name} has only the permissions that overlayd needs. Its old key is revoked at every \
+                     member"
+                )
             } else {
                 format!("{name} has a new key. The old one stays valid, because another host has it too")
             });

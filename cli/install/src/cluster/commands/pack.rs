@@ -78,7 +78,8 @@ pub(crate) async fn run(args: &PackArgs) -> Result<Exit> {
     }
     let screen = Screen::new(OutputFormat::Simple);
     screen.print(&format!(
-        "{}: binaries, settings, certificates and keys. Copy each file only to its own host, and run it there: sh {}.weft",
+        "{}: binaries, settings, certificates and keys. Copy each file only to its own host, and run it \
+         there: sh {}.weft",
         names.join(", "),
         all[0].name
     ));

@@ -29,8 +29,8 @@ pub(crate) async fn named_hosts<R: Remote>(session: &Session<'_, R>, consent: &C
         let name = machine.facts.name.clone();
         if machine.facts.weft.is_in_use() {
             return Ok(session.abort(&format!(
-                ": {name} still belongs to a cluster. Run `cli cluster remove {name}` first. If it was removed \
-                 while it was down, add it again with `cli cluster up {ssh}` before that."
+                ": {name} still belongs to a cluster. Run `cli cluster remove {name}` first. If it was \
+                 removed while it was down, add it again with `cli cluster up {ssh}` before that."
             )));
         }
         hosts.push((

@@ -260,7 +260,8 @@ async fn read_store(remote: &impl Remote, survey: &mut Survey) -> Result<()> {
     let json = best.as_ref().and_then(|state| state.roster.as_deref());
     survey.roster = json.map(Roster::parse).transpose().map_err(|why| {
         anyhow!(
-            "the store's list of hosts cannot be read: {why}. After `cli kv del {}` on a host, `cli cluster up` recreates it",
+            "the store's list of hosts cannot be read: {why}. After `cli kv del {}` on a host, `cli \
+             cluster up` recreates it",
             hosts::KEY
         )
     })?;

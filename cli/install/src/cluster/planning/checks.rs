@@ -56,7 +56,12 @@ pub(crate) fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
         let mut problem = |check, text: String| findings.push(Finding::problem(check, &host.name, text));
         let is_managed = facts.weft.files.contains_key(files::HOSTS);
         if !is_managed && (facts.weft.has_data || facts.weft.files.contains_key(files::CA)) {
-            problem("taken", "a cluster was set up there manually, and this command does not manage it. See `cli help manual-install`".to_owned());
+            problem(
+                "taken",
+                "a cluster was set up there manually, and this command does not manage it. See `cli help \
+                 manual-install`"
+                    .to_owned(),
+            );
         }
         for service in &facts.conflicting_services {
             problem(

@@ -274,11 +274,16 @@ pub(crate) fn leftovers(layout: &Layout) -> Vec<Finding> {
         layout.roster.hosts.iter().any(hosts_member)
             || layout.roster.leaving.iter().any(|leaver| leaver.member == Some(member.id))
     };
-    let members = layout.store.members.iter().filter(|member| !is_known(member)).map(|Member { id, peer_urls, .. }| {
-        let urls = quoted(&peer_urls.join(","));
-        let text = format!("the store has a member at {urls}, which is not a host of the cluster. If it is gone: cli member remove {id:x}");
-        Finding::warning("store", "all hosts", text)
-    });
+    let members = layout.store.members.iter().filter(|member| !is_known(member)).map(
+        |Member { id, peer_urls, .. }| {
+            let urls = quoted(&peer_urls.join(","));
+            let text = format!(
+                "the store has a member at {urls}, which is not a host of the cluster. If it is gone: cli \
+                 member remove {id:x}"
+            );
+            Finding::warning("store", "all hosts", text)
+        },
+    );
     let unrevoked = layout.roster.unrevoked.iter().map(|name| Finding::warning("rights", name, UNREVOKED));
     members.chain(unrevoked).collect()
 }

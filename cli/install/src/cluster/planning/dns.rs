@@ -153,7 +153,11 @@ fn runtimes(inspected: &InspectedHost) -> Result<Runtimes, Option<String>> {
     let runtimes = match facts.docker.as_ref().map(|docker| Setup::determine(docker, subnet_env)) {
         Some(Setup::DropIns(_)) => Runtimes { docker: true, podman },
         Some(Setup::ByOperator) => {
-            return Err(Some("Docker keeps its own command line, and gets neither DNS nor the network weft: see `cli help compose`".to_owned()));
+            return Err(Some(
+                "Docker keeps its own command line, and gets neither DNS nor the network weft: see `cli \
+                 help compose`"
+                    .to_owned(),
+            ));
         }
         Some(Setup::Impossible(_)) => return Err(None),
         None if facts.has_other_runtime => {

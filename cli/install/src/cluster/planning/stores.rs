@@ -77,12 +77,13 @@ impl StoreRequest<'_> {
         }
 
         for name in self.no_stores {
-            let target = targets.iter_mut().find(|target| target.host.is_called(name)).with_context(|| {
-                format!(
-                    "--no-store {name}: no host of that name was reached. If it belongs to the cluster and is dead, \
-                     use `cli cluster replace`"
-                )
-            })?;
+            let target =
+                targets.iter_mut().find(|target| target.host.is_called(name)).with_context(|| {
+                    format!(
+                        "--no-store {name}: no host of that name was reached. If it belongs to the cluster \
+                         and is dead, use `cli cluster replace`"
+                    )
+                })?;
             target.gives_up_member = true;
             roster.choices.without_member.insert(target.id);
             if let Some(entry) = roster.entry_mut(target.id) {

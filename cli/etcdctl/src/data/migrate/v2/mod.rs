@@ -118,8 +118,8 @@ async fn copy_rest(copier: &mut Copier) -> Result<Option<String>> {
                 let index = copier.index();
                 return Err(error).with_context(|| {
                     format!(
-                        "the new store has all v2 keys up to index {index}, but the old one no longer answers: later changes may be \
-                         missing"
+                        "the new store has all v2 keys up to index {index}, but the old one no longer \
+                         answers: later changes may be missing"
                     )
                 });
             }
@@ -156,6 +156,8 @@ fn hidden_keys_note(prefixes: &Prefixes) -> Option<String> {
 async fn users_note(old: &Client) -> Option<String> {
     let users = timeout(USERS_TIMEOUT, old.v2_users(&["users"], UsersRequest::Get)).await.ok()?.ok()?;
     (!users["users"].is_null()).then(|| {
-        "The old store also has users of the v2 API, which are not copied: add them with `ETCDCTL_API=2 cli user add`".to_owned()
+        "The old store also has users of the v2 API, which are not copied: add them with `ETCDCTL_API=2 \
+         cli user add`"
+            .to_owned()
     })
 }

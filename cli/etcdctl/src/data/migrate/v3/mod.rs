@@ -203,8 +203,8 @@ impl Replayer {
             let revision = self.revision.get();
             return Err(self.stores.old.explain(error)).with_context(|| {
                 format!(
-                    "the new store has all v3 keys up to revision {revision}, but the old one no longer answers: later changes may be \
-                     missing"
+                    "the new store has all v3 keys up to revision {revision}, but the old one no longer \
+                     answers: later changes may be missing"
                 )
             });
         }
