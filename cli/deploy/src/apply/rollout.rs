@@ -84,8 +84,12 @@ impl<'a> Rollout<'a> {
         for stage in stages {
             self.check_admitted().await?;
 
-            let starts = stage.iter().filter(|step| matches!(step.action, Action::Start { .. }));
-            self.session.claim(starts.map(|step| &step.service), self.release, self.world).await?;
+            let mut claiming = BTreeSet::new();
+            for step in stage.iter().filter(|step| matches!(step.action, Action::Start { .. })) {
+                claiming.insert(&step.service);
+                claiming.extend(ledger::moving_with(&step.service, self.release, self.world));
+            }
+            self.session.claim(claiming.iter().copied(), self.release, self.world).await?;
             self.run_stage(stage).await?;
         }
         self.check_admitted().await

@@ -165,7 +165,7 @@ impl Check<'_> {
     }
 
     fn new_host(&self, homes: &BTreeSet<String>) -> Option<String> {
-        let (target, state) = self.wanted_hosts().find(|(host, _)| !homes.contains(*host))?;
+        let (target, _) = self.wanted_hosts().find(|(host, _)| !homes.contains(*host))?;
         let abandoned = homes.iter().find(|home| !self.service.replicas.contains_key(*home));
 
         // An interrupted first deployment has seeded the data on only some of its hosts.
@@ -182,14 +182,14 @@ impl Check<'_> {
                  volumes. If the service does that itself, or needs no data, add {flag}"
             ));
         };
-        let Some(source_state) = self.world.hosts.get(source) else {
+        if !self.world.hosts.contains_key(source) {
             let state =
                 if self.world.skipped.contains(source) { "is skipped" } else { "has left the cluster" };
             return Some(format!(
                 "its data is on {source}, which {state}. Restore the data on {target} from a backup, and \
                  add {flag}"
             ));
-        };
+        }
 
         if self.service.mounts.iter().all(|mount| mount.data.local_name().is_none()) {
             return Some(format!(
@@ -210,7 +210,7 @@ impl Check<'_> {
         Some(format!(
             "its data is on {source}, so it cannot simply start on {target}. To move the data, run this in \
              bash:{}Then repeat this command with {flag}. The old copy stays on {source}{remains}",
-            self.moving_script(source_state, state)
+            self.moving_script(source, target)
         ))
     }
 
@@ -228,8 +228,7 @@ impl Check<'_> {
                 let is_adopted = state.replicas(self.name).any(|container| container.revision == ADOPTED);
                 !is_adopted && ledger::is_outdated(key, record, host, self.world)
             };
-            let Some((target, state)) = self.wanted_hosts().find(|(host, state)| is_outdated(host, state))
-            else {
+            let Some((target, _)) = self.wanted_hosts().find(|(host, state)| is_outdated(host, state)) else {
                 continue;
             };
 
@@ -237,14 +236,13 @@ impl Check<'_> {
                 record.current.contains_key(host) && !self.service.replicas.contains_key(host)
             };
             let mut sources = self.world.hosts.iter().filter(|(host, _)| is_abandoned(host));
-            let Some((source, source_state)) = sources.find(|(_, state)| state.survey.data.contains(key))
-            else {
+            let Some((source, _)) = sources.find(|(_, state)| state.survey.data.contains(key)) else {
                 continue;
             };
             return Some(format!(
                 "the copy of {key} on {target} is outdated, because the data has been in use on {source} since. \
                  To copy it again, run this in bash:{}Then repeat this command with {}",
-                self.moving_script(source_state, state),
+                self.moving_script(source, target),
                 self.flag()
             ));
         }
@@ -255,8 +253,9 @@ impl Check<'_> {
         self.group.iter().map(|name| &self.release.services[*name])
     }
 
-    /// Returns the commands that stop the data's users on `source`, and copy it to `target`.
-    fn moving_script(&self, source: &HostState, target: &HostState) -> String {
+    /// Returns the commands that stop the data's users on one host, and copy it to another.
+    fn moving_script(&self, from: &str, to: &str) -> String {
+        let (source, target) = (&self.world.hosts[from], &self.world.hosts[to]);
         let mut names: BTreeSet<&str> =
             self.services().flat_map(Service::written_data).filter_map(Data::local_name).collect();
         for name in self.group {
@@ -275,6 +274,13 @@ impl Check<'_> {
                 || mounted.any(|own| names.iter().any(|name| is_within(own, name)))
         };
         let mut steps = shell::stop(source, source.survey.containers.iter().filter(uses_data));
+
+        // After a failed move, the source's copy must not replace data that has been in use on the target.
+        for (key, record) in &self.world.ledger.data {
+            if record.current.contains_key(to) && !record.current.contains_key(from) {
+                names.retain(|name| !is_within(key, name));
+            }
+        }
 
         for name in &names {
             if !names.iter().any(|outer| outer != name && is_within(name, outer)) {

@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cli_protocol::projects::{
     Container, State, is_copy,
-    release::{ADOPTED, Data, Mount, Service},
+    release::{ADOPTED, Data, Mount, Release, Service},
 };
 use overlay_api::services::deployment::{DataRecord, Ledger};
 
 use super::{
     HostState, World,
-    groups::{is_within, uses_data_of},
+    groups::{connected, is_within, shares_data, uses_data_of},
 };
 
 /// Returns the name under which a service's data is recorded. A volume's name has no colon.
@@ -182,6 +182,22 @@ pub(crate) fn recorded_volumes(
         }
     }
     replicas
+}
+
+/// Returns the services whose data moves when this one starts. Shared data is copied as a whole, so the start
+/// of any of its users makes all of it current on the new host.
+pub(crate) fn moving_with<'a>(name: &str, release: &'a Release, world: &World) -> Vec<&'a String> {
+    let services = &release.services;
+    let enabled = services.keys().filter(|other| !world.disabled.contains(*other)).map(String::as_str);
+    let groups = connected(enabled, |one, other| shares_data(&services[one], &services[other]));
+    let group = groups.into_iter().find(|group| group.contains(name)).unwrap_or_default();
+
+    let moves = |other: &&String| {
+        let service = &services[*other];
+        let mut homes = seen_by(other, service, world).into_values().flat_map(|record| record.current.keys());
+        homes.any(|home| !service.replicas.contains_key(home))
+    };
+    services.keys().filter(|other| group.contains(other.as_str())).filter(moves).collect()
 }
 
 /// Records that a service is about to run on its hosts, whose data is current from now on.

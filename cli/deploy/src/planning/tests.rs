@@ -327,6 +327,26 @@ fn restore_names_a_service_that_a_move_has_stopped_but_not_reached() {
 }
 
 #[test]
+fn shared_data_moves_as_a_whole_and_is_never_copied_over_its_current_copy() {
+    let services = |host: &str| {
+        let mut services = database("data", json!(host));
+        services["backup"] = services["db"].clone();
+        let dumps = json!({"type": "volume", "source": "dumps", "target": "/dumps"});
+        services["backup"]["volumes"].as_array_mut().unwrap().push(dumps);
+        services
+    };
+    let mut model = Model::new();
+    model.deploy(services("web1"), &Options::default());
+    let release = try_plan(&model, services("web2"), &accepting("db")).unwrap().release;
+    assert_eq!(ledger::moving_with("db", &release, &model.world), ["backup", "db"]);
+
+    model.create_volume("web2", "shop_data");
+    ledger::claim("db", &release.services["db"], &model.world.clone(), &mut model.world.ledger);
+    let problem = try_plan(&model, services("web2"), &Options::default()).unwrap_err();
+    assert!(problem.contains("shop_dumps") && !problem.contains("shop_data"), "{problem}");
+}
+
+#[test]
 fn restore_does_not_put_the_old_image_on_the_data_of_a_renamed_service() {
     let mut model = with_database();
     model.world.hosts.get_mut("web1").unwrap().survey.images.insert("app".to_owned(), image("b", 2));

@@ -31,7 +31,8 @@ const CONCURRENT_HISTORIES: usize = 8;
 
 #[test]
 fn containers_see_the_same_as_under_compose() -> Result<()> {
-    play(0..8)
+    // In the last two, a move fails between services that share data, or would leave one of them behind.
+    play((0..8).chain([174, 110]))
 }
 
 /// Plays the histories of `WEFT_HISTORY_SEEDS`. Only `tests/run explore` runs this test by default.
