@@ -7,7 +7,6 @@ use cli_protocol::cluster::{ports::CLUSTER_PORTS, wire::AllowRule};
 use overlay_types::Subnet;
 
 use super::{Simulation, regressions::cluster};
-use crate::cluster::planning::ports;
 
 fn stores(sim: &Simulation) -> Vec<String> {
     sim.assert_works();

@@ -29,7 +29,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, json};
 
 use crate::cluster::{
-    planning::{credentials::certificates, dns, journal::Journal, plan::VERSION},
+    planning::{credentials::certificates, journal::Journal, plan::VERSION},
     remote::Operation,
 };
 
