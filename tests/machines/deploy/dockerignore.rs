@@ -12,7 +12,7 @@ use weft_tests::rng::Rng;
 use super::Site;
 
 /// The cases of the unit test.
-const FIXED_CASES: &str = include_str!("../../../cli/deploy/src/project/ignore/cases.json");
+const FIXED_CASES: &str = include_str!("../../../cli/protocol/src/projects/ignore/cases.json");
 const SEEDS: u64 = 100;
 
 const DIRECTORIES: [&str; 6] = ["", "a/", "a/a/", "a/src/", "src/", "src/a/a/"];
