@@ -154,6 +154,7 @@ fn file_that_a_merge_has_left_incomplete_is_written_again() {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn directory_for_a_missing_path_stays_until_the_operator_has_a_file_there() {
     let host = Fixture::new(&["a"]);
     host.unpack(&host.operator.join("new"), &host.live.join("new"), false);
