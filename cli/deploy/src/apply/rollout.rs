@@ -5,6 +5,7 @@
 use std::{
     collections::BTreeSet,
     fmt::Write as _,
+    slice,
     time::{Duration, Instant},
 };
 
@@ -20,7 +21,7 @@ use crate::{
     cluster::Host,
     planning::{
         World, ledger,
-        steps::{Action, Stage, Step},
+        steps::{self, Action, Stage, Step},
     },
     session::Session,
 };
@@ -84,11 +85,9 @@ impl<'a> Rollout<'a> {
         for stage in stages {
             self.check_admitted().await?;
 
-            let mut claiming = BTreeSet::new();
-            for step in stage.iter().filter(|step| matches!(step.action, Action::Start { .. })) {
-                claiming.insert(&step.service);
-                claiming.extend(ledger::moving_with(&step.service, self.release, self.world));
-            }
+            let starting = steps::starts(slice::from_ref(stage)).into_iter().map(|(name, _)| name).collect();
+            let mut claiming = ledger::moving_with(&starting, self.release, self.world);
+            claiming.extend(self.release.services.keys().filter(|name| starting.contains(name.as_str())));
             self.session.claim(claiming.iter().copied(), self.release, self.world).await?;
             self.run_stage(stage).await?;
         }

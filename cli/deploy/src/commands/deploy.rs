@@ -241,6 +241,7 @@ async fn roll_out(
         restore(
             &mut session,
             Failed { release: &plan.release, touched: &touched, accepted: &accepted },
+            world,
             timing,
         )
         .await;

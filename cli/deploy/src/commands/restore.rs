@@ -17,7 +17,7 @@ use crate::{
     session::Session,
 };
 
-pub(super) async fn restore(session: &mut Session<'_>, failed: Failed<'_>, timing: Timing) {
+pub(super) async fn restore(session: &mut Session<'_>, failed: Failed<'_>, before: &World, timing: Timing) {
     let (world, mut errors) = session.survey_responding(&BTreeSet::new(), &BTreeSet::new()).await;
     let plan = restore::plan(failed, &world);
 
@@ -41,6 +41,8 @@ pub(super) async fn restore(session: &mut Session<'_>, failed: Failed<'_>, timin
 
         if let Some(host) = service.replicas.keys().find(|host| world.skipped.contains(*host)) {
             session.screen.print(&format!("It is not known whether {name} runs on {host}."));
+        } else if before.is_running(name) {
+            session.screen.print(&format!("{name} has stopped during this command."));
         } else {
             session.screen.print(&format!("{name} is stopped, as it was before this command."));
         }

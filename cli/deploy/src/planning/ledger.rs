@@ -184,20 +184,25 @@ pub(crate) fn recorded_volumes(
     replicas
 }
 
-/// Returns the services whose data moves when this one starts. Shared data is copied as a whole, so the start
+/// Returns the services whose data moves when these start. Shared data is copied as a whole, so the start
 /// of any of its users makes all of it current on the new host.
-pub(crate) fn moving_with<'a>(name: &str, release: &'a Release, world: &World) -> Vec<&'a String> {
+pub(crate) fn moving_with<'a>(
+    names: &BTreeSet<&str>,
+    release: &'a Release,
+    world: &World,
+) -> Vec<&'a String> {
     let services = &release.services;
     let enabled = services.keys().filter(|other| !world.disabled.contains(*other)).map(String::as_str);
     let groups = connected(enabled, |one, other| shares_data(&services[one], &services[other]));
-    let group = groups.into_iter().find(|group| group.contains(name)).unwrap_or_default();
+    let related: BTreeSet<&str> =
+        groups.into_iter().filter(|group| !group.is_disjoint(names)).flatten().collect();
 
     let moves = |other: &&String| {
         let service = &services[*other];
         let mut homes = seen_by(other, service, world).into_values().flat_map(|record| record.current.keys());
         homes.any(|home| !service.replicas.contains_key(home))
     };
-    services.keys().filter(|other| group.contains(other.as_str())).filter(moves).collect()
+    services.keys().filter(|other| related.contains(other.as_str())).filter(moves).collect()
 }
 
 /// Records that a service is about to run on its hosts, whose data is current from now on.
@@ -313,15 +318,16 @@ pub(crate) fn observe(world: &World) -> Ledger {
     ledger
 }
 
-/// Returns whether a writer of the current data is known to have run since another host got its copy.
+/// Returns whether a writer of the current data may have run since another host got its copy.
 fn has_run_since_copy(writer: &Container, key: &str, other: &HostState) -> bool {
     if !matches!(writer.state, State::Created | State::Exited) {
         return true;
     }
 
-    // No command has seen a writer that was started and stopped by hand. An uptime of 0 is unknown.
+    // No command has seen a writer that was started and stopped by hand. If a clock has been set back, either
+    // time can be 0, and the copy must then not pass for current.
     let age = other.survey.ages.get(key).copied().unwrap_or_default();
-    writer.uptime_ms > 0 && u128::from(writer.uptime_ms) < age.as_millis()
+    age.is_zero() || u128::from(writer.uptime_ms) < age.as_millis()
 }
 
 /// Converts the record of release 0.5.0, which has the hosts and the data of each service.

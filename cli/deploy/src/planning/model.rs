@@ -8,7 +8,10 @@
 //! 4. A migration that has completed does not run again, until it changes.
 //! 5. A completed or restored release is exactly what runs, and leaves nothing to do.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use cli_protocol::projects::{
     Container, Identity, Launch, State,
@@ -105,6 +108,7 @@ impl Model {
         };
         let survey = &mut self.world.hosts.get_mut(host).unwrap().survey;
         survey.data.insert(name.to_owned());
+        survey.ages.insert(name.to_owned(), Duration::from_secs(60));
         survey.identities.insert(name.to_owned(), identity);
     }
 

@@ -1,5 +1,7 @@
 //! Tests the planner's decisions about hosts, data and images. The seeded `model` tests the order of its steps.
 
+use std::time::Duration;
+
 use cli_protocol::projects::{
     Container, State,
     image::Image,
@@ -338,7 +340,7 @@ fn shared_data_moves_as_a_whole_and_is_never_copied_over_its_current_copy() {
     let mut model = Model::new();
     model.deploy(services("web1"), &Options::default());
     let release = try_plan(&model, services("web2"), &accepting("db")).unwrap().release;
-    assert_eq!(ledger::moving_with("db", &release, &model.world), ["backup", "db"]);
+    assert_eq!(ledger::moving_with(&["db"].into(), &release, &model.world), ["backup", "db"]);
 
     model.create_volume("web2", "shop_data");
     ledger::claim("db", &release.services["db"], &model.world.clone(), &mut model.world.ledger);
@@ -442,5 +444,21 @@ fn image_changes_only_for_a_newer_tag_nearby_or_a_local_build() {
         assert_eq!((chosen.image.as_ref().unwrap().fingerprint.as_str(), chosen.fetch), (fingerprint, fetch));
         assert_eq!(planned.stages.is_empty(), fingerprint == "a");
         assert_eq!(chosen.note.is_some(), needs_note);
+    }
+}
+
+#[test]
+fn copy_is_current_only_if_it_is_known_to_be_newer_than_the_last_start() {
+    for (uptime_ms, age_s, is_current) in [(9000, 5, true), (3000, 5, false), (0, 5, false), (9000, 0, false)]
+    {
+        let mut model = with_database();
+        model.copy_database("web3");
+        for state in model.world.hosts.values_mut() {
+            state.survey.ages.insert("shop_data".to_owned(), Duration::from_secs(age_s));
+            state.survey.containers.iter_mut().for_each(|container| container.uptime_ms = uptime_ms);
+        }
+
+        let planned = try_plan(&model, database("data", json!(["web3"])), &accepting("db"));
+        assert_eq!(planned.is_ok(), is_current, "{uptime_ms} ms, {age_s} s");
     }
 }
