@@ -12,7 +12,13 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Parser;
 use cli_common::json::{fields, items};
-use cli_protocol::projects::{AGENT, Config, MIRROR, Resolved, requests};
+use cli_protocol::{
+    encode,
+    projects::{
+        AGENT, Config, MIRROR, Resolved,
+        requests::{self, Request},
+    },
+};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use weft_tests::{command, prepared, programs};
@@ -70,7 +76,8 @@ impl Compose for Host {
         agent.args(["host", AGENT]).env_clear().envs(HOST_VARIABLES);
         agent.env("HOME", HOME).env("PATH", self.programs.path());
 
-        let input = format!("{}\n{}\n", json!(requests::Describe), json!(requests::Config(config)));
+        let input =
+            encode(&Request::from(requests::Describe))? + &encode(&Request::from(requests::Config(config)))?;
         let output = command::run_with(&mut agent, input.as_bytes(), TIMEOUT)?;
         let mut response: Value = serde_json::from_str(output.ok()?.lines().last().unwrap_or_default())?;
         if let Some(error) = response["failed"].as_str() {
