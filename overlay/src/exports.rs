@@ -14,6 +14,7 @@ pub mod host {
     pub use crate::host::kernel::arp::announce as announce_addresses;
     pub use crate::host::kernel::cni_bridge::{STOP_CONTAINERS, StaleAddress};
     pub use crate::host::kernel::netlink::{Netlink, NetlinkError};
+    pub use crate::host::kernel::nftables::balanced_replicas;
     pub use crate::host::kernel::state::KindState;
     pub use crate::host::system::backoff::Backoff;
     pub use crate::host::underlay::endpoint::{EndpointFlags, choose};

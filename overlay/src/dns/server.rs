@@ -3,8 +3,10 @@
 //! Answers from the in-memory table are sent immediately. A query gets its own task only if it has to wait
 //! for an upstream server, a liveness check, admission control or an update of the container list.
 
+use std::fs;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
@@ -30,7 +32,7 @@ use super::forward::{Forwarder, OwnForwarders, read_message, write_message};
 use super::searches::SearchTracker;
 use crate::catalog::Catalog;
 use crate::catalog::checker::{LivenessChecker, RESPONSE_TIMEOUT};
-use crate::catalog::table::{Table, Upstream};
+use crate::catalog::table::{TASKS, Table, Upstream};
 use crate::host::system::mutex::lock;
 use crate::problem::log_warn;
 
@@ -74,10 +76,12 @@ pub(super) struct Server {
     waiting: Quota,
     connections: Quota,
     unknown_clients: Quota,
+    /// The file that the first lookup of a service's replicas creates.
+    lookups_file: Mutex<Option<PathBuf>>,
 }
 
 impl Server {
-    pub(super) fn new(catalog: &Catalog) -> Self {
+    pub(super) fn new(catalog: &Catalog, lookups_file: PathBuf) -> Self {
         let [waiting, connections, unknown_clients] =
             [WAITING_LIMITS, CONNECTION_LIMITS, UNKNOWN_CLIENT_LIMITS]
                 .map(|(total, per_client)| Quota::new(total, per_client));
@@ -92,6 +96,7 @@ impl Server {
             waiting,
             connections,
             unknown_clients,
+            lookups_file: Mutex::new(Some(lookups_file)),
         }
     }
 
@@ -207,6 +212,13 @@ impl Server {
     }
 
     fn decide(&self, query: &Query, client: IpAddr) -> Decision {
+        if query.name.starts_with(TASKS)
+            && let Some(path) = lock(&self.lookups_file).take()
+            && let Err(error) = fs::write(&path, "")
+        {
+            debug!("cannot create {}: {error}", path.display());
+        }
+
         let table = self.table.borrow();
         let resolvers = self.resolvers.borrow();
         let decision = decide(query, client, &table, &resolvers.search);

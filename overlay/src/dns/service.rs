@@ -12,6 +12,7 @@ use overlay_api::config::{Config, DnsOptions};
 use overlay_api::dns::message::Transport;
 use overlay_api::dns::resolvers::Resolvers;
 use overlay_api::wire::dns::PORT;
+use overlay_api::wire::dns::REPLICA_LOOKUPS_FILE;
 use overlay_api::wire::problem::Code;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -50,7 +51,7 @@ impl DnsService {
             return None;
         };
 
-        let server = Arc::new(Server::new(catalog));
+        let server = Arc::new(Server::new(catalog, config.subnet_file.with_file_name(REPLICA_LOOKUPS_FILE)));
         let settings = HostSettings {
             resolv_conf: FileWatch::new(&options.resolv_conf),
             options,

@@ -6,11 +6,15 @@ use std::net::{IpAddr, SocketAddr};
 const LISTEN: &str = "0A";
 /// The state `TCP_CLOSE`, which a UDP socket has unless it is connected.
 const UNCONNECTED: &str = "07";
+/// The states `TCP_FIN_WAIT2` and `TCP_TIME_WAIT`, in which the peer has received everything.
+const DELIVERED: [&str; 2] = ["05", "06"];
 
 pub struct Socket<'a> {
     pub address: SocketAddr,
     /// Whether the socket accepts new clients.
     pub is_listening: bool,
+    /// Whether the socket is a connection whose peer may still expect data.
+    pub is_open: bool,
     pub inode: &'a str,
 }
 
@@ -32,5 +36,6 @@ pub fn parse(line: &str) -> Option<Socket<'_>> {
     };
 
     let address = SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?);
-    Some(Socket { address, is_listening, inode })
+    let is_open = state != LISTEN && state != UNCONNECTED && !DELIVERED.contains(&state);
+    Some(Socket { address, is_listening, is_open, inode })
 }

@@ -63,12 +63,14 @@ pub(super) fn port_owner(port: Port, addresses: &[Ipv4Addr]) -> Option<String> {
 
 /// Finds the inode of the socket that listens on `port` in a table such as /proc/net/tcp.
 fn socket_at<'a>(table: &'a str, addresses: &[Ipv4Addr], port: u16) -> Option<&'a str> {
-    table.lines().filter_map(sockets::parse).find_map(|sockets::Socket { address, is_listening, inode }| {
-        // `::` accepts IPv4, unless its program turns that off.
-        let ip = if address.ip().is_unspecified() { Ipv4Addr::UNSPECIFIED.into() } else { address.ip() };
-        let has_address = addresses.is_empty() || addresses.iter().any(|wanted| ip == *wanted);
-        (is_listening && has_address && address.port() == port).then_some(inode)
-    })
+    table.lines().filter_map(sockets::parse).find_map(
+        |sockets::Socket { address, is_listening, inode, .. }| {
+            // `::` accepts IPv4, unless its program turns that off.
+            let ip = if address.ip().is_unspecified() { Ipv4Addr::UNSPECIFIED.into() } else { address.ip() };
+            let has_address = addresses.is_empty() || addresses.iter().any(|wanted| ip == *wanted);
+            (is_listening && has_address && address.port() == port).then_some(inode)
+        },
+    )
 }
 
 /// Returns the environment of a running service, in the format that [`environ_value`] reads.

@@ -32,7 +32,7 @@ const NEWEST: ApiVersion = ApiVersion(1, 52);
 /// An Engine API version, as its major and minor number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
-pub struct ApiVersion(u16, u16);
+pub struct ApiVersion(pub u16, pub u16);
 
 /// A running container.
 #[derive(Clone, Debug, PartialEq, Eq)]

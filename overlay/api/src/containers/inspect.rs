@@ -103,6 +103,8 @@ pub struct Config {
     pub exposed_ports: Option<BTreeMap<String, Value>>,
     #[serde(default)]
     pub(super) stop_signal: Value,
+    /// The grace period in seconds. A negative one is unlimited.
+    pub stop_timeout: Option<i64>,
 }
 
 #[derive(Default, Deserialize)]
@@ -116,7 +118,8 @@ pub struct HostConfig {
     pub volumes_from: Option<Vec<String>>,
     pub(super) dns: Option<Vec<String>>,
     pub(super) auto_remove: bool,
-    pub(super) restart_policy: Value,
+    pub restart_policy: Value,
+    pub log_config: Value,
     pub port_bindings: Option<BTreeMap<String, Option<Vec<PortBinding>>>>,
 }
 
@@ -197,7 +200,7 @@ impl InspectedContainer {
         self.endpoint(network).is_some_and(|endpoint| endpoint.fixed_addresses().next().is_none())
     }
 
-    fn endpoints(&self) -> Option<&BTreeMap<String, Endpoint>> {
+    pub fn endpoints(&self) -> Option<&BTreeMap<String, Endpoint>> {
         self.network_settings.as_ref()?.networks.as_ref()
     }
 
@@ -232,7 +235,7 @@ impl Endpoint {
     }
 
     /// Returns the strings of a list such as `Aliases` or `Links`.
-    pub(super) fn list(&self, field: &str) -> impl Iterator<Item = &str> {
+    pub fn list(&self, field: &str) -> impl Iterator<Item = &str> {
         let values = self.other.get(field).and_then(Value::as_array);
         values.into_iter().flatten().filter_map(Value::as_str)
     }

@@ -38,6 +38,7 @@ use self::index::{Index, Target};
 pub(crate) use self::instances::{Instance, Liveness};
 pub(crate) use self::liveness::Verdict;
 use self::lookup::{Precedence, Resolution};
+pub(crate) use self::scopes::TASKS;
 use self::services::ServiceRecords;
 pub(crate) use self::services::{InstalledReplicas, Origin};
 pub(crate) use self::upstreams::Upstream;

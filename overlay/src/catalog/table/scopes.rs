@@ -14,7 +14,7 @@ use overlay_api::dns::known::project_of;
 use super::{Claim, LocalClient, PUBLIC_DOMAINS, Precedence, Resolution, Table, Target};
 
 /// The prefix of the name that resolves to a service's replicas, as in Docker Swarm.
-pub(super) const TASKS: &str = "tasks.";
+pub(crate) const TASKS: &str = "tasks.";
 
 impl Table {
     pub fn lookup(&self, name: &str, client: IpAddr) -> Option<Resolution> {

@@ -74,6 +74,25 @@ pub(crate) fn rule_position(family: &str, table: &str, chain: &str, handle: u64)
     rules.ok()?.iter().position(|rule| *rule == handle).map(|before| before + 1)
 }
 
+/// Returns the replicas to which the load balancer sends new connections.
+///
+/// # Errors
+/// Fails if the rules cannot be read.
+pub fn balanced_replicas() -> io::Result<Vec<IpAddr>> {
+    let address = |instruction: &Instruction| {
+        let Load { operand: Constant(bytes), .. } = instruction else { return None };
+        let ipv4 = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
+        ipv4.or_else(|_| <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from)).ok()
+    };
+    let select = |[_, table, chain]: [String; 3], rule: ruleset::Rule| {
+        if !table.starts_with(SERVICES) || !chain.starts_with(REPLICA_CHAINS) {
+            return None;
+        }
+        rule.instructions.iter().find_map(address)
+    };
+    ruleset::rules(&Socket::new(PROTOCOL)?, 0, &[], select)
+}
+
 /// Returns the family, table and name of each foreign chain with a rule that may redirect packets to `target`. The rules
 /// are read as a stream, so the memory use does not depend on their number.
 pub(crate) fn chains_redirecting_to(target: IpAddr) -> io::Result<Vec<[String; 3]>> {
