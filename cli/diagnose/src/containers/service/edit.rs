@@ -5,7 +5,7 @@ use cli_common::{output, section::english_list};
 use overlay_api::{
     containers::Name,
     dns::ZONE,
-    services::{Registry, single::Single},
+    services::{Registry, ports::PortMapping, single::Single},
     wire::mesh::reach::Port,
 };
 
@@ -43,7 +43,7 @@ pub(super) fn add(cluster: &Cluster<'_>, registry: &mut Registry, args: &AddArgs
         }
     } else {
         cluster.pool.add(registry, name);
-        publish(cluster, registry, args)?;
+        publish(cluster, registry, name, &args.publish, &args.unpublish)?;
         let service = registry.add(name.clone());
         if args.no_single {
             service.single = None;
@@ -73,8 +73,13 @@ fn check_hosts(cluster: &Cluster<'_>) -> Result<()> {
     Ok(())
 }
 
-fn publish(cluster: &Cluster<'_>, registry: &mut Registry, args: &AddArgs) -> Result<()> {
-    let AddArgs { name, publish, unpublish, .. } = args;
+pub(super) fn publish(
+    cluster: &Cluster<'_>,
+    registry: &mut Registry,
+    name: &Name,
+    publish: &[PortMapping],
+    unpublish: &[Port],
+) -> Result<()> {
     for mapping in publish {
         let port = mapping.host;
         if let Some(purpose) = cluster.purpose_of(port) {

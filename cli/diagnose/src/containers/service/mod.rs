@@ -41,7 +41,7 @@ use overlay_api::{
 };
 use overlay_types::{Family, Subnet};
 use serde_json::json;
-use store_client::Printable;
+use store_client::{Printable, v3::Client};
 use tokio::time::{Instant, sleep};
 
 use super::inventory::Inventory;
@@ -166,6 +166,49 @@ impl<'a> Cluster<'a> {
     }
 }
 
+/// The records of the store against which a change of the services is checked.
+pub struct Snapshot {
+    config: NetworkConfig,
+    leases: Vec<Lease>,
+    inventory: Inventory,
+    ssh_ports: Vec<u16>,
+    store_ports: Vec<u16>,
+}
+
+impl Snapshot {
+    pub async fn read(store: &Client, keys: &Keys, prefix: &str) -> Result<Self> {
+        let config = read_config(keys, prefix).await?;
+        let leases = keys.leases(prefix).await;
+        let leases = leases.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?.leases;
+        let published = published::read(store, prefix).await;
+        let published = published.with_context(|| format!("cannot read the v3 keys under {prefix}/names"))?;
+        let roster = hosts::read_cluster_hosts(store, prefix).await;
+
+        Ok(Self {
+            inventory: Inventory::new(&leases, published, &roster),
+            config,
+            leases,
+            ssh_ports: roster.iter().filter_map(|host| port_of(&host.ssh)).collect(),
+            store_ports: store.endpoints().iter().filter_map(|url| port_of(url)).collect(),
+        })
+    }
+
+    fn cluster(&self) -> Cluster<'_> {
+        let mut cluster = Cluster::new(&self.inventory, &self.config, &self.leases);
+        cluster.reserve(self.ssh_ports.iter().copied(), "SSH");
+        cluster.reserve(self.store_ports.iter().copied(), "the store");
+        cluster
+    }
+
+    /// Publishes ports of a service, with the checks of `cli service add --publish`.
+    pub fn publish(&self, registry: &mut Registry, name: &Name, ports: &[PortMapping]) -> Result<()> {
+        let cluster = self.cluster();
+        cluster.pool.add(registry, name);
+        edit::publish(&cluster, registry, name, ports, &[])?;
+        Ok(cluster.pool.allocate(registry)?)
+    }
+}
+
 /// Returns the port of a URL such as `ssh://web1:2222`.
 fn port_of(url: &str) -> Option<u16> {
     url.split_once("://")?.1.trim_end_matches('/').rsplit_once(':')?.1.parse().ok()
@@ -203,16 +246,8 @@ pub fn run(args: &ServiceArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
 async fn run_async(args: &ServiceArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
     let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(Exit::Usage) };
     let Network { store, keys, prefix, .. } = &network;
-    let config = network.with_timeout(read_config(keys, prefix)).await??;
-    let leases = network.with_timeout(keys.leases(prefix)).await?;
-    let leases = leases.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?.leases;
-    let published = network.with_timeout(published::read(store, prefix)).await?;
-    let published = published.with_context(|| format!("cannot read the v3 keys under {prefix}/names"))?;
-    let roster = hosts::read_cluster_hosts(store, prefix).await;
-    let inventory = Inventory::new(&leases, published, &roster);
-    let mut cluster = Cluster::new(&inventory, &config, &leases);
-    cluster.reserve(roster.iter().filter_map(|host| port_of(&host.ssh)), "SSH");
-    cluster.reserve(store.endpoints().iter().filter_map(|url| port_of(url)), "the store");
+    let snapshot = network.with_timeout(Snapshot::read(store, keys, prefix)).await??;
+    let (cluster, inventory) = (snapshot.cluster(), &snapshot.inventory);
 
     let out = &mut Printable::lines(out);
     let is_json = args.store.output == OutputFormat::Json;
