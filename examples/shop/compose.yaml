@@ -4,7 +4,7 @@ services:
     image: nginx
     x-hosts: all
     depends_on: [web]
-    ports: ["80:80"]
+    x-publish: ["80:80"]
     volumes: [./nginx.conf:/etc/nginx/nginx.conf:ro]
     networks: [front]
     restart: always

@@ -16,7 +16,7 @@ Examples:
   cli deploy shop                  an update, or a project whose services have x-hosts
   cli deploy --rollback shop       the previous release
 
-The command shows a plan, asks for confirmation, and replaces one replica at a time. If a replica fails, it restores the \
+The command shows a plan, asks for confirmation, and replaces one replica of a service at a time. If a replica fails, it restores the \
 previous release. It is safe to rerun. See `cli help deployment`.
 
 Exit codes: 0 done, or nothing to do; 1 a replica has failed, or the deployment is incomplete; 2 usage; 3 nothing was changed")]
@@ -106,9 +106,9 @@ pub struct DeployArgs {
     /// How long a new replica without a health check may take to listen on its predecessor's ports
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = duration)]
     pub(crate) port_timeout: Duration,
-    /// How long a drained replica keeps running, so that all clients learn of the drain
-    #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = duration)]
-    pub(crate) drain_wait: Duration,
+    /// How long a drained replica keeps running even without connections [default: 3s if a client may have cached its address]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    pub(crate) drain_wait: Option<Duration>,
     #[command(flatten)]
     pub(crate) change: ChangeArgs,
 }

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    io::{self, IsTerminal as _, Read},
+    io::{self, IsTerminal as _},
     path::Path,
 };
 
@@ -17,10 +17,10 @@ use cli_common::{
 };
 use cli_protocol::{
     Call,
-    projects::{AGENT, CHUNK, DockerFacts, Facts, RegistryChange, requests, requests::Request},
+    projects::{AGENT, DockerFacts, Facts, RegistryChange, requests, requests::Request},
 };
 use cli_ssh::ssh::{Login, LoginError, Ssh};
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, future::join_all, stream};
 use overlay_api::services::Registry;
 use tokio::sync::Mutex;
 
@@ -65,40 +65,30 @@ impl Host {
         self.login.lock().await.connection.request(call).await.with_context(|| self.name().to_owned())
     }
 
-    /// Fills the host's transfer file from a local source.
-    pub(crate) async fn upload(&self, mut source: impl Read) -> Result<()> {
-        let mut is_first = true;
-        loop {
-            let mut chunk = Vec::new();
-            source.by_ref().take(CHUNK).read_to_end(&mut chunk)?;
-            self.upload_chunk(&chunk, is_first).await?;
-            if (chunk.len() as u64) < CHUNK {
-                return Ok(());
+    /// Returns the next chunk of the host's outgoing stream, or `None` at its end.
+    pub(crate) async fn read_chunk(&self) -> Result<Option<Vec<u8>>> {
+        let connection = &mut self.login.lock().await.connection;
+        let read = async {
+            match connection.request(requests::ReadChunk).await? {
+                0 => Ok(None),
+                size => connection.read_payload(size).await.map(Some),
             }
-            is_first = false;
-        }
+        };
+        read.await.with_context(|| self.name().to_owned())
     }
 
-    /// Fills the host's transfer file from that of another host. Hosts cannot log in to each other.
-    pub(crate) async fn upload_from(&self, source: &Self) -> Result<()> {
-        let mut is_first = true;
-        loop {
-            let size = source.request(requests::Download).await?;
-            if size == 0 {
-                return Ok(());
-            }
-
-            let chunk = source.login.lock().await.connection.read_payload(size).await;
-            self.upload_chunk(&chunk.with_context(|| source.name().to_owned())?, is_first).await?;
-            is_first = false;
-        }
-    }
-
-    async fn upload_chunk(&self, chunk: &[u8], is_first: bool) -> Result<()> {
-        let call = requests::Upload { size: chunk.len() as u64, is_first };
+    pub(crate) async fn write_chunk(&self, chunk: &[u8]) -> Result<()> {
+        let call = requests::WriteChunk { size: chunk.len() as u64 };
         let connection = &mut self.login.lock().await.connection;
         connection.request_with_payload(call, chunk).await.with_context(|| self.name().to_owned())
     }
+}
+
+/// Runs requests at once. Unlike `try_join_all`, this drops none of them when another one fails.
+pub(crate) async fn all<T>(
+    requests: impl IntoIterator<Item = impl Future<Output = Result<T>>>,
+) -> Result<Vec<T>> {
+    join_all(requests).await.into_iter().collect()
 }
 
 impl Cluster {

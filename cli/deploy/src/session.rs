@@ -11,7 +11,7 @@ use cli_common::{
 };
 use cli_protocol::projects::{
     PROTOCOL, RegistryChange, Survey, project_dir,
-    release::{Data, History, Release, Service},
+    release::{Data, History, Ports, Release, Service},
     requests,
 };
 use cli_ssh::{screen::Screen, ssh::ssh_argument};
@@ -140,6 +140,19 @@ impl<'a> Session<'a> {
     /// Returns whether the store gives the project's services their addresses.
     pub(crate) fn has_addresses(&self) -> bool {
         self.registry.projects.contains(&self.project)
+    }
+
+    /// Returns whether a service had its address before this command, so that its clients use that.
+    pub(crate) fn had_address(&self, service: &str) -> bool {
+        self.service_name(service).is_ok_and(|name| self.registry.get(name.as_str()).is_some())
+    }
+
+    /// Returns the ports that were published in the cluster before this command.
+    pub(crate) fn published_before(&self) -> Ports {
+        let services = self.registry.assigned();
+        services
+            .flat_map(|(name, service)| service.published.iter().map(|port| (name.clone(), *port)))
+            .collect()
     }
 
     /// Inspects the project on all hosts, and also looks for these images and data.
@@ -309,9 +322,7 @@ impl<'a> Session<'a> {
         let lacks_address =
             |name: &String| self.service_name(name).is_ok_and(|name| self.registry.is_due(name.as_str()));
         let lacks_instance = |(name, service): (&String, &Service)| {
-            let is_assigned =
-                self.service_name(name).is_ok_and(|name| self.registry.get(name.as_str()).is_some());
-            service.needs_activation() && is_assigned && !world.is_single(name)
+            service.needs_activation() && self.had_address(name) && !world.is_single(name)
         };
 
         !self.has_addresses()
@@ -361,8 +372,11 @@ impl<'a> Session<'a> {
         self.write_record(records::deployment(release, world, self.history.generation), removed).await
     }
 
-    /// Deletes the inputs of builds. A host that does not respond does that when its connection ends, or at the next lock.
-    pub(crate) async fn end_builds(&self) {
+    /// Deletes the inputs of builds, and the blocks that the next upload of these `sources` cannot reuse. A host that
+    /// does not respond deletes the former when its connection ends, or at the next lock.
+    pub(crate) async fn end_builds(&self, sources: &BTreeSet<String>) {
+        let keep = async |host: &Host| host.request(requests::KeepBlocks { sources: sources.clone() }).await;
+        join_all(self.cluster.docker_hosts().map(keep)).await;
         join_all(self.cluster.docker_hosts().map(|host| host.request(requests::EndBuilds))).await;
     }
 

@@ -56,6 +56,10 @@ impl<'a> Docker<'a> {
         Ok(Self { api, version })
     }
 
+    pub(crate) fn version(&self) -> ApiVersion {
+        self.version
+    }
+
     /// Returns a client for the server's newest API version. Its responses may have formats that we do not know.
     pub(crate) async fn with_newest_api(&self) -> Result<Self> {
         let version = self.get::<Version>("version").await?.api_version;

@@ -1,25 +1,22 @@
 //! Brings images to the hosts that lack them.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    process::{Command, Stdio},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use cli_common::{output::last_line, run::try_stdout};
+use cli_common::{output::with_causes, run::try_stdout};
 use cli_protocol::projects::{
-    image::{Image, find_origins},
+    image::{Image, Logins, find_origins},
     requests,
 };
 use futures_util::future::join_all;
 use serde_json::Value;
 
-use super::uploads::upload_missing;
+use super::{layers::ImageCopy, logins, uploads::upload_missing};
 use crate::{
-    cluster::Host,
+    cluster::{Host, all},
     planning::{
         Plan, World,
-        images::{Fetch, Fetched, ImagePlan, holder},
+        images::{Fetch, Fetched, holder},
     },
     project::{Draft, Project},
     session::Session,
@@ -43,7 +40,7 @@ pub(crate) async fn find_own(project: &Project) -> BTreeMap<String, Image> {
     found
 }
 
-/// Gets each image that no host has yet onto one host.
+/// Gets each image that no host has yet onto at least one host. The hosts pull and build at the same time.
 pub(crate) async fn fetch_missing(
     session: &Session<'_>,
     project: &Project,
@@ -51,135 +48,217 @@ pub(crate) async fn fetch_missing(
     world: &World,
     pulls: bool,
 ) -> Result<BTreeMap<String, Fetched>> {
-    let mut fetched = BTreeMap::new();
+    let mut missing = BTreeMap::new();
     for (service, image) in &plan.images {
-        let name = &image.pinned.name;
-        let Some(how) = image.fetch.filter(|_| !fetched.contains_key(name)) else { continue };
-        let host = session.cluster.host(&image.host)?;
-        let draft = &project.services[service];
-
-        let mut result = fetch(session, host, draft, how, pulls).await;
-        let own = world
-            .own_images
-            .get(name)
-            .filter(|own| own.architecture == world.hosts[&image.host].architecture);
-        if result.is_err() && how == Fetch::Pull && own.is_some() && !pulls {
-            // The host may lack the credentials for the registry, or any way to reach it.
-            result = fetch(session, host, draft, Fetch::Copy, pulls).await;
+        if let Some(how) = image.fetch {
+            missing.entry(&image.pinned.name).or_insert((service, session.cluster.host(&image.host)?, how));
         }
-        fetched.insert(name.clone(), result.with_context(|| format!("cannot get the image of {service}"))?);
+    }
+    let own_image = |name: &str, host: &Host| {
+        world.own_images.get(name).filter(|own| own.architecture == world.hosts[host.name()].architecture)
+    };
+
+    let failed = |service: &str| format!("cannot get the image of {service}");
+    let on_hosts = session.cluster.docker_hosts().map(async |host| {
+        let mut copies = Vec::new();
+        for (&name, &(service, _, how)) in
+            missing.iter().filter(|(_, (_, other, _))| other.name() == host.name())
+        {
+            if how == Fetch::Copy {
+                copies.push(name);
+                continue;
+            }
+
+            match fetch(session, host, &project.services[service], pulls).await {
+                // The host may have no way to reach the registry.
+                Err(_) if how == Fetch::Pull && own_image(name, host).is_some() && !pulls => {
+                    copies.push(name)
+                }
+                fetched => fetched.with_context(|| failed(service))?,
+            }
+        }
+        Ok(copies)
+    });
+    let copies = all(on_hosts).await?.concat();
+
+    let mut fetched = BTreeMap::new();
+    for (&name, &(service, first, mut how)) in &missing {
+        let shown = &project.services[service].shown_image;
+        if copies.contains(&name) {
+            let users = plan.hosts_starting(|image| image.name == *name);
+            let needs_copy = |host: &&Host| {
+                host.name() == first.name() || users.contains(host.name()) && own_image(name, host).is_some()
+            };
+            let hosts: Vec<&Host> = session.cluster.docker_hosts().filter(needs_copy).collect();
+
+            let (screen, image) = (session.screen, &world.own_images[name]);
+            let copy = ImageCopy { screen, source: None, image, name: &with_tag(name), shown };
+            copy.to(&hosts).await.with_context(|| failed(service))?;
+            how = Fetch::Copy;
+        }
+
+        let image = first.request(requests::FindImage { image: name.clone() }).await?;
+        let mut image = image.with_context(|| format!("{} still lacks {shown}", first.name()))?;
+        if how == Fetch::Copy {
+            // The containerd store makes up a digest for an image that it loads.
+            image.digests.clone_from(&world.own_images[name].digests);
+        }
+        fetched.insert(name.clone(), Fetched { image, how });
     }
     Ok(fetched)
 }
 
-async fn fetch(
-    session: &Session<'_>,
-    host: &Host,
-    draft: &Draft,
-    how: Fetch,
-    pulls: bool,
-) -> Result<Fetched> {
-    let (shown, host_name) = (&draft.shown_image, host.name());
-    let done = match (how, &draft.build) {
-        (Fetch::Build, Some(build)) => {
-            session.screen.progress(&format!("{host_name}: building {shown}"));
-            upload_missing(host, &build.uploads).await?;
-            host.request(requests::Build { definition: build.definition.clone(), pulls }).await?;
-            format!("{host_name} has built {shown}")
-        }
-        (Fetch::Copy, _) => {
-            session.screen.progress(&format!("copying {shown} to {host_name}"));
-            copy_own(host, &draft.image).await?;
-            format!("{host_name} has {shown} from this machine")
-        }
-        (Fetch::Pull | Fetch::Build, _) => {
-            session.screen.progress(&format!("{host_name}: pulling {shown}"));
-            host.request(requests::Pull {
-                image: draft.image.clone(),
-                platform: draft.wishes.platform.clone(),
-            })
-            .await?;
-            format!("{host_name} has pulled {shown}")
-        }
-    };
-
-    let images = [draft.image.clone()].into();
-    let mut survey = host.request(requests::Survey { images, data: BTreeSet::new() }).await?;
-    let image =
-        survey.images.remove(&draft.image).with_context(|| format!("{host_name} still lacks {shown}"))?;
-    session.screen.step(&done);
-    Ok(Fetched { image, how })
-}
-
-async fn copy_own(host: &Host, name: &str) -> Result<()> {
-    // Without a tag, Docker would save all tags of the repository, and they would replace those on the host.
+/// Without a tag, Docker would save all tags of the repository, and they would replace those on the host.
+fn with_tag(name: &str) -> String {
     let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
     let is_id = name.len() >= SHORT_ID_LENGTH && name.chars().all(|digit| digit.is_ascii_hexdigit());
-    let name = if has_tag || is_id { name.to_owned() } else { format!("{name}:latest") };
-
-    let mut save = Command::new("docker");
-    save.args(["save", "--", &name]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut save = save.spawn().context("docker save")?;
-
-    let uploaded = host.upload(save.stdout.take().context("docker save has no output")?).await;
-    let saved = save.wait_with_output()?;
-    uploaded?;
-    ensure!(saved.status.success(), "docker save: {}", last_line(&String::from_utf8_lossy(&saved.stderr)));
-    host.request(requests::LoadImage).await
+    if has_tag || is_id { name.to_owned() } else { format!("{name}:latest") }
 }
 
-/// Gives a host the service's image under its pinned tag.
-pub(super) async fn pin(
-    session: &Session<'_>,
-    host: &Host,
-    draft: &Draft,
-    plan: &ImagePlan,
-    world: &World,
-) -> Result<()> {
-    let tag = &plan.pinned.tag;
-    let state = &world.hosts[host.name()];
-    let image = plan.image.as_ref().context("its image is not known")?;
-    let tag_as =
-        async |image: &str| host.request(requests::Tag { image: image.to_owned(), tag: tag.clone() }).await;
+/// Builds or pulls a service's image.
+async fn fetch(session: &Session<'_>, host: &Host, draft: &Draft, pulls: bool) -> Result<()> {
+    let Some(build) = &draft.build else { return pull(session, host, draft, &draft.image).await };
 
-    let same = state.survey.images.values().find(|other| other.fingerprint == image.fingerprint);
-    if tag_as(tag).await? || tag_as(same.map_or(&image.id, |same| &same.id)).await? {
-        return Ok(());
+    upload_missing(session, [(host.name(), &build.uploads)]).await?;
+    session.screen.progress(&format!("{}: building {}", host.name(), draft.shown_image));
+    let run = |logins| host.request(requests::Build { definition: build.definition.clone(), pulls, logins });
+    if let Err(error) = run(Logins::default()).await {
+        // Docker names the base image that it could not pull.
+        let message = with_causes(&error);
+        let logins = logins::find(
+            session,
+            build.base_images.iter().map(String::as_str).filter(|base| message.contains(base)),
+        );
+        ensure!(!logins.0.is_empty(), error);
+        run(logins).await?;
     }
 
-    if state.architecture != image.architecture && draft.wishes.platform.is_none() {
-        let variant = fetch_variant(session, host, draft, image).await?;
-        ensure!(tag_as(&variant).await?, "{} still lacks {}", host.name(), draft.shown_image);
-        return Ok(());
-    }
-
-    let (source_name, id) = holder(world, &image.fingerprint).context("no host has its image any longer")?;
-    let source = session.cluster.host(source_name)?;
-    session.screen.progress(&format!("copying {} from {source_name} to {}", draft.shown_image, host.name()));
-    // Only the pinned tag travels, so that the image's own name keeps its meaning for other projects.
-    source.request(requests::Tag { image: id.to_owned(), tag: tag.clone() }).await?;
-    source.request(requests::SaveImage { image: tag.clone() }).await?;
-    host.upload_from(source).await?;
-    host.request(requests::LoadImage).await?;
-
-    session.screen.step(&format!("{} has {} from {source_name}", host.name(), draft.shown_image));
+    session.screen.step(&format!("{} has built {}", host.name(), draft.shown_image));
     Ok(())
 }
 
-/// Gets the same version of an image for another CPU architecture, and returns its name on the host.
-async fn fetch_variant(session: &Session<'_>, host: &Host, draft: &Draft, image: &Image) -> Result<String> {
-    if draft.build.is_some() {
-        return Ok(fetch(session, host, draft, Fetch::Build, false).await?.image.id);
+async fn pull(session: &Session<'_>, host: &Host, draft: &Draft, name: &str) -> Result<()> {
+    session.screen.progress(&format!("{}: pulling {}", host.name(), draft.shown_image));
+    let platform = &draft.wishes.platform;
+    let run =
+        |logins| host.request(requests::Pull { image: name.to_owned(), platform: platform.clone(), logins });
+    if let Err(error) = run(Logins::default()).await {
+        let logins = logins::find(session, [name]);
+        ensure!(!logins.0.is_empty(), error);
+        run(logins).await?;
     }
 
-    let Some(digest) = image.digests.first() else {
-        bail!(
-            "{} is for {}, which {} cannot run: push it to a registry for both architectures, or use `build`",
-            draft.shown_image,
-            image.architecture,
-            host.name()
-        );
-    };
-    host.request(requests::Pull { image: digest.clone(), platform: None }).await?;
-    Ok(digest.clone())
+    session.screen.step(&format!("{} has pulled {}", host.name(), draft.shown_image));
+    Ok(())
+}
+
+/// Gives every host the images of its new replicas, under their pinned tags.
+pub(super) async fn distribute(
+    session: &Session<'_>,
+    project: &Project,
+    plan: &Plan,
+    world: &World,
+    fetched: &BTreeMap<String, Fetched>,
+) -> Result<()> {
+    let services: BTreeMap<&String, &String> =
+        plan.images.iter().map(|(service, image)| (&image.pinned.tag, service)).collect();
+    for (tag, service) in services {
+        let hosts = plan.hosts_starting(|image| image.tag == *tag);
+        let hosts: Vec<&Host> =
+            hosts.into_iter().map(|host| session.cluster.host(host)).collect::<Result<_>>()?;
+        if hosts.is_empty() {
+            continue;
+        }
+
+        let draft = &project.services[service];
+        let image = plan.images[service]
+            .image
+            .as_ref()
+            .with_context(|| format!("the image of {service} is not known"))?;
+        let was_pulled = fetched.get(&draft.image).is_some_and(|fetched| fetched.how == Fetch::Pull);
+        let pin = Pin { session, world, draft, image, tag, was_pulled };
+        pin.on(&hosts).await.with_context(|| format!("cannot prepare {service}"))?;
+    }
+    Ok(())
+}
+
+/// An image that one host has, and the tag under which others need it.
+struct Pin<'a> {
+    session: &'a Session<'a>,
+    world: &'a World,
+    draft: &'a Draft,
+    image: &'a Image,
+    tag: &'a str,
+    was_pulled: bool,
+}
+
+impl Pin<'_> {
+    async fn on(&self, hosts: &[&Host]) -> Result<()> {
+        let pinned = all(hosts.iter().map(|host| self.without_copy(host))).await?;
+        let lacking: Vec<&Host> =
+            hosts.iter().zip(pinned).filter(|(_, is_pinned)| !is_pinned).map(|(host, _)| *host).collect();
+        if lacking.is_empty() {
+            return Ok(());
+        }
+
+        // Only the pinned tag travels, so that the image's own name keeps its meaning for other projects.
+        let (source, id) =
+            holder(self.world, &self.image.fingerprint).context("no host has its image any longer")?;
+        let source = self.session.cluster.host(source)?;
+        self.tag(source, id).await?;
+
+        let (screen, shown) = (self.session.screen, &self.draft.shown_image);
+        ImageCopy { screen, source: Some(source), image: self.image, name: self.tag, shown }
+            .to(&lacking)
+            .await
+    }
+
+    async fn tag(&self, host: &Host, image: &str) -> Result<bool> {
+        host.request(requests::Tag { image: image.to_owned(), tag: self.tag.to_owned() }).await
+    }
+
+    /// Returns whether the host has the image, or has fetched it itself.
+    async fn without_copy(&self, host: &Host) -> Result<bool> {
+        let Self { session, draft, image, .. } = *self;
+        let state = &self.world.hosts[host.name()];
+        let same = state.survey.images.values().find(|other| other.fingerprint == image.fingerprint);
+        if self.tag(host, self.tag).await? || self.tag(host, &same.unwrap_or(image).id).await? {
+            return Ok(true);
+        }
+
+        if state.architecture != image.architecture && draft.wishes.platform.is_none() {
+            let variant = self.fetch_variant(host).await?;
+            ensure!(self.tag(host, variant).await?, "{} still lacks {}", host.name(), draft.shown_image);
+            return Ok(true);
+        }
+
+        // A host's link to the registry is usually faster than the operator's to the host.
+        if self.was_pulled
+            && let Some(digest) = image.digests.first()
+            && pull(session, host, draft, digest).await.is_ok()
+        {
+            return self.tag(host, digest).await;
+        }
+        Ok(false)
+    }
+
+    /// Gets the same version of the image for another CPU architecture, and returns its name on the host.
+    async fn fetch_variant(&self, host: &Host) -> Result<&str> {
+        let Self { session, draft, image, .. } = *self;
+        if draft.build.is_some() {
+            fetch(session, host, draft, false).await?;
+            return Ok(&draft.image);
+        }
+
+        let Some(digest) = image.digests.first() else {
+            bail!(
+                "{} is for {}, which {} cannot run: push it to a registry for both architectures, or use `build`",
+                draft.shown_image,
+                image.architecture,
+                host.name()
+            );
+        };
+        pull(session, host, draft, digest).await?;
+        Ok(digest)
+    }
 }

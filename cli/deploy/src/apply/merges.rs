@@ -129,10 +129,7 @@ impl Merges {
 
     /// Copies what the merges need to the hosts, and changes nothing that a container can see.
     pub(crate) async fn prepare(&self, session: &Session<'_>) -> Result<()> {
-        for ((host, _), item) in &self.0 {
-            upload_missing(session.cluster.host(host)?, &item.uploads).await?;
-        }
-        Ok(())
+        upload_missing(session, self.0.iter().map(|((host, _), item)| (host.as_str(), &item.uploads))).await
     }
 
     /// Merges the files. A container may have written to them since the preview, so there can be further notes.

@@ -2,15 +2,23 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | [`images`] | Pulls, builds and copies images |
+//! | [`images`], `logins` | Pull and build images |
+//! | `layers`, `uploads`, [`transfer`] | Copy the parts of images and files that a host lacks |
+//! | [`ports`] | Publishes the ports of `x-publish` |
 //! | [`prepare`] | Gives the hosts everything else that the new replicas need, without touching a container |
 //! | [`merges`] | Updates the operator's files inside data |
 //! | [`rollout`] | Starts, checks and removes replicas |
+//! | `drain` | Waits until a replica has no clients |
 //! | `readiness` | Decides whether a replica works, without I/O |
 
+mod drain;
 pub(crate) mod images;
+mod layers;
+mod logins;
 pub(crate) mod merges;
+pub(crate) mod ports;
 pub(crate) mod prepare;
 mod readiness;
 pub(crate) mod rollout;
+pub(crate) mod transfer;
 mod uploads;

@@ -16,8 +16,8 @@ use super::{
     uploads::{seed, upload_missing},
 };
 use crate::{
-    cluster::Host,
-    planning::{Plan, World, records, steps},
+    cluster::{Host, all},
+    planning::{Plan, World, images::Fetched, records, steps},
     project,
     project::{Project, document},
     session::Session,
@@ -28,36 +28,41 @@ pub(crate) async fn prepare(
     project: &Project,
     plan: &Plan,
     world: &World,
+    fetched: &BTreeMap<String, Fetched>,
 ) -> Result<()> {
     let starts = steps::starts(&plan.stages);
+    images::distribute(session, project, plan, world, fetched).await?;
+    upload_missing(session, starts.iter().map(|&(name, host)| (host, &project.services[name].files.copies)))
+        .await?;
 
-    for &(name, host) in &starts {
-        let host = session.cluster.host(host)?;
-        let draft = &project.services[name];
-        let prepared = async {
-            images::pin(session, host, draft, &plan.images[name], world).await?;
-            session.screen.progress(&format!("{}: copying the files of {name}", host.name()));
-            upload_missing(host, &draft.files.copies).await?;
-
-            let revision = plan.release.services[name].revision.clone();
-            let definition = plan.definitions[name].clone();
-            host.request(requests::Define { service: name.to_owned(), revision, definition }).await
-        };
-        prepared.await.with_context(|| format!("cannot prepare {name}"))?;
-    }
-
-    for (name, state) in &world.hosts {
-        // The links come first, because a seed must not take the place of an adopted directory.
+    session.screen.progress("saving the definitions");
+    let prepared = world.hosts.iter().map(async |(name, state)| {
         let host = session.cluster.host(name)?;
+        let starting = starts.iter().filter(|(_, host)| host == name).map(|(service, _)| *service);
+        for service in starting.clone() {
+            define(host, service, plan).await.with_context(|| format!("cannot prepare {service}"))?;
+        }
+
+        // The links come first, because a seed must not take the place of an adopted directory.
         for (path, target) in state.links.clone() {
             host.request(requests::Link { path, target }).await?;
         }
 
-        let starting = starts.iter().filter(|(_, host)| host == name);
-        let seeds = starting.flat_map(|(service, _)| project.services[*service].files.seeds.clone());
-        seed(host, &seeds.collect(), &state.survey).await?;
-    }
-    Ok(())
+        let seeds = starting.flat_map(|service| project.services[service].files.seeds.clone());
+        seed(session.screen, host, &seeds.collect(), &state.survey).await
+    });
+    all(prepared).await.map(drop)
+}
+
+async fn define(host: &Host, name: &str, plan: &Plan) -> Result<()> {
+    let service = &plan.release.services[name];
+    let request = requests::Define {
+        service: name.to_owned(),
+        revision: service.revision.clone(),
+        definition: plan.definitions[name].clone(),
+        limits_logs: service.limits_logs,
+    };
+    host.request(request).await
 }
 
 /// Saves the definitions of the containers that were started by hand, so that a failed deployment can restore them.
@@ -100,5 +105,11 @@ async fn save_definition(host: &Host, container: &Container) -> Result<()> {
         ADOPTED,
         &container.image,
     );
-    host.request(requests::Define { service: name.clone(), revision: ADOPTED.to_owned(), definition }).await
+    host.request(requests::Define {
+        service: name.clone(),
+        revision: ADOPTED.to_owned(),
+        definition,
+        limits_logs: false,
+    })
+    .await
 }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use cli_common::{output::last_line, section::english_list};
-use cli_protocol::projects::{Container, State};
+use cli_protocol::projects::{Container, FIRST_EPHEMERAL_PORT, State};
 use overlay_api::containers::Health;
 
 /// How long a replica without a health check must keep running. Nothing else tells whether it is about to crash.
@@ -11,9 +11,6 @@ const MIN_UPTIME: Duration = Duration::from_secs(5);
 /// How long a replica may keep restarting if it replaces nothing. Many applications exit until their database accepts
 /// connections, which a database without a health check does not announce.
 const RESTART_ALLOWANCE: Duration = Duration::from_secs(30);
-/// The first of Linux's ephemeral ports. A program that listens on such a port without declaring it has probably
-/// chosen it at random.
-const FIRST_EPHEMERAL_PORT: u16 = 32768;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Expectation {

@@ -3,24 +3,28 @@
 #![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 use std::{
-    collections::BTreeSet,
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet, VecDeque},
     fmt::Write as _,
     slice,
     time::{Duration, Instant},
 };
 
 use anyhow::{Result, anyhow, bail};
-use cli_common::output::to_line;
+use cli_common::output::{to_line, with_causes};
 use cli_protocol::projects::{Container, Hold, Launch, RegistryChange, release::Release, requests};
 use futures_util::future::join_all;
 use overlay_api::containers::Health;
 use tokio::time::sleep;
 
-use super::readiness::{Expectation, Verdict, judge};
+use super::{
+    drain::drain,
+    readiness::{Expectation, Verdict, judge},
+};
 use crate::{
-    cluster::Host,
+    cluster::{Host, all},
     planning::{
-        World, ledger,
+        World, adoption, ledger,
         steps::{self, Action, Stage, Step},
     },
     session::Session,
@@ -33,7 +37,7 @@ const FAILURE_LOG_LINES: usize = 20;
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Timing {
     pub(crate) port_timeout: Duration,
-    pub(crate) drain_wait: Duration,
+    pub(crate) drain_wait: Option<Duration>,
 }
 
 pub(crate) struct Rollout<'a> {
@@ -54,10 +58,41 @@ pub(crate) struct Rollout<'a> {
 /// A replica that has yet to show that it works.
 struct Pending<'a> {
     host: &'a Host,
-    service: &'a str,
+    step: &'a Step,
     id: String,
+    began: Instant,
     is_held: bool,
     expected: Expectation,
+}
+
+pub(crate) struct Failure<'a> {
+    pub(crate) services: Vec<&'a String>,
+    pub(crate) error: anyhow::Error,
+}
+
+/// What the hosts have done in the current stage.
+#[derive(Default)]
+struct Progress<'a> {
+    gives_up: bool,
+    failures: RefCell<Vec<Failure<'a>>>,
+    touched: RefCell<BTreeSet<String>>,
+    completed: RefCell<BTreeSet<String>>,
+    admitted: RefCell<Vec<(&'a Host, Container)>>,
+}
+
+impl<'a> Progress<'a> {
+    fn fail(&self, steps: impl IntoIterator<Item = &'a Step>, error: anyhow::Error) {
+        let services = steps.into_iter().map(|step| &step.service).collect();
+        self.failures.borrow_mut().push(Failure { services, error });
+    }
+
+    fn allows(&self, step: &Step) -> bool {
+        !self
+            .failures
+            .borrow()
+            .iter()
+            .any(|failure| self.gives_up || failure.services.contains(&&step.service))
+    }
 }
 
 impl<'a> Rollout<'a> {
@@ -89,34 +124,86 @@ impl<'a> Rollout<'a> {
             let mut claiming = ledger::moving_with(&starting, self.release, self.world);
             claiming.extend(self.release.services.keys().filter(|name| starting.contains(name.as_str())));
             self.session.claim(claiming.iter().copied(), self.release, self.world).await?;
-            self.run_stage(stage).await?;
+            if let Some(failure) =
+                self.run_stage(&stage.iter().collect::<Vec<_>>(), true).await.into_iter().next()
+            {
+                return Err(failure.error);
+            }
         }
         self.check_admitted().await
     }
 
-    pub(crate) async fn run_stage(&mut self, stage: &'a [Step]) -> Result<()> {
-        let changes = stage.iter().filter(|step| !matches!(step.action, Action::Await { .. }));
-        self.touched.extend(changes.map(|step| step.service.clone()));
-
-        let mut pending = Vec::new();
-        for begun in join_all(stage.iter().map(|step| self.begin(step))).await {
-            pending.extend(begun?);
+    /// Runs steps together, and returns their failures. With `gives_up`, the first one ends the stage.
+    pub(crate) async fn run_stage(&mut self, steps: &[&'a Step], gives_up: bool) -> Vec<Failure<'a>> {
+        let mut by_host: BTreeMap<&str, Vec<&Step>> = BTreeMap::new();
+        for step in steps {
+            by_host.entry(&step.host).or_default().push(step);
         }
 
-        let began = Instant::now();
-        loop {
-            let mut remaining = Vec::new();
-            for replica in pending {
-                if !self.poll(&replica, began.elapsed()).await? {
-                    remaining.push(replica);
-                }
+        // A drain asks all hosts, which must not be busy with other steps meanwhile.
+        let mut stage = Progress { gives_up, ..Progress::default() };
+        join_all(by_host.values().map(|steps| self.drain(steps, &stage))).await;
+        join_all(by_host.values().map(|steps| self.run_on_host(steps, &stage))).await;
+
+        self.touched.append(stage.touched.get_mut());
+        self.completed.append(stage.completed.get_mut());
+        self.admitted.append(stage.admitted.get_mut());
+        stage.failures.into_inner()
+    }
+
+    /// Drains the replicas that the steps of one host stop.
+    async fn drain(&self, steps: &[&'a Step], stage: &Progress<'a>) {
+        let ids: Vec<String> = steps.iter().flat_map(|step| step.drains()).cloned().collect();
+        let drained = async {
+            drain(self.session, self.session.cluster.host(&steps[0].host)?, &ids, self.timing.drain_wait)
+                .await
+        };
+        if let Err(error) = drained.await {
+            stage.fail(steps.iter().copied().filter(|step| !step.drains().is_empty()), error);
+        }
+    }
+
+    async fn run_on_host(&self, steps: &[&'a Step], stage: &Progress<'a>) {
+        self.stop_together(steps, stage).await;
+
+        let mut pending = VecDeque::new();
+        for &step in steps.iter().filter(|step| stage.allows(step)) {
+            if !matches!(step.action, Action::Await { .. }) {
+                stage.touched.borrow_mut().insert(step.service.clone());
             }
-            if remaining.is_empty() {
-                return Ok(());
+            match self.begin(step).await {
+                Ok(replicas) => pending.extend(replicas),
+                Err(error) => stage.fail([step], error),
             }
 
-            pending = remaining;
+            // An early replica need not wait for its traffic until the host has started all others.
+            self.poll_next(&mut pending, stage).await;
+        }
+
+        while !pending.is_empty() {
             sleep(POLL_INTERVAL).await;
+            for _ in 0..pending.len() {
+                self.poll_next(&mut pending, stage).await;
+            }
+        }
+    }
+
+    /// Lets the grace periods of a host's removed replicas pass at the same time.
+    async fn stop_together(&self, steps: &[&'a Step], stage: &Progress<'a>) {
+        let mut containers = Vec::new();
+        for step in steps.iter().filter(|step| stage.allows(step)) {
+            if let Action::Remove { container, .. } = &step.action {
+                stage.touched.borrow_mut().insert(step.service.clone());
+                containers.push(container.clone());
+            }
+        }
+
+        if containers.len() > 1
+            && let Ok(host) = self.session.cluster.host(&steps[0].host)
+        {
+            self.session.screen.progress(&format!("{}: stopping {} replicas", host.name(), containers.len()));
+            // Each removal tries again, and reports its own error.
+            let _ = host.request(requests::Stop { containers }).await;
         }
     }
 
@@ -125,16 +212,16 @@ impl<'a> Rollout<'a> {
         let host = self.session.cluster.host(&step.host)?;
         let pending = |id: String, hold: Hold, is_new: bool| Pending {
             host,
-            service: &step.service,
+            step,
             id,
+            began: Instant::now(),
             is_held: hold != Hold::None,
             expected: self.expectation(&step.service, is_new),
         };
 
         match &step.action {
             Action::Await { container } => Ok(vec![pending(container.clone(), Hold::None, false)]),
-            Action::Start { launch, hold, drains } => {
-                self.drain(host, drains.clone(), &step.service).await?;
+            Action::Start { launch, hold, .. } => {
                 self.session.screen.progress(&format!("{}: starting {}", step.host, step.service));
 
                 let service = &self.release.services[&step.service];
@@ -149,13 +236,12 @@ impl<'a> Rollout<'a> {
                     .request(request)
                     .await
                     .map_err(|error| error.context(format!("cannot start {}", step.service)))?;
+                self.introduce(host, step, &started).await;
+
                 let is_new = !matches!(launch, Launch::Resume(_));
                 Ok(started.into_iter().map(|id| pending(id, *hold, is_new)).collect())
             }
-            Action::Remove { container, name, drains } => {
-                if *drains {
-                    self.drain(host, vec![container.clone()], name).await?;
-                }
+            Action::Remove { container, name, .. } => {
                 self.session.screen.progress(&format!("{}: stopping {name}", step.host));
                 host.request(requests::Remove { container: container.clone() }).await?;
                 self.session.screen.step(&format!("{}: {name} is removed", step.host));
@@ -164,14 +250,21 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    async fn drain(&self, host: &Host, containers: Vec<String>, name: &str) -> Result<()> {
-        if containers.is_empty() {
-            return Ok(());
+    /// Connects new replicas with the adopted clients of their predecessors. A failure only prolongs their outage.
+    async fn introduce(&self, host: &Host, step: &Step, ids: &[String]) {
+        let name = &step.service;
+        for id in ids {
+            for request in
+                adoption::introductions(id, name, &self.release.services[name], &self.world.hosts[&step.host])
+            {
+                if let Err(error) = host.request(request).await {
+                    let why = with_causes(&error);
+                    self.session.print_notes(&[format!(
+                        "the clients of {name} cannot reach it until they are replaced: {why}"
+                    )]);
+                }
+            }
         }
-        self.session.screen.progress(&format!("{}: draining {name}", host.name()));
-        host.request(requests::Drain { containers }).await?;
-        sleep(self.timing.drain_wait).await;
-        Ok(())
     }
 
     fn expectation(&self, name: &str, is_new: bool) -> Expectation {
@@ -193,20 +286,29 @@ impl<'a> Rollout<'a> {
         }
     }
 
+    async fn poll_next(&self, pending: &mut VecDeque<Pending<'a>>, stage: &Progress<'a>) {
+        let Some(replica) = pending.pop_front().filter(|replica| stage.allows(replica.step)) else { return };
+        match self.poll(&replica, stage).await {
+            Ok(true) => {}
+            Ok(false) => pending.push_back(replica),
+            Err(error) => stage.fail([replica.step], error),
+        }
+    }
+
     /// Inspects a replica, and returns whether the wait for it is over.
-    async fn poll(&mut self, replica: &Pending<'a>, waited: Duration) -> Result<bool> {
-        let Pending { host, service, .. } = *replica;
+    async fn poll(&self, replica: &Pending<'a>, stage: &Progress<'a>) -> Result<bool> {
+        let (host, service) = (replica.host, replica.step.service.as_str());
         let container = inspect(host, &replica.id, service).await?;
         let subject = format!("{}: {}", host.name(), container.name);
 
-        match judge(&container, &replica.expected, waited) {
+        match judge(&container, &replica.expected, replica.began.elapsed()) {
             Verdict::Pending(what) => {
                 self.session.screen.progress(&format!("{subject}: waiting for {what}"));
                 return Ok(false);
             }
             Verdict::Failed(why) => return Err(failure(host, &container, &why).await),
             Verdict::Completed => {
-                self.completed.insert(service.to_owned());
+                stage.completed.borrow_mut().insert(service.to_owned());
                 self.session.screen.step(&format!("{subject} has completed"));
                 return Ok(true);
             }
@@ -233,14 +335,14 @@ impl<'a> Rollout<'a> {
                 host.name()
             )]);
         }
-        self.admitted.push((host, container));
+        stage.admitted.borrow_mut().push((host, container));
         Ok(true)
     }
 
     /// Fails if a replica has crashed after it was found ready, so that the release reaches no further host.
     async fn check_admitted(&mut self) -> Result<()> {
-        for (host, before) in &self.admitted {
-            let container = inspect(host, &before.id, &before.service).await?;
+        let inspected = self.admitted.iter().map(|(host, before)| inspect(host, &before.id, &before.service));
+        for ((host, before), container) in self.admitted.iter().zip(all(inspected).await?) {
             if container.has_completed()
                 && self.release.services[&before.service].may_be_job
                 && before.listening.is_empty()

@@ -25,7 +25,7 @@ use crate::{
     apply::{
         images,
         merges::Merges,
-        prepare,
+        ports, prepare,
         rollout::{Rollout, Timing},
     },
     args::DeployArgs,
@@ -128,15 +128,16 @@ async fn deploy(mut session: Session<'_>, source: &Source, args: &DeployArgs) ->
             plan = planning::plan(project, &world, &options).map_err(Refusal)?;
             merges = Merges::new(&plan.release, Some(project), &world)?;
             session.print_notes(&describe::notes(project, &plan, &world));
-            Ok::<_, Refusal>(prepare::prepare(&session, project, &plan, &world).await?)
+            prepare::prepare(&session, project, &plan, &world, &options.fetched).await?;
+            Ok::<_, Refusal>(merges.prepare(&session).await?)
         };
         let prepared = prepared.await;
-        session.end_builds().await;
+        session.end_builds(&project.sources()).await;
         prepared?;
     }
 
-    merges.prepare(&session).await?;
     if plan.stages.is_empty() {
+        merges.prepare(&session).await?;
         return Ok(finish_without_steps(&mut session, plan.release, &merges, &world).await);
     }
 
@@ -182,13 +183,14 @@ async fn confirm(
         None => describe::rollback_notes(plan, world),
     };
     notes.extend(preview.notes);
-    if plan.stages.is_empty() && preview.lines.is_empty() {
+    let ports = ports::preview(session, &plan.release).await?;
+    if plan.stages.is_empty() && preview.lines.is_empty() && ports.is_empty() {
         session.print_notes(&notes);
         return Ok(true);
     }
 
     session.check_hosts(steps::starts(&plan.stages).into_iter().map(|(_, host)| host))?;
-    let text = preview.lines + &describe::describe(plan, world, project);
+    let text = preview.lines + &describe::describe(plan, world, project) + &ports;
     Ok(session.confirm(&args.change, &text, &notes)?)
 }
 
@@ -225,6 +227,7 @@ async fn roll_out(
     }
     session.add_addresses(&plan.release, world).await?;
     session.save_history().await?;
+    ports::take_over(&mut session, &plan.release, world).await?;
 
     let timing = Timing { port_timeout: args.port_timeout, drain_wait: args.drain_wait };
     let model = if args.rollback { Some(&plan.release) } else { session.history.current.as_ref() };
@@ -275,8 +278,10 @@ async fn finish_without_steps(
     merges: &Merges,
     world: &World,
 ) -> Exit {
+    let changes_ports =
+        ports::changes(session, &release).is_ok_and(|changes| changes.iter().any(|ports| !ports.is_empty()));
     let outcome = match merges.apply(session).await {
-        Ok(applied) if applied.has_changes => "is deployed",
+        Ok(applied) if applied.has_changes || changes_ports => "is deployed",
         Ok(_) => "is up to date",
         Err(error) => {
             session.screen.fail(&with_causes(&error));
@@ -290,7 +295,11 @@ async fn finish_without_steps(
         });
     let recorded = async {
         claim_all(session, &release, world).await?;
-        if !is_current || session.history.is_unfinished || session.is_store_outdated(&release, world) {
+        if !is_current
+            || changes_ports
+            || session.history.is_unfinished
+            || session.is_store_outdated(&release, world)
+        {
             session.add_addresses(&release, world).await?;
             record(session, release, world).await?;
         }
@@ -312,6 +321,7 @@ async fn claim_all(session: &Session<'_>, release: &Release, world: &World) -> R
 /// Makes `release` the current one.
 async fn record(session: &mut Session<'_>, mut release: Release, world: &World) -> Result<()> {
     session.activate_instances(&release, world).await?;
+    ports::publish(session, &release).await?;
     for (name, service) in &mut release.services {
         if let Some(same) = world.current_service(name).filter(|current| current.revision == service.revision)
         {

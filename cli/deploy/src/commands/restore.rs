@@ -8,6 +8,7 @@ use cli_common::{output::with_causes, section::english_list};
 use crate::{
     apply::{
         merges::Merges,
+        ports,
         rollout::{Rollout, Timing},
     },
     planning::{
@@ -80,12 +81,10 @@ async fn run(session: &Session<'_>, plan: &Restore, world: &World, timing: Timin
     let mut failed = BTreeSet::new();
     for stage in &plan.stages {
         // The new replicas of a service are better than none, but the other services can still be restored.
-        if stage.iter().all(|step| failed.contains(&step.service)) {
-            continue;
-        }
-        if let Err(error) = rollout.run_stage(stage).await {
-            failed.extend(stage.iter().map(|step| &step.service));
-            errors.push(error);
+        let steps: Vec<_> = stage.iter().filter(|step| !failed.contains(&step.service)).collect();
+        for failure in rollout.run_stage(&steps, false).await {
+            failed.extend(failure.services);
+            errors.push(failure.error);
         }
     }
 
@@ -109,6 +108,7 @@ async fn record(session: &mut Session<'_>, plan: &Restore, failed: Failed<'_>) -
             .extend(failed.release.services.get(name).map(|service| (name.clone(), service.clone())));
     }
 
+    ports::withdraw_unused(session, &running).await?;
     session.settle(&plan.left.keys().cloned().collect());
     session.history.is_unfinished = !plan.left.is_empty();
     session.save_history().await?;

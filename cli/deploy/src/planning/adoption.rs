@@ -8,9 +8,10 @@ use std::{
 
 use cli_common::section::english_list;
 use cli_protocol::projects::{
-    Container, ROOT, is_copy,
+    ADOPTION_NETWORK, Container, ROOT, is_copy,
     paths::{join, normalize},
-    release::{ADOPTED, Data},
+    release::{ADOPTED, Data, Service},
+    requests::Introduce,
 };
 
 use super::{HostState, World, groups::is_within, shell};
@@ -170,4 +171,39 @@ pub(super) fn check_enclosed_links(project: &Project, world: &World) -> Option<S
         }
     }
     None
+}
+
+/// Returns the requests that let the adopted containers of a host reach the new replica `id` under the names of its
+/// predecessor. A service that starts first needs none, because its old replica stays until its clients are replaced.
+pub(crate) fn introductions(id: &str, name: &str, service: &Service, host: &HostState) -> Vec<Introduce> {
+    let mut requests = Vec::new();
+    let Some(predecessor) = host.replicas(name).next() else { return requests };
+    if service.exclusive.is_none() || !service.is_in_overlay || service.is_job || service.revision == ADOPTED
+    {
+        return requests;
+    }
+
+    // After a failed deployment, the predecessor is in a temporary network itself.
+    let temporary = format!("{ADOPTION_NETWORK}{}.", predecessor.project);
+    for (network, aliases) in &predecessor.traffic.networks {
+        let network = network.strip_prefix(&temporary).unwrap_or(network);
+        let is_client = |other: &&Container| {
+            other.service != name
+                && other.is_outside_overlay()
+                && other.traffic.networks.contains_key(network)
+        };
+        let clients: Vec<String> =
+            host.survey.containers.iter().filter(is_client).map(|client| client.id.clone()).collect();
+
+        // Networks such as `host` and `bridge` have no names.
+        if !clients.is_empty() && !aliases.is_empty() {
+            requests.push(Introduce {
+                container: id.to_owned(),
+                network: network.to_owned(),
+                aliases: aliases.clone(),
+                clients,
+            });
+        }
+    }
+    requests
 }

@@ -11,7 +11,7 @@ use cli_protocol::projects::{
 use super::{
     Plan, World, groups,
     images::Fetch,
-    ledger,
+    ledger, routes,
     steps::{self, Action, Step},
 };
 use crate::project::{Project, missing_note, paths};
@@ -25,7 +25,11 @@ pub(crate) fn describe(plan: &Plan, world: &World, project: Option<&Project>) ->
         let line = match image.fetch.filter(|_| fetched.insert(&image.pinned.name)) {
             Some(Fetch::Pull) => format!("pull {shown} on {host}"),
             Some(Fetch::Build) => format!("build {shown} on {host}"),
-            Some(Fetch::Copy) => format!("copy {shown} from this machine to {host}"),
+            Some(Fetch::Copy) => {
+                let mut hosts = plan.hosts_starting(|other| other.name == image.pinned.name);
+                hosts.insert(host);
+                format!("copy {shown} from this machine to {}", english_list(hosts))
+            }
             None => continue,
         };
         let _ = writeln!(text, "  {line}");
@@ -105,6 +109,8 @@ fn describe_service(name: &str, steps: &[&Step], plan: &Plan, world: &World) -> 
             let effect =
                 if service.total_replicas() == 1 { "It is briefly down" } else { "Each stops first" };
             let _ = write!(line, ". {effect}, because {}", exclusive.reason());
+        } else if steps::is_worker(name, service, world) {
+            line += ". It stops first, because it listens on no port";
         }
     } else if service.is_single && started.replicas > 0 {
         line += ", as a single instance";
@@ -161,6 +167,7 @@ pub(crate) fn notes(project: &Project, plan: &Plan, world: &World) -> Vec<String
     notes.extend(project.warnings.iter().cloned());
     notes.extend(project.services.values().flat_map(|draft| draft.files.notes.iter().cloned()));
     notes.extend(new_data(project, plan, world));
+    notes.extend(routes::notes(project, plan, world));
     notes.extend(separate_copies(project, plan));
     notes.extend(anonymous_volumes(plan, world));
     notes

@@ -8,6 +8,8 @@
 //! | [`adoption`] | Where a project that was started by hand has its data |
 //! | `data` | Whether a service would start without its data |
 //! | [`steps`] | Which containers start and stop, and in which order |
+//! | `layer` | Which of those steps run together |
+//! | `routes` | Whether old and new replicas would confuse Traefik |
 //! | [`restore`] | What a failed deployment undoes |
 //! | [`describe`] | How the plan reads |
 //! | [`records`] | What the history and the store say afterwards |
@@ -18,6 +20,7 @@ pub(crate) mod describe;
 mod existing;
 mod groups;
 pub(crate) mod images;
+mod layer;
 pub(crate) mod ledger;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
@@ -25,6 +28,7 @@ mod model;
 mod placement;
 pub(crate) mod records;
 pub(crate) mod restore;
+mod routes;
 mod shell;
 pub(crate) mod steps;
 #[cfg(test)]
@@ -37,7 +41,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cli_common::section::english_list;
 use cli_protocol::projects::{
     Definition,
-    release::{Data, Exclusive, Mount, Release, Service},
+    release::{ADOPTED, Data, Exclusive, Mount, PinnedImage, Release, Service},
 };
 
 pub(crate) use self::{
@@ -149,6 +153,15 @@ pub(crate) fn plan_rollback(
 }
 
 impl Plan {
+    /// Returns the hosts on which a replica with one of the selected images starts.
+    pub(crate) fn hosts_starting(&self, selects: impl Fn(&PinnedImage) -> bool) -> BTreeSet<&str> {
+        let starts = steps::starts(&self.stages).into_iter();
+        starts
+            .filter(|(name, _)| selects(&self.release.services[*name].image))
+            .map(|(_, host)| host)
+            .collect()
+    }
+
     fn add_service(
         &mut self,
         project: &Project,
@@ -179,6 +192,10 @@ impl Plan {
         if let Some(current) = current.filter(|current| current.revision == service.revision) {
             service.is_job |= current.is_job;
         }
+
+        // The owner of an existing service may rely on its complete logs.
+        let is_adopted = world.replicas(name).any(|(_, container)| container.revision == ADOPTED);
+        service.limits_logs = current.map_or(!is_adopted, |current| current.limits_logs);
 
         add_implicit_data(&mut service, name, draft, &image, world);
         // A job's anonymous volumes are scratch space, unless another service uses them with `volumes_from`.
@@ -211,7 +228,7 @@ fn add_implicit_data(service: &mut Service, name: &str, draft: &Draft, plan: &Im
             }
         }
     }
-    add_written_copies(service, world, draft.wishes.starts_first);
+    add_written_copies(service, world, draft.service.starts_first);
 }
 
 /// Returns whether a file replaces the empty directory that was made while it was missing. A running container would
@@ -241,7 +258,7 @@ fn add_written_copies(service: &mut Service, world: &World, may_overlap: bool) {
 fn apply_rules_for_data(service: &mut Service, name: &str, draft: &Draft, world: &World) {
     // A new replica beside the old one would get new anonymous volumes.
     let has_anonymous_volume = service.written_data().any(|data| *data == Data::Anonymous);
-    let may_overlap = draft.wishes.starts_first && !has_anonymous_volume;
+    let may_overlap = draft.service.starts_first && !has_anonymous_volume;
 
     if service.written_data().next().is_some() && !may_overlap {
         service.exclusive = service.exclusive.or(Some(Exclusive::Volume));
@@ -262,8 +279,7 @@ fn check_count(service: &Service, draft: &Draft) -> Result<(), String> {
     }
     if let Some(port) = fixed_port.filter(|_| count > 1) {
         return Err(format!(
-            "{count} replicas on one host cannot all publish port {port}: remove `ports`, and publish it with \
-             `cli service add --publish`"
+            "{count} replicas on one host cannot all publish port {port}: write x-publish instead of `ports`"
         ));
     }
     Ok(())

@@ -7,6 +7,7 @@
 //! 3. A sidecar is left in the namespace of a container that exists.
 //! 4. A migration that has completed does not run again, until it changes.
 //! 5. A completed or restored release is exactly what runs, and leaves nothing to do.
+//! 6. A scheduler, which listens on no port, never runs twice.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -157,6 +158,7 @@ impl Model {
             }
             self.step(step, release);
             assert!(self.running("db") <= 1, "two databases run");
+            assert!(self.running("scheduler") <= 1, "two schedulers run");
         }
         self.observe();
     }
@@ -215,6 +217,7 @@ impl Model {
                 uptime_ms: u64::MAX - self.next_id,
                 mounts: service.mounts.clone(),
                 joins: joins.clone(),
+                listening: if step.service == "scheduler" { [].into() } else { [80].into() },
                 ..Container::default()
             });
         }
@@ -281,12 +284,15 @@ fn random_services(random: &mut StdRng, migration: u32) -> Value {
     let mut version = || json!({"VERSION": random.random_range(0..2).to_string()});
     let mut services = json!({
         "web": {"image": "app", "environment": version(), "depends_on": {"migrate": {"condition": "service_completed_successfully"}}},
+        "scheduler": {"image": "app", "environment": version()},
         "migrate": {"image": "app", "command": [migration.to_string()], "depends_on": {"db": {"condition": "service_healthy"}}},
         "db": {"image": "app", "environment": version(), "volumes": [{"type": "volume", "source": "data", "target": "/data"}]},
         "agent": {"image": "app", "environment": version(), "network_mode": "service:db", "depends_on": {"db": {"restart": true}}},
     });
 
     services["web"]["deploy"] = json!({"replicas": random.random_range(1..4)});
+    services["web"]["deploy"]["update_config"] = json!({"parallelism": random.random_range(0..3)});
+    services["scheduler"]["x-hosts"] = json!([HOSTS[random.random_range(0..3)]]);
     let first = random.random_range(0..3);
     services["web"]["x-hosts"] = json!(HOSTS[first..random.random_range(first + 1..4)]);
     if random.random_bool(0.3) {

@@ -76,6 +76,7 @@ pub(crate) fn adopted(world: &World, new: &Release, untouched: &BTreeSet<String>
                     None
                 }),
                 is_single: false,
+                published: BTreeSet::new(),
                 ..successor
             }
         });

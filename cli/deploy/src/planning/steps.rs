@@ -2,16 +2,23 @@
 //!
 //! The services are handled in the order of their dependencies. Within each layer of that order, the replicas that
 //! replace no running one start together, because the members of a cluster become healthy only once they find each
-//! other. Running replicas are then replaced one at a time.
+//! other. The running replicas of each service are then replaced one at a time, or as its `parallelism` says.
 
-use std::{cmp::Reverse, collections::BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    slice,
+};
 
 use cli_protocol::projects::{
     Container, Hold, Launch, State,
     release::{Data, Release, Service},
 };
 
-use super::{HostState, World, groups};
+use super::{
+    HostState, World, groups,
+    layer::{Layer, Replacement},
+};
 
 /// Steps that begin together. The next stage begins when all their replicas are ready.
 pub(crate) type Stage = Vec<Step>;
@@ -69,20 +76,24 @@ pub(crate) fn compute(release: &Release, world: &World, purpose: Purpose<'_>) ->
     let is_orphan = |container: &Container| {
         !release.services.contains_key(&container.service) && planner.covers(&container.service)
     };
-    let mut orphans: Vec<_> = world.containers().filter(|(_, container)| is_orphan(container)).collect();
+    let orphans: Vec<_> = world.containers().filter(|(_, container)| is_orphan(container)).collect();
     // Clients stop before the services that they depend on.
     let layers = world.current.as_ref().map(Release::layers).unwrap_or_default();
-    orphans.sort_by_key(|(_, container)| {
-        Reverse(layers.iter().position(|layer| layer.contains(&container.service.as_str())))
-    });
+    let in_stages = |orphans: Vec<(&String, &Container)>| {
+        let mut stages: BTreeMap<_, Stage> = BTreeMap::new();
+        for (host, container) in orphans {
+            let layer = layers.iter().position(|layer| layer.contains(&container.service.as_str()));
+            stages.entry(Reverse(layer)).or_default().push(remove(host, container, false));
+        }
+        stages.into_values()
+    };
 
-    let (blocking, harmless): (Vec<_>, Vec<_>) =
+    let (blocking, harmless) =
         orphans.into_iter().partition(|(host, container)| is_in_the_way(container, host, release));
-    planner.stages.extend(blocking.into_iter().map(|(host, container)| vec![remove(host, container, false)]));
-    for layer in release.layers() {
-        planner.add_layer(&layer);
-    }
-    planner.stages.extend(harmless.into_iter().map(|(host, container)| vec![remove(host, container, false)]));
+    planner.stages.extend(in_stages(blocking));
+    let deferred: Vec<Stage> = release.layers().iter().map(|layer| planner.add_layer(layer)).collect();
+    planner.stages.extend(deferred.into_iter().rev());
+    planner.stages.extend(in_stages(harmless));
 
     planner.stages.retain(|stage| !stage.is_empty());
     planner.stages
@@ -92,6 +103,15 @@ pub(crate) fn compute(release: &Release, world: &World, purpose: Purpose<'_>) ->
 pub(crate) fn starts(stages: &[Stage]) -> BTreeSet<(&str, &str)> {
     let starts = stages.iter().flatten().filter(|step| matches!(step.action, Action::Start { .. }));
     starts.map(|step| (step.service.as_str(), step.host.as_str())).collect()
+}
+
+/// Returns whether a service runs without listening on any port. It has no requests to lose, but may be a scheduler
+/// that must not run twice.
+pub(super) fn is_worker(name: &str, service: &Service, world: &World) -> bool {
+    // A server that is just restarting does not listen either.
+    let has_listened = world.current_service(name).is_some_and(|current| !current.listening.is_empty());
+    let listens = world.replicas(name).any(|(_, container)| container.listens());
+    world.is_running(name) && !listens && !has_listened && !service.starts_first
 }
 
 /// Returns whether the container of a removed service has something that another service needs, as after a rename.
@@ -107,7 +127,7 @@ fn remove(host: &str, container: &Container, drains: bool) -> Step {
     let action = Action::Remove {
         container: container.id.clone(),
         name: container.name.clone(),
-        drains: drains && container.is_running(),
+        drains: drains && container.is_running() && !container.is_outside_overlay(),
     };
     Step { host: host.to_owned(), service: container.service.clone(), action }
 }
@@ -121,17 +141,6 @@ struct Planner<'a> {
     replaced: BTreeSet<&'a str>,
     /// The services that earlier stages start, each with the host.
     started: BTreeSet<(String, String)>,
-}
-
-/// The steps of one layer, in the order of the fields.
-#[derive(Default)]
-struct Layer {
-    /// The removals that must precede any start.
-    clearing: Vec<Step>,
-    together: Stage,
-    one_by_one: Vec<Step>,
-    /// The removals of replicas that have no successor.
-    surplus: Vec<Step>,
 }
 
 /// The replicas of one service on one host.
@@ -172,7 +181,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn add_layer(&mut self, names: &[&'a str]) {
+    /// Adds the stages of a layer, and returns its deferred removals.
+    fn add_layer(&mut self, names: &[&'a str]) -> Stage {
         let mut layer = Layer::default();
         for &name in names {
             let service = &self.release.services[name];
@@ -198,15 +208,15 @@ impl<'a> Planner<'a> {
         let starts = layer
             .together
             .iter()
-            .chain(&layer.one_by_one)
+            .chain(layer.replacements.iter().map(|replacement| &replacement.start))
             .filter(|step| matches!(step.action, Action::Start { .. }));
         let started: BTreeSet<_> = starts.map(|step| (step.service.clone(), step.host.clone())).collect();
         self.stages.push(self.await_dependencies(&started));
         self.started.extend(started);
 
-        self.stages.extend(layer.clearing.into_iter().map(|step| vec![step]));
-        self.stages.push(layer.together);
-        self.stages.extend(layer.one_by_one.into_iter().chain(layer.surplus).map(|step| vec![step]));
+        let deferred = std::mem::take(&mut layer.deferred);
+        self.stages.extend(layer.into_stages(self.release));
+        deferred
     }
 
     /// Returns whether the service's replicas must be replaced even if they have the right revision.
@@ -279,17 +289,18 @@ impl<'a> Planner<'a> {
 
     fn add_replicas(&self, mut group: ReplicaGroup<'_>, layer: &mut Layer) {
         let service = group.service;
-        let stops_first = service.exclusive.is_some();
+        let is_worker = is_worker(group.name, service, self.world);
+        let stops_first = service.exclusive.is_some() || is_worker;
         let running = self.world.replicas(group.name).filter(|(_, container)| container.is_running()).count();
         // Draining and holding make sense only if another replica can take the traffic.
-        let has_others = !stops_first || service.total_replicas() > 1;
+        let has_others = !stops_first || service.total_replicas() > 1 && !is_worker;
         let hold =
             |hold: Hold| if running > 0 && has_others && service.is_in_overlay { hold } else { Hold::None };
         let drains = has_others && service.is_in_overlay && service.total_replicas() > 0;
 
         let surplus = group.current.split_off(group.wanted.min(group.current.len()));
-        if group.wanted == 0 && service.written_data().next().is_some() {
-            // The old instance must not accept writes once the new one runs on another host.
+        if group.wanted == 0 && (is_worker || service.written_data().next().is_some()) {
+            // The old instance must not accept writes or start tasks once the new one runs on another host.
             layer.clearing.extend(
                 surplus.iter().chain(&group.outdated).map(|container| remove(group.host, container, drains)),
             );
@@ -327,11 +338,21 @@ impl<'a> Planner<'a> {
             let removal = remove(group.host, old, drains);
             if index >= missing {
                 layer.surplus.push(removal);
-            } else if stops_first {
-                layer.one_by_one.extend([removal, group.start(Launch::Add(1), hold(Hold::Keep))]);
-            } else {
-                layer.one_by_one.extend([group.start(Launch::Add(1), hold(Hold::Discard)), removal]);
+                continue;
             }
+
+            let start =
+                group.start(Launch::Add(1), hold(if stops_first { Hold::Keep } else { Hold::Discard }));
+            let mut replacement = Replacement { before: None, start, after: None };
+            if stops_first {
+                replacement.before = Some(removal);
+            } else if old.is_outside_overlay() {
+                // Its clients cannot reach the successor until they are replaced themselves.
+                layer.deferred.push(removal);
+            } else {
+                replacement.after = Some(removal);
+            }
+            layer.replacements.push(replacement);
         }
     }
 
@@ -343,15 +364,16 @@ impl<'a> Planner<'a> {
             .clearing
             .extend(surplus.iter().map(|container| remove(group.host, container, hold != Hold::None)));
 
-        let serving: Vec<String> = group
-            .outdated
-            .iter()
-            .filter(|container| container.is_running())
-            .map(|container| container.id.clone())
-            .collect();
-        let steps = if serving.is_empty() { &mut layer.together } else { &mut layer.one_by_one };
-        let drains = if hold == Hold::None { Vec::new() } else { serving };
-        steps.push(group.step(Action::Start { launch: Launch::Recreate(count(group.wanted)), hold, drains }));
+        let serving = || group.outdated.iter().filter(|container| container.is_running());
+        let drained = serving().filter(|container| hold != Hold::None && !container.is_outside_overlay());
+        let drains = drained.map(|container| container.id.clone()).collect();
+
+        let start = group.step(Action::Start { launch: Launch::Recreate(count(group.wanted)), hold, drains });
+        if serving().next().is_some() {
+            layer.replacements.push(Replacement { before: None, start, after: None });
+        } else {
+            layer.together.push(start);
+        }
     }
 
     /// Starts the current replicas that have stopped, and checks those that an interrupted command has left.
@@ -396,6 +418,15 @@ impl<'a> Planner<'a> {
 }
 
 impl Step {
+    /// Returns the containers that must lose their traffic before this step.
+    pub(crate) fn drains(&self) -> &[String] {
+        match &self.action {
+            Action::Start { drains, .. } => drains,
+            Action::Remove { container, drains: true, .. } => slice::from_ref(container),
+            Action::Remove { .. } | Action::Await { .. } => &[],
+        }
+    }
+
     pub(crate) fn removes(&self, container: &Container) -> bool {
         matches!(&self.action, Action::Remove { container: id, .. } if *id == container.id)
     }

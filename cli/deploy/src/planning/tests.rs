@@ -462,3 +462,42 @@ fn copy_is_current_only_if_it_is_known_to_be_newer_than_the_last_start() {
         assert_eq!(planned.is_ok(), is_current, "{uptime_ms} ms, {age_s} s");
     }
 }
+
+#[test]
+fn independent_services_are_replaced_together_as_their_parallelism_allows() {
+    let services = |version: &str| {
+        let service = |parallelism: u32| {
+            let deploy = json!({"update_config": {"parallelism": parallelism}});
+            json!({"image": "app", "x-hosts": "all", "command": [version], "deploy": deploy})
+        };
+        json!({"a": service(1), "b": service(2), "c": service(0)})
+    };
+    let mut model = Model::new();
+    model.deploy(services("1"), &Options::default());
+
+    let stages = try_plan(&model, services("2"), &Options::default()).unwrap().stages;
+    let names: Vec<String> =
+        stages.iter().map(|stage| stage.iter().map(|step| step.service.as_str()).collect()).collect();
+    assert_eq!(names, ["abbccc", "abbccc", "ab", "ab", "a", "a"]);
+}
+
+#[test]
+fn plan_warns_only_of_traefik_objects_that_both_releases_define_differently() {
+    let (rule, port) = ("traefik.http.routers.a.rule", "traefik.http.services.a.loadbalancer.server.port");
+    let mut model = Model::new();
+    model.deploy(json!({"web": {"image": "app"}}), &on("web1"));
+    let old = &mut model.world.hosts.get_mut("web1").unwrap().survey.containers[0];
+    old.traffic.traefik_labels = [rule, port].map(|key| (key.to_owned(), "1".to_owned())).into();
+
+    for (labels, warns) in [
+        (json!({rule: "2"}), true),
+        (json!({rule: "1", "traefik.http.routers.a.tls": "true"}), true),
+        (json!({rule: "1", port: "2"}), false),
+        (json!({"traefik.http.routers.b.rule": "2"}), false),
+    ] {
+        let project = resolved_project(json!({"web": {"image": "app", "labels": labels}}));
+        let planned = plan(&project, &model.world, &Options::default()).unwrap();
+        let notes = describe::notes(&project, &planned, &model.world).concat();
+        assert_eq!(notes.contains("conflict in http.routers.a"), warns, "{labels}");
+    }
+}

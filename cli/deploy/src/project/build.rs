@@ -9,8 +9,12 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use cli_protocol::projects::{
-    ARCHIVE_ENTRY, BUILDS, Definition, FILES, hash, ignore::Ignore, image::pinned_tag, paths::normalize,
-    project_dir, tree::Tree,
+    ARCHIVE_ENTRY, BUILDS, Definition, FILES, hash,
+    ignore::Ignore,
+    image::pinned_tag,
+    paths::normalize,
+    project_dir,
+    tree::{Hashes, Tree},
 };
 use serde_json::{Value, json};
 
@@ -26,12 +30,25 @@ use super::{
 pub(crate) struct Build {
     pub(crate) definition: Definition,
     pub(crate) uploads: Uploads,
+    /// The images in the `FROM` instructions, up to their first variable.
+    pub(crate) base_images: Vec<String>,
 }
 
 /// Returns the tag of a service's build, which contains the hash of its inputs, and the build itself.
-pub(super) fn describe(source: &Source, name: &str, current_tag: Option<&str>) -> Result<(String, Build)> {
+pub(super) fn describe(
+    source: &Source,
+    hashes: &Hashes,
+    name: &str,
+    current_tag: Option<&str>,
+) -> Result<(String, Build)> {
     let mut built = document::extract_build(&source.document, name);
-    let mut inputs = Inputs { source, uploads: Uploads::new(), former_paths: BTreeMap::new() };
+    let mut inputs = Inputs {
+        source,
+        hashes,
+        base_images: Vec::new(),
+        uploads: Uploads::new(),
+        former_paths: BTreeMap::new(),
+    };
     inputs.rewrite(&mut built, name)?;
 
     let tag_of = |hashed: &Value| pinned_tag(source.name.as_str(), "build", &hash::of_json(hashed));
@@ -48,11 +65,13 @@ pub(super) fn describe(source: &Source, name: &str, current_tag: Option<&str>) -
 
     let variables = document::select_variables(&built, &source.variables);
     let definition = Definition { document: document::escape(&built), variables };
-    Ok((tag, Build { definition, uploads: inputs.uploads }))
+    Ok((tag, Build { definition, uploads: inputs.uploads, base_images: inputs.base_images }))
 }
 
 struct Inputs<'a> {
     source: &'a Source,
+    hashes: &'a Hashes,
+    base_images: Vec<String>,
     uploads: Uploads,
     /// The path that release 0.5.0 has given each upload.
     former_paths: BTreeMap<String, String>,
@@ -69,6 +88,10 @@ impl Inputs<'_> {
                 normalize(&Path::new(build["context"].as_str().unwrap_or_default()).join(dockerfile));
             let dockerfile = self.source.to_local(&dockerfile.to_string_lossy())?;
             let mut ignore = read_ignore_file(&context, dockerfile.as_deref())?;
+
+            let text = dockerfile.as_ref().and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
+            self.base_images =
+                build["dockerfile_inline"].as_str().unwrap_or(&text).lines().filter_map(base_image).collect();
 
             match dockerfile.filter(|_| build.get("dockerfile_inline").is_none()) {
                 Some(inside) if inside.starts_with(&context) => {
@@ -103,12 +126,20 @@ impl Inputs<'_> {
         let shown = self.source.mirror.display(&local);
         let tree = Tree::new(local).ignoring(ignore);
 
-        let (directory, contents) = (project_dir(&self.source.name), tree.hash(&shown)?);
+        let (directory, contents) = (project_dir(&self.source.name), self.hashes.of(&tree, &shown)?);
         let path = format!("{directory}/{BUILDS}/{contents}-{}/{ARCHIVE_ENTRY}", tree.hash_modes()?);
         self.former_paths.insert(path.clone(), format!("{directory}/{FILES}/{contents}/{ARCHIVE_ENTRY}"));
         self.uploads.insert(path.clone(), Upload { tree, shown });
         Ok(path)
     }
+}
+
+fn base_image(line: &str) -> Option<String> {
+    let mut words = line.split_whitespace().filter(|word| !word.starts_with("--"));
+    if !words.next()?.eq_ignore_ascii_case("FROM") {
+        return None;
+    }
+    words.next()?.split('$').next().filter(|image| !image.is_empty()).map(str::to_owned)
 }
 
 /// Reads the ignore file of a build. One that is named after the Dockerfile takes precedence.

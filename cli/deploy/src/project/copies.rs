@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use cli_common::json::{fields, items};
-use cli_protocol::projects::{ARCHIVE_ENTRY, FILES, project_dir, tree::Tree};
+use cli_protocol::projects::{
+    ARCHIVE_ENTRY, FILES, project_dir,
+    tree::{Hashes, Tree},
+};
 
 use super::{existing::Existing, source::Source};
 
@@ -24,6 +27,7 @@ pub(crate) type Uploads = BTreeMap<String, Upload>;
 pub(super) struct Copies<'a> {
     pub(super) source: &'a Source,
     pub(super) existing: &'a Existing,
+    pub(super) hashes: &'a Hashes,
 }
 
 impl Copies<'_> {
@@ -33,7 +37,11 @@ impl Copies<'_> {
 
     /// Returns the beginning of the paths of all copies with these contents.
     fn prefix(self, upload: &Upload) -> Result<String> {
-        Ok(format!("{}/{FILES}/{}", project_dir(&self.source.name), upload.tree.hash(&upload.shown)?))
+        Ok(format!(
+            "{}/{FILES}/{}",
+            project_dir(&self.source.name),
+            self.hashes.of(&upload.tree, &upload.shown)?
+        ))
     }
 
     /// Returns the path of a copy that is exactly like the operator's files.

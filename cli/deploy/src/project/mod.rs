@@ -36,7 +36,10 @@ use std::{
 use anyhow::{Context as _, Result, anyhow};
 use cli_common::{json::fields, output, section::english_list};
 use cli_protocol::projects::{
-    Definition, IMAGE_LABEL, REVISION_LABEL, hash, image::check_reference, release::Service, tree::Tree,
+    Definition, IMAGE_LABEL, REVISION_LABEL, hash,
+    image::check_reference,
+    release::Service,
+    tree::{Hashes, Tree},
 };
 use overlay_api::{containers::Name, dns::ZONE};
 use serde_json::json;
@@ -84,6 +87,17 @@ pub(crate) struct WritablePath {
 }
 
 impl Project {
+    /// Returns the paths of all files and directories that are copied, as the Compose file has them.
+    pub(crate) fn sources(&self) -> BTreeSet<String> {
+        let mut sources = BTreeSet::new();
+        for draft in self.services.values() {
+            let uploads = draft.build.iter().flat_map(|build| &build.uploads).chain(&draft.files.copies);
+            sources.extend(uploads.map(|(_, upload)| upload.shown.clone()));
+            sources.extend(draft.service.followed.iter().map(|followed| followed.shown.clone()));
+        }
+        sources
+    }
+
     pub(crate) fn outermost_writable(&self) -> impl Iterator<Item = (&String, &WritablePath)> {
         self.writable.iter().filter(|(_, path)| path.is_outermost)
     }
@@ -149,10 +163,11 @@ pub(crate) fn labelled(
 pub(crate) fn load(source: &Source, existing: &Existing) -> Result<Project> {
     let existing = &copies::with_sources(source, existing)?;
     let layout = Layout::new(source, existing)?;
+    let copies = Copies { source, existing, hashes: &Hashes::default() };
 
     let mut services = BTreeMap::new();
     for (service, _) in fields(&source.document["services"]) {
-        let draft = draft(source, existing, &layout, service);
+        let draft = draft(copies, &layout, service);
         services.insert(service.clone(), draft.with_context(|| output::name(service).into_owned())?);
     }
     share_builds(&mut services);
@@ -178,7 +193,8 @@ pub(crate) fn load(source: &Source, existing: &Existing) -> Result<Project> {
     })
 }
 
-fn draft(source: &Source, existing: &Existing, layout: &Layout, name: &str) -> Result<Draft> {
+fn draft(copies: Copies<'_>, layout: &Layout, name: &str) -> Result<Draft> {
+    let Copies { source, existing, hashes } = copies;
     let Source { name: project, document, variables, .. } = source;
     if let Err(why) = format!("{name}.{project}").parse::<Name>() {
         return Err(anyhow!("its name cannot be used in DNS, because {why}: rename the service"));
@@ -187,7 +203,7 @@ fn draft(source: &Source, existing: &Existing, layout: &Layout, name: &str) -> R
     let settings = &document["services"][name];
 
     let mut own = document::extract(document, name);
-    let files = Rewriter::new(Copies { source, existing }, layout, name).rewrite(&mut own)?;
+    let files = Rewriter::new(copies, layout, name).rewrite(&mut own)?;
     let shown_image = settings["image"].as_str().map_or_else(|| format!("{project}-{name}"), str::to_owned);
 
     if let Some(Err(why)) = settings["image"].as_str().map(check_reference) {
@@ -204,14 +220,14 @@ fn draft(source: &Source, existing: &Existing, layout: &Layout, name: &str) -> R
     let mut build = None;
     if settings.get("build").is_some() {
         let current_tag = existing.services.get(name).map(|service| service.image.as_str());
-        let (tag, described) = build::describe(source, name, current_tag)?;
+        let (tag, described) = build::describe(source, hashes, name, current_tag)?;
         image = tag;
         build = Some(described);
     }
 
     let followed = files.followed.values().cloned().collect();
     Ok(Draft {
-        service: Service { followed, ..settings::service(document, &own, name) },
+        service: Service { followed, ..settings::service(document, &own, name)? },
         wishes,
         image,
         shown_image,

@@ -1,15 +1,15 @@
 //! Reads the settings of a service that matter for planning. This module performs no I/O.
 
-use std::{collections::BTreeSet, path::Path};
+use std::{collections::BTreeSet, path::Path, slice};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::json::{fields, items};
 use cli_protocol::projects::{
     ROOT, is_copy,
     mounts::{holds_data, volume_data},
     release::{Data, Dependency, Exclusive, Mount, Service},
 };
-use overlay_api::containers::NETWORK;
+use overlay_api::{containers::NETWORK, services::ports::PortMapping};
 use serde_json::Value;
 
 use super::document::joined_services;
@@ -26,13 +26,10 @@ pub(crate) enum Hosts {
 
 /// The wishes of a service about where and how it runs.
 #[derive(Debug, Clone, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "these are independent settings of the Compose file")]
 pub(crate) struct Wishes {
     pub(crate) hosts: Option<Hosts>,
     /// The number of replicas on each host.
     pub(crate) count: u32,
-    /// Whether the user has declared that two replicas may use the service's volumes at once.
-    pub(crate) starts_first: bool,
     /// The bridge networks that exist only within one host.
     pub(crate) local_networks: BTreeSet<String>,
     pub(crate) always_pulls: bool,
@@ -67,7 +64,6 @@ pub(super) fn wishes(document: &Value, name: &str) -> Result<Wishes> {
     Ok(Wishes {
         hosts: hosts(service)?,
         count: u32::try_from(count)?,
-        starts_first: service["deploy"]["update_config"]["order"] == "start-first",
         local_networks: fields(&service["networks"]).map(|(key, _)| key).filter(is_local).cloned().collect(),
         always_pulls: service["pull_policy"] == "always",
         never_pulls: service["pull_policy"] == "never",
@@ -105,7 +101,7 @@ fn restart_policy(service: &Value) -> &str {
 }
 
 /// Describes a service, without its image and placement. `own` is the service's project with the hosts' paths.
-pub(super) fn service(document: &Value, own: &Value, name: &str) -> Service {
+pub(super) fn service(document: &Value, own: &Value, name: &str) -> Result<Service> {
     let settings = &document["services"][name];
     let depends_on = fields(&settings["depends_on"]).map(|(needed, how)| {
         let must_be_healthy = how["condition"] == "service_healthy";
@@ -118,7 +114,7 @@ pub(super) fn service(document: &Value, own: &Value, name: &str) -> Service {
 
     let policy = restart_policy(settings);
     let keeps_running = policy != "no" && !policy.starts_with("on-failure")
-        || ["ports", "expose"].iter().any(|key| settings.get(key).is_some())
+        || ["ports", "expose", "x-publish"].iter().any(|key| settings.get(key).is_some())
         || settings["healthcheck"].get("test").is_some();
     let mut others = fields(&document["services"]).map(|(_, other)| other);
 
@@ -127,12 +123,16 @@ pub(super) fn service(document: &Value, own: &Value, name: &str) -> Service {
         .chain(mounted_secrets(own, name))
         .partition(|mount| mount.data.local_name().is_some_and(is_copy));
 
+    let update = &settings["deploy"]["update_config"];
     let mut service = Service {
         depends_on: depends_on.collect(),
         joins: joined_services(settings),
         mounts,
         copies,
         host_ports: host_ports.collect(),
+        published: published(settings)?,
+        starts_first: update["order"] == "start-first",
+        parallelism: update["parallelism"].as_u64().map(|count| u32::try_from(count).unwrap_or(u32::MAX)),
         container_name: settings["container_name"].as_str().map(str::to_owned),
         is_in_overlay: fields(&settings["networks"])
             .any(|(key, _)| document["networks"][key]["name"] == NETWORK),
@@ -142,7 +142,35 @@ pub(super) fn service(document: &Value, own: &Value, name: &str) -> Service {
         ..Service::default()
     };
     service.exclusive = exclusive(document, name, &service);
-    service
+    ensure!(
+        service.published.is_empty() || service.is_in_overlay && !service.is_job,
+        "its x-publish needs a service that keeps running in the overlay: use `ports` instead"
+    );
+    Ok(service)
+}
+
+fn published(service: &Value) -> Result<BTreeSet<PortMapping>> {
+    let entries = match &service["x-publish"] {
+        Value::Null => &[],
+        Value::Array(entries) => entries.as_slice(),
+        single => slice::from_ref(single),
+    };
+
+    let mut ports: BTreeSet<PortMapping> = BTreeSet::new();
+    for entry in entries {
+        let port: PortMapping = entry
+            .as_str()
+            .unwrap_or_default()
+            .parse()
+            .with_context(|| format!("its x-publish has {entry}"))?;
+        ensure!(
+            ports.iter().all(|other| other.host != port.host),
+            "its x-publish has port {} twice: remove one",
+            port.host
+        );
+        ports.insert(port);
+    }
+    Ok(ports)
 }
 
 /// Returns what, apart from a volume, forbids two replicas of the service on one host.

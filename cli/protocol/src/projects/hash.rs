@@ -2,7 +2,7 @@
 
 use std::{fmt::Write as _, io};
 
-use aws_lc_rs::digest::{Context, SHA256};
+use aws_lc_rs::digest::{Context, SHA256, digest};
 
 /// The number of bytes that are kept of a SHA-256 hash.
 const LENGTH: usize = 8;
@@ -22,12 +22,21 @@ impl Hasher {
     }
 
     pub(crate) fn finish(self) -> String {
-        let mut text = String::new();
-        for byte in &self.0.finish().as_ref()[..LENGTH] {
-            let _ = write!(text, "{byte:02x}");
-        }
-        text
+        hex(&self.0.finish().as_ref()[..LENGTH])
     }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    let mut text = String::new();
+    for byte in bytes {
+        let _ = write!(text, "{byte:02x}");
+    }
+    text
+}
+
+/// Returns the whole SHA-256 hash in hexadecimal.
+pub fn sha256(bytes: &[u8]) -> String {
+    hex(digest(&SHA256, bytes).as_ref())
 }
 
 impl io::Write for Hasher {

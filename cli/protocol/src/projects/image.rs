@@ -1,23 +1,31 @@
-//! Identifies container images across hosts. Only [`find_origins`] performs I/O.
+//! Identifies container images across hosts. Only [`find_origins`] and [`export()`] perform I/O.
 //!
 //! A tag such as `my-shop` can mean another image on each host, and changes its meaning with every pull. Containers
 //! therefore use a *pinned tag*, which contains the image's fingerprint and never moves.
 
+mod export;
 mod origin;
 mod reference;
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use cli_common::json::items;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-pub use self::{origin::find_origins, reference::check_reference};
+pub use self::{
+    export::export,
+    origin::find_origins,
+    reference::{check_reference, full_name},
+};
 use crate::projects::hash;
 
 /// The registry in pinned tags. The top-level domain is reserved, so nothing is ever pulled from it.
-const REGISTRY: &str = "weft.invalid";
+pub const REGISTRY: &str = "weft.invalid";
 /// The settings of an image that can differ although its layers are equal.
 const SETTINGS: [&str; 6] = ["Cmd", "Entrypoint", "Env", "Labels", "User", "WorkingDir"];
 
@@ -36,6 +44,9 @@ pub struct Image {
     /// Whether the image may be a local build although it has digests. See [`find_origins`].
     #[serde(default)]
     pub is_origin_unknown: bool,
+    /// The hashes of the uncompressed layers, beginning with the lowest.
+    #[serde(default)]
+    pub layers: Vec<String>,
 }
 
 impl Image {
@@ -70,6 +81,10 @@ impl Image {
                 .collect(),
             digests,
             is_origin_unknown,
+            layers: items(&inspected["RootFS"]["Layers"])
+                .filter_map(Value::as_str)
+                .map(str::to_owned)
+                .collect(),
         };
         if let Some(is_in_registry) = is_in_registry(inspected) {
             image.set_origin(is_in_registry);
@@ -82,6 +97,23 @@ impl Image {
         if !is_in_registry {
             self.digests.clear();
         }
+    }
+}
+
+/// The operator's credentials for registries, by the names that `docker login` gives their servers.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Logins(pub BTreeMap<String, Login>);
+
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Login {
+    Password { user: String, password: String },
+    Token(String),
+}
+
+impl fmt::Debug for Logins {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.0.keys()).finish()
     }
 }
 

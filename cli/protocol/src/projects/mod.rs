@@ -6,9 +6,11 @@
 //! | [`release`] | Describes what a deployment has put on the hosts | Yes |
 //! | [`mounts`] | Decides which mounts hold data | Yes |
 //! | [`listing`] | Merges the operator's changes into files that containers can write to | Yes |
-//! | [`image`] | Identifies images | |
+//! | [`image`] | Identifies and exports images | |
+//! | [`stream`], [`blocks`] | Compress transfers, and leave out what a host has | |
 //! | [`tree`], [`ignore`], [`hash`], [`paths`] | List, hash and archive files | |
 
+pub mod blocks;
 mod config;
 mod files;
 pub mod hash;
@@ -19,15 +21,17 @@ pub mod mounts;
 pub mod paths;
 pub mod release;
 pub mod requests;
+pub mod stream;
 pub mod tree;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     time::Duration,
 };
 
 use overlay_api::{
-    containers::{Health, Name, crashes},
+    containers::{Health, NETWORK, Name, crashes},
     services::{Registry, deployment::Deployment},
 };
 use pki::identity::KeyHash;
@@ -37,13 +41,13 @@ use serde_json::Value;
 pub use self::{config::*, files::*};
 use crate::projects::{
     image::Image,
-    release::{Data, Mount},
+    release::{Data, Mount, Ports},
 };
 
 /// The subcommand of `cli host` that starts the agent. An incompatible change of the protocol needs a new name.
 pub const AGENT: &str = "projects-v1";
 /// The revision of the protocol. An agent also serves the earlier ones, but changing a project needs this one.
-pub const PROTOCOL: u32 = 1;
+pub const PROTOCOL: u32 = 2;
 /// The directory in which a host keeps each project's definitions, files and data. Uninstalling Weft deletes
 /// `/var/lib/weft*`, and the applications' data must outlive that.
 pub const ROOT: &str = "/srv/weft";
@@ -55,6 +59,11 @@ pub const IMAGE_LABEL: &str = overlay_api::containers::IMAGE;
 pub const MIRROR: &str = "/.weft-project";
 /// The name of the only top-level entry of an archive for [`requests::Unpack`].
 pub const ARCHIVE_ENTRY: &str = "content";
+/// The prefix of the temporary networks through which adopted containers reach those that are replaced already.
+pub const ADOPTION_NETWORK: &str = "weft-adoption-";
+/// The first of Linux's ephemeral ports. A program that listens on such a port without declaring it has probably
+/// chosen it at random.
+pub const FIRST_EPHEMERAL_PORT: u16 = 32768;
 /// The maximum size of a payload, in bytes.
 pub const CHUNK: u64 = 4 << 20;
 /// The maximum number of lines that one response has of one container's log.
@@ -104,6 +113,8 @@ pub enum RegistryChange {
     Activate { service: Name, container: String },
     /// Records a deployment, and removes the addresses and DNS names of services or of the whole project.
     Record { project: Name, deployment: Deployment, removed: Vec<Name> },
+    /// Closes and opens published ports. A dry run only checks that this is possible.
+    Publish { closed: Ports, opened: Ports, is_dry_run: bool },
 }
 
 /// A Compose file with a single service, and the environment variables that its secrets and configs name.
@@ -188,6 +199,32 @@ pub struct Container {
     /// The project directory from which Compose has created the container.
     #[serde(default)]
     pub directory: String,
+    #[serde(default)]
+    pub traffic: Traffic,
+}
+
+/// The ways in which clients reach a container.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Traffic {
+    /// The container's networks, each with its aliases there.
+    pub networks: BTreeMap<String, BTreeSet<String>>,
+    /// Its addresses in the network `weft`.
+    pub addresses: BTreeSet<IpAddr>,
+    /// The number of open TCP connections from its clients.
+    pub connections: usize,
+    pub serves_udp: bool,
+    /// Its `stop_grace_period`.
+    pub grace_period: Duration,
+    pub traefik_labels: BTreeMap<String, String>,
+}
+
+/// The replicas to which a host's clients can open new connections.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Choices {
+    /// Those of the requested addresses that the load balancer has in the kernel.
+    pub balanced: BTreeSet<IpAddr>,
+    /// Whether a client may keep its own list of replicas, from DNS or from the discovery API.
+    pub may_be_cached: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -209,6 +246,16 @@ impl Container {
 
     pub fn is_ready(&self) -> bool {
         self.is_running() && self.health.is_ready() && !self.is_disconnected
+    }
+
+    pub fn listens(&self) -> bool {
+        !self.listening.is_empty() || self.traffic.serves_udp
+    }
+
+    /// Returns whether Compose has started the container by hand, in networks of its own host.
+    pub fn is_outside_overlay(&self) -> bool {
+        let networks = &self.traffic.networks;
+        self.revision == release::ADOPTED && !networks.is_empty() && !networks.contains_key(NETWORK)
     }
 
     pub fn keeps_crashing(&self) -> bool {

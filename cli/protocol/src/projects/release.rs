@@ -3,13 +3,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_api::services::deployment::Ledger;
+use overlay_api::{
+    containers::Name,
+    services::{deployment::Ledger, ports::PortMapping},
+};
 use serde::{Deserialize, Serialize};
 
 use crate::projects::LivePath;
 
 /// The revision of the containers that `cli deploy` has not created.
 pub const ADOPTED: &str = "adopted";
+
+/// Published ports, each with its service, such as `web.shop`.
+pub type Ports = BTreeSet<(Name, PortMapping)>;
 
 /// The releases of a project. Every host has a copy, and the one with the highest generation counts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +31,8 @@ pub struct History {
     pub ledger: Ledger,
     /// Whether the current release lists its followed files, which one that release 0.5.0 has written does not.
     pub has_followed_files: bool,
+    /// The ports that deployments may have published. Those of `cli service add` are not theirs to close.
+    pub published: Ports,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,9 +58,17 @@ pub struct Service {
     pub followed: Vec<Followed>,
     /// The published ports, such as `80/tcp`.
     pub host_ports: BTreeSet<String>,
+    /// The ports of `x-publish`, which are open on every host.
+    pub published: BTreeSet<PortMapping>,
     pub container_name: Option<String>,
     /// The reason why an old replica must stop before its successor starts, if there is one.
     pub exclusive: Option<Exclusive>,
+    /// Whether the service has `deploy.update_config.order: start-first`.
+    pub starts_first: bool,
+    /// The number of replicas that are replaced at once, by default 1. With 0, all are.
+    pub parallelism: Option<u32>,
+    /// Whether the logs get a size limit where neither the Compose file nor Docker sets one.
+    pub limits_logs: bool,
     /// Whether only one instance may receive traffic.
     pub is_single: bool,
     pub is_in_overlay: bool,
@@ -179,7 +195,7 @@ impl Service {
 }
 
 impl Release {
-    /// Returns whether both releases run the same revisions on the same hosts.
+    /// Returns whether both releases run the same revisions on the same hosts, with the same published ports.
     pub fn is_equivalent(&self, other: &Self) -> bool {
         self.summary().eq(other.summary())
     }
@@ -188,8 +204,12 @@ impl Release {
         self.services.values().flat_map(|service| &service.followed)
     }
 
-    fn summary(&self) -> impl Iterator<Item = (&String, &String, &BTreeMap<String, u32>)> {
-        self.services.iter().map(|(name, service)| (name, &service.revision, &service.replicas))
+    fn summary(
+        &self,
+    ) -> impl Iterator<Item = (&String, &String, &BTreeMap<String, u32>, &BTreeSet<PortMapping>)> {
+        self.services
+            .iter()
+            .map(|(name, service)| (name, &service.revision, &service.replicas, &service.published))
     }
 
     /// Groups the services so that each comes in a later group than those that it depends on.

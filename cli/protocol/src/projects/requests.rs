@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     time::Duration,
 };
 
@@ -9,6 +10,8 @@ use overlay_api::containers::Name;
 
 use super::{
     ClusterState, Container, Definition, Facts, Hold, Launch, LogLine, Provenance, RegistryChange, Resolved,
+    blocks::Block,
+    image::{Image, Logins},
     listing::{Listing, Summary},
     release::History,
 };
@@ -29,6 +32,8 @@ requests! {
     Inspect { container: String } -> Option<Container>;
     /// Reads the last lines that a container has logged at or after a time.
     Logs { container: String, since_ns: i64, tail: usize } -> Vec<LogLine>;
+    /// Asks whether the host can still send new connections to these addresses.
+    Choices { addresses: BTreeSet<IpAddr> } -> super::Choices;
     /// Excludes other deployments of the project until the connection ends. All of the following requests
     /// apply to this project.
     Lock { project: Name } -> History;
@@ -38,11 +43,18 @@ requests! {
     /// Resolves the files from which a container was created by hand. Returns the output of `compose config`.
     ConfigOf { container: String } -> String;
     /// Saves a revision of a service, and lets Compose validate it.
-    Define { service: String, revision: String, definition: Definition } -> ();
-    /// Adds the payload to the transfer file. With `is_first`, the file is emptied first.
-    Upload { size: u64, is_first: bool } -> ();
-    /// Reads on in the transfer file. Returns the size of the payload, which is 0 at the end.
-    Download -> u64;
+    Define { service: String, revision: String, definition: Definition, #[serde(default)] limits_logs: bool } -> ();
+    /// Begins a transfer file with the blocks that the host has. Returns the offsets of the others, which must
+    /// follow as a stream. If the archive has a `source`, the host keeps its blocks for the next time.
+    Assemble { blocks: Vec<Block>, source: Option<String> } -> BTreeSet<u64>;
+    /// Deletes the blocks that are outdated, or that are from other sources than these.
+    KeepBlocks { sources: BTreeSet<String> } -> ();
+    /// Reads on in the outgoing stream. Returns the size of the payload, which is 0 at the end.
+    ReadChunk -> u64;
+    /// Adds the payload to the incoming stream.
+    WriteChunk { size: u64 } -> ();
+    /// Ends the incoming stream, and waits until it is processed.
+    EndStream -> ();
     /// Unpacks the archive in the transfer file as `path`, unless that exists.
     Unpack {
         path: String,
@@ -58,17 +70,21 @@ requests! {
     Base { path: String } -> Listing;
     /// Makes `path` a symbolic link to a directory that an adopted container uses.
     Link { path: String, target: String } -> ();
-    Pull { image: String, platform: Option<String> } -> ();
+    Pull { image: String, platform: Option<String>, #[serde(default)] logins: Logins } -> ();
     /// Builds the image of the only service in the definition.
-    Build { definition: Definition, pulls: bool } -> ();
+    Build { definition: Definition, pulls: bool, #[serde(default)] logins: Logins } -> ();
     /// Deletes the inputs of all builds. The agent also does that when the connection ends.
     EndBuilds -> ();
     /// Gives an image another tag. Returns whether the host has the image.
     Tag { image: String, tag: String } -> bool;
-    /// Writes an image to the transfer file.
-    SaveImage { image: String } -> ();
-    /// Loads the image in the transfer file.
-    LoadImage -> ();
+    /// Returns `None` if the image is missing or incomplete.
+    FindImage { image: String } -> Option<Image>;
+    /// Returns how many of these layers the host has, from the lowest up.
+    SharedLayers { layers: Vec<String> } -> usize;
+    /// Begins an outgoing stream with an image, without its lowest `skipped` layers.
+    ExportImage { image: String, skipped: usize } -> ();
+    /// Begins an incoming stream with the image of this name.
+    ImportImage { image: String } -> ();
     /// Starts replicas of a saved revision. Returns their IDs.
     Start {
         service: String,
@@ -83,6 +99,10 @@ requests! {
     Admit { container: String } -> ();
     /// Drains containers, and waits until the store lists them as drained.
     Drain { containers: Vec<String> } -> ();
+    /// Lets adopted containers reach a new one under these aliases, through a temporary network.
+    Introduce { container: String, network: String, aliases: BTreeSet<String>, clients: Vec<String> } -> ();
+    /// Stops containers, all at once.
+    Stop { containers: Vec<String> } -> ();
     /// Stops and removes a container. Its volumes stay.
     Remove { container: String } -> ();
     /// Ends the drains and holds that this connection has left. The agent also does that when the connection
@@ -95,14 +115,37 @@ requests! {
         #[serde(default)]
         copies: BTreeSet<String>,
     } -> ();
+
+    // Only the `cli` of release 0.5.0 sends the following requests.
+    /// Adds the payload to the transfer file. With `is_first`, the file is emptied first.
+    Upload { size: u64, is_first: bool } -> ();
+    /// Reads on in the transfer file. Returns the size of the payload, which is 0 at the end.
+    Download -> u64;
+    /// Writes an image to the transfer file.
+    SaveImage { image: String } -> ();
+    /// Loads the image in the transfer file.
+    LoadImage -> ();
 }
 
 impl Protocol for Request {
     fn timeout(&self) -> Duration {
         let minutes = match self {
-            Self::Pull(_) | Self::Build(_) | Self::SaveImage(_) | Self::LoadImage(_) => 120,
+            Self::ReadChunk(_)
+            | Self::WriteChunk(_)
+            | Self::EndStream(_)
+            | Self::Pull(_)
+            | Self::Build(_)
+            | Self::SaveImage(_)
+            | Self::LoadImage(_) => 120,
             // A container may have a long `stop_grace_period`.
-            Self::Start(_) | Self::Remove(_) | Self::Unpack(_) | Self::Merge(_) | Self::EndDrains(_) => 30,
+            Self::Start(_)
+            | Self::Stop(_)
+            | Self::Assemble(_)
+            | Self::Clean(_)
+            | Self::Remove(_)
+            | Self::Unpack(_)
+            | Self::Merge(_)
+            | Self::EndDrains(_) => 30,
             _ => 2,
         };
         Duration::from_secs(60 * minutes)

@@ -1,9 +1,10 @@
 //! Hashes, lists and archives a file or a directory.
 
 use std::{
+    cell::RefCell,
     collections::{BTreeMap, BTreeSet},
     fs::{self, File, Metadata},
-    io::{self, Seek as _},
+    io::{self, Read as _, Seek as _},
     os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
     path::{Path, PathBuf},
 };
@@ -21,6 +22,7 @@ use crate::projects::{
 const HASHED_MODE: u32 = 0o104;
 /// The number of entries up to which the owners and modes inside a writable directory follow the operator's.
 const MAX_OUTLINE: usize = 10_000;
+const BUFFER_BYTES: usize = 256 << 10;
 
 /// A file, or a directory with its contents. A missing one stands for an empty directory, as it does in Docker.
 #[derive(Debug, Clone)]
@@ -31,6 +33,24 @@ pub struct Tree {
     holes: BTreeSet<PathBuf>,
     /// The empty entries that an archive has in addition. The flag says whether one is a file.
     placeholders: BTreeMap<PathBuf, bool>,
+}
+
+/// Remembers the results of [`Tree::hash`], so that files which several services share are read only once.
+#[derive(Default)]
+pub struct Hashes(RefCell<BTreeMap<(PathBuf, String), String>>);
+
+impl Hashes {
+    pub fn of(&self, tree: &Tree, name: &str) -> Result<String> {
+        // Builds with different Dockerfiles have different ignore rules, which usually select the same files.
+        let selection = (tree.root.clone(), tree.hash_entries(name, false)?);
+        if let Some(hash) = self.0.borrow().get(&selection) {
+            return Ok(hash.clone());
+        }
+
+        let hash = tree.hash(name)?;
+        self.0.borrow_mut().insert(selection, hash.clone());
+        Ok(hash)
+    }
 }
 
 /// Returns the hash of a file's bytes.
@@ -176,6 +196,10 @@ impl Tree {
 
     /// Returns a hash of `name`, and of the tree's names and contents.
     pub fn hash(&self, name: &str) -> Result<String> {
+        self.hash_entries(name, true)
+    }
+
+    fn hash_entries(&self, name: &str, reads_files: bool) -> Result<String> {
         let mut hasher = Hasher::new();
         hasher.add(name);
         for (path, is_file) in &self.placeholders {
@@ -188,7 +212,7 @@ impl Tree {
             hasher.add((metadata.mode() & HASHED_MODE).to_be_bytes());
             if metadata.is_symlink() {
                 hasher.add(fs::read_link(path)?.as_os_str().as_bytes());
-            } else if metadata.is_file() {
+            } else if metadata.is_file() && reads_files {
                 hasher.add(metadata.len().to_be_bytes());
                 io::copy(&mut File::open(path)?, &mut hasher)?;
             }
@@ -199,12 +223,38 @@ impl Tree {
 
     /// Returns a temporary file with a tar archive.
     pub fn archive(&self) -> Result<File> {
-        let mut archive = tar::Builder::new(tempfile::tempfile()?);
-        archive.follow_symlinks(false);
-        archive.sparse(false);
+        self.archive_with(|_| {})
+    }
+
+    /// Returns an archive without modification times, which is the same for every checkout of the same files.
+    pub fn timeless_archive(&self) -> Result<File> {
+        self.archive_with(|header| header.set_mtime(0))
+    }
+
+    fn archive_with(&self, adjust: fn(&mut tar::Header)) -> Result<File> {
+        let mut archive =
+            tar::Builder::new(io::BufWriter::with_capacity(BUFFER_BYTES, tempfile::tempfile()?));
 
         let name = |relative: &Path| join(Path::new(ARCHIVE_ENTRY), relative);
-        self.visit(&mut |relative, path, _| archive.append_path_with_name(path, name(relative)))?;
+        self.visit(&mut |relative, path, metadata| {
+            let mut header = tar::Header::new_gnu();
+            header.set_metadata(metadata);
+            adjust(&mut header);
+
+            if metadata.is_symlink() {
+                return archive.append_link(&mut header, name(relative), fs::read_link(path)?);
+            }
+            if metadata.is_dir() {
+                return archive.append_data(&mut header, name(relative), io::empty());
+            }
+
+            let mut contents = File::open(path)?.take(metadata.len());
+            archive.append_data(&mut header, name(relative), &mut contents)?;
+            if contents.limit() > 0 {
+                return Err(io::Error::other("it has shrunk while it was being read"));
+            }
+            Ok(())
+        })?;
 
         let mut placeholders = self.placeholders.clone();
         if !self.root.exists() {
@@ -220,7 +270,7 @@ impl Tree {
             archive.append_data(&mut header, name(&relative), io::empty())?;
         }
 
-        let mut file = archive.into_inner()?;
+        let mut file = archive.into_inner()?.into_inner()?;
         file.rewind()?;
         Ok(file)
     }
@@ -265,6 +315,22 @@ impl Tree {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn same_selection_of_files_is_read_only_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let hashes = Hashes::default();
+        let write_and_hash = |text: &str, ignored: &str| {
+            fs::write(dir.path().join("app"), text).unwrap();
+            hashes
+                .of(&Tree::new(dir.path().to_owned()).ignoring(Ignore::parse(ignored).unwrap()), "")
+                .unwrap()
+        };
+
+        let first = write_and_hash("1", "");
+        assert_eq!(write_and_hash("2", "other"), first);
+        assert_ne!(write_and_hash("1", "app"), first);
+    }
 
     #[test]
     fn excluded_files_and_link_targets_are_neither_hashed_nor_archived() {

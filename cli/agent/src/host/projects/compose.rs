@@ -6,7 +6,7 @@ use std::{
     fs::{self, Permissions},
     os::unix::fs::PermissionsExt as _,
     path::{Component, Path, PathBuf},
-    process::Stdio,
+    process::{ExitStatus, Stdio},
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -70,6 +70,10 @@ impl Compose {
 
     /// Runs a subcommand on a saved definition.
     pub(super) async fn run(self, saved: &SavedDefinition, arguments: &[&str]) -> Result<()> {
+        output(&mut self.command_for(saved, arguments)?).await.map(drop)
+    }
+
+    pub(super) fn command_for(self, saved: &SavedDefinition, arguments: &[&str]) -> Result<Command> {
         let text = fs::read(&saved.file).with_context(|| saved.file.display().to_string())?;
         let unset = Config::variables_without_value(&serde_json::from_slice(&text)?);
         let mut command = self.command();
@@ -77,7 +81,8 @@ impl Compose {
 
         // The project's other services are not in the definition.
         command.envs(&saved.variables).env("COMPOSE_IGNORE_ORPHANS", "true");
-        output(command.arg("--file").arg(&saved.file).args(arguments)).await.map(drop)
+        command.arg("--file").arg(&saved.file).args(arguments);
+        Ok(command)
     }
 
     /// Runs Compose on the operator's files, which are in memory only for that time.
@@ -196,19 +201,23 @@ pub(super) async fn finish(command: &mut Command) -> Result<[String; 2]> {
     if output.status.success() {
         return Ok([stdout, stderr]);
     }
+    bail!(failure(&format!("{stdout}\n{stderr}"), output.status))
+}
 
+/// Returns the end of a failed program's messages.
+pub(super) fn failure(messages: &str, status: ExitStatus) -> String {
     // Compose reports its progress in lines such as ` Container shop-web-1 Starting`.
     let is_progress = |line: &str| {
         [" Container ", " Volume ", " Network ", " Image "].iter().any(|start| line.starts_with(start))
     };
-    let all = stdout.lines().chain(stderr.lines());
-    let lines: Vec<&str> = all
+    let lines: Vec<&str> = messages
+        .lines()
         .filter(|line| !line.trim().is_empty() && !line.contains("level=warning") && !is_progress(line))
         .collect();
     if lines.is_empty() {
-        bail!("{}", output.status);
+        return status.to_string();
     }
 
     // The operator's side escapes the line breaks in a host's error.
-    bail!("{}", lines[lines.len().saturating_sub(ERROR_LINES)..].join("; "))
+    lines[lines.len().saturating_sub(ERROR_LINES)..].join("; ")
 }

@@ -2,11 +2,15 @@
 
 #![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
-use std::{collections::BTreeSet, path::Path, time::SystemTime};
+use std::{
+    collections::BTreeSet,
+    path::Path,
+    time::{Duration, SystemTime},
+};
 
 use anyhow::Result;
 use cli_protocol::projects::{
-    Container, IMAGE_LABEL, REVISION_LABEL, State, is_copy,
+    Container, FIRST_EPHEMERAL_PORT, IMAGE_LABEL, REVISION_LABEL, State, Traffic, is_copy,
     mounts::holds_data,
     release::{ADOPTED, Data, Mount},
 };
@@ -17,12 +21,24 @@ use overlay_api::containers::{
 };
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-use super::sockets::Processes;
+use super::sockets::{Processes, Sockets};
 use crate::runtime_api::docker::{Docker, filter};
+
+const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Lists the replicas of one project or of all, in any state.
 pub(super) async fn list(docker: &Docker<'_>, project: Option<&Name>) -> Result<Vec<Container>> {
-    let inspected = docker.containers(&format!("all=1&{}", project_filter(project))).await?;
+    select(docker, &project_filter(project)).await
+}
+
+pub(super) async fn of_service(docker: &Docker<'_>, project: &Name, service: &str) -> Result<Vec<Container>> {
+    let mut all = select(docker, &filter("label", &format!("com.docker.compose.service={service}"))).await?;
+    all.retain(|container| container.project == project.as_str());
+    Ok(all)
+}
+
+async fn select(docker: &Docker<'_>, filter: &str) -> Result<Vec<Container>> {
+    let inspected = docker.containers(&format!("all=1&{filter}")).await?;
     let processes = Processes::scan();
     Ok(inspected.iter().filter_map(|inspected| parse(inspected, &processes)).collect())
 }
@@ -61,6 +77,8 @@ fn parse(inspected: &InspectedContainer, processes: &Processes) -> Option<Contai
     let binds = own.iter().filter(|mount| mount.r#type == "bind");
     let anonymous = own.iter().filter(|own| mount(own).is_some_and(|mount| mount.data == Data::Anonymous));
 
+    let sockets = processes.sockets(inspected.id.as_str());
+
     Some(Container {
         id: inspected.id.as_str().to_owned(),
         name: inspected.name().to_owned(),
@@ -81,12 +99,38 @@ fn parse(inspected: &InspectedContainer, processes: &Processes) -> Option<Contai
         borrows_data: borrowed.into_iter().filter_map(mount).any(|mount| mount.is_writable),
         directory: label("com.docker.compose.project.working_dir").unwrap_or_default().to_owned(),
         host_ports: host_ports(host_config),
-        listening: processes.listening_ports(inspected.id.as_str()),
+        traffic: traffic(inspected, config, &sockets),
+        listening: sockets.tcp_ports,
         exposed: exposed.filter_map(|(port, _)| port.strip_suffix("/tcp")?.parse().ok()).collect(),
         joins: modes.filter_map(|mode| mode.strip_prefix("container:")).map(str::to_owned).collect(),
         has_dynamic_address: inspected.has_dynamic_address(NETWORK),
         is_disconnected: is_disconnected(inspected, host_config),
     })
+}
+
+fn traffic(inspected: &InspectedContainer, config: &Config, sockets: &Sockets) -> Traffic {
+    let networks = inspected.endpoints().into_iter().flatten();
+    let aliases = |endpoint: &inspect::Endpoint| endpoint.list("Aliases").map(str::to_owned).collect();
+
+    // A client's UDP socket looks like a server's, except for its port.
+    let is_served = |port: &u16| {
+        let is_exposed =
+            config.exposed_ports.iter().any(|exposed| exposed.contains_key(&format!("{port}/udp")));
+        is_exposed || *port < FIRST_EPHEMERAL_PORT
+    };
+
+    let grace_period_s = config.stop_timeout.and_then(|seconds| u64::try_from(seconds).ok());
+    let mut traefik_labels = config.labels.clone().unwrap_or_default();
+    traefik_labels.retain(|key, _| key.starts_with("traefik."));
+
+    Traffic {
+        networks: networks.map(|(name, endpoint)| (name.clone(), aliases(endpoint))).collect(),
+        addresses: inspected.endpoint(NETWORK).into_iter().flat_map(inspect::Endpoint::addresses).collect(),
+        connections: sockets.connections,
+        serves_udp: sockets.udp_ports.iter().any(is_served),
+        grace_period: grace_period_s.map_or(DEFAULT_GRACE_PERIOD, Duration::from_secs),
+        traefik_labels,
+    }
 }
 
 /// Returns whether a member of logical networks lacks the network `weft`. A service with `network_mode` never joins it.

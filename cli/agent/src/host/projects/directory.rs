@@ -7,6 +7,8 @@
 //! | `revisions/SERVICE@REVISION/` | A definition: `compose.json`, and the variables for its secrets |
 //! | `files/HASH/content` | A copy of one of the operator's files or directories |
 //! | `builds/` | The inputs of the builds of the running command |
+//! | `blocks/` | The encrypted blocks of the last uploads |
+//! | `images.json` | The images and the build cache that deployments have added to Docker |
 //! | `received.json` | The state in which files that containers can write to were received |
 //! | `data/` | The writable directories, which are never deleted |
 
@@ -74,7 +76,7 @@ fn write(path: &Path, value: &impl Serialize) -> Result<()> {
     written.map(drop).with_context(|| path.display().to_string())
 }
 
-fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+pub(super) fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 

@@ -3,18 +3,28 @@
 //! Each drain is noted in a file before it reaches the store. The agent can therefore end its own drains when the
 //! operator disappears, or on its next start, and leaves those of `cli drain` alone.
 
-use std::{collections::BTreeMap, fs};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    net::IpAddr,
+    path::Path,
+};
 
 use anyhow::{Context as _, Result, ensure};
 use cli_common::hosts::NETWORK_PREFIX;
-use cli_protocol::{cluster::files::SUBNET_ENV, projects::Hold};
+use cli_protocol::{
+    cluster::files::SUBNET_ENV,
+    projects::{Choices, Hold},
+};
+use overlay::exports::host::balanced_replicas;
 use overlay_api::{
+    config::DEFAULT_DISCOVERY_SOCKET,
     containers::{Text, engine::FullId},
     dns::{
         drain::{self, Drain},
         published, records,
     },
-    wire::{env::Previous, lease::LeaseName},
+    wire::{dns::REPLICA_LOOKUPS_FILE, env::Previous, lease::LeaseName},
 };
 use overlay_types::Family;
 use tokio::time::{Instant, sleep};
@@ -45,6 +55,16 @@ fn own_lease() -> Result<LeaseName> {
 async fn change(change: impl Fn(&mut Drain)) -> Result<()> {
     let (store, lease) = (connect().await?, own_lease()?);
     with_timeout(published::change_drain(&store, NETWORK_PREFIX, &lease, change)).await
+}
+
+/// Reports whether this host's clients can still choose the replicas with these addresses.
+pub(super) fn choices(addresses: &BTreeSet<IpAddr>) -> Result<Choices> {
+    let balanced = balanced_replicas().context("cannot read the load balancer's rules")?;
+    let has_lookups = Path::new(SUBNET_ENV).with_file_name(REPLICA_LOOKUPS_FILE).exists();
+    Ok(Choices {
+        balanced: balanced.into_iter().filter(|address| addresses.contains(address)).collect(),
+        may_be_cached: has_lookups || Path::new(DEFAULT_DISCOVERY_SOCKET).exists(),
+    })
 }
 
 impl Drains {

@@ -3,23 +3,43 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
+    io::{self, Read},
     process::Stdio,
 };
 
-use anyhow::{Context as _, Result};
-use cli_protocol::projects::image::{Image, check_reference, find_origins, is_pinned_tag};
-use overlay_api::containers::Name;
+use anyhow::{Context as _, Result, ensure};
+use cli_common::json::items;
+use cli_protocol::projects::{
+    image::{Image, check_reference, find_origins, is_pinned_tag},
+    requests::Pull,
+};
+use overlay_api::containers::{Name, engine::ApiVersion};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::compose::{finish, output};
+use super::{
+    compose::{failure, finish, output},
+    logins,
+};
 use crate::runtime_api::docker::{Docker, filter};
+
+/// Docker 28 is the first that says which of an image's platforms are complete.
+const LISTS_MANIFESTS: ApiVersion = ApiVersion(1, 48);
+/// The number of a host's newest images in which a copy looks for its layers.
+const MAX_COMPARED: usize = 300;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct ListedImage {
+pub(super) struct ListedImage {
+    pub(super) id: String,
     repo_tags: Option<Vec<String>>,
+}
+
+impl ListedImage {
+    pub(super) fn tags(&self) -> impl Iterator<Item = &String> {
+        self.repo_tags.iter().flatten()
+    }
 }
 
 /// Returns a command of Docker's command line, for a transfer.
@@ -29,15 +49,59 @@ fn docker<const N: usize>(arguments: [&str; N]) -> Command {
     command
 }
 
-async fn inspect(api: &Docker<'_>, name: &str) -> Result<Option<Image>> {
+/// Lists all images, beginning with the newest.
+pub(super) async fn list(api: &Docker<'_>) -> Result<Vec<ListedImage>> {
+    api.get("images/json").await.context("cannot list the images")
+}
+
+pub(super) async fn inspect_raw(api: &Docker<'_>, name: &str) -> Result<Option<Value>> {
     // A valid reference needs no escaping in the path.
     check_reference(name)?;
 
-    let inspected: Option<Value> = api
-        .get_if_exists(&format!("images/{name}/json?manifests=1"))
-        .await
-        .with_context(|| format!("cannot look up the image {name}"))?;
-    Ok(inspected.as_ref().and_then(Image::parse))
+    let inspected = api.get_if_exists(&format!("images/{name}/json?manifests=1")).await;
+    inspected.with_context(|| format!("cannot look up the image {name}"))
+}
+
+/// Returns `None` if the image is missing, or lacks layers. The containerd store loads such an image without an error.
+pub(super) async fn inspect(api: &Docker<'_>, name: &str) -> Result<Option<Image>> {
+    let Some(inspected) = inspect_raw(api, name).await? else { return Ok(None) };
+    let platforms = || items(&inspected["Manifests"]).filter(|manifest| manifest["Kind"] == "image");
+    if platforms().next().is_some() && platforms().all(|manifest| manifest["Available"] == false) {
+        return Ok(None);
+    }
+    Ok(Image::parse(&inspected))
+}
+
+/// Returns the highest number of these layers, from the lowest up, that one image has too.
+pub(super) async fn shared_layers(api: &Docker<'_>, layers: &[String]) -> Result<usize> {
+    // An earlier containerd store could not report an incomplete image.
+    if api.version() < LISTS_MANIFESTS {
+        let info: Value = api.get("info").await?;
+        if info["DriverStatus"].to_string().contains("io.containerd.snapshotter") {
+            return Ok(0);
+        }
+    }
+
+    let mut shared = 0;
+    for listed in list(api).await?.iter().take(MAX_COMPARED) {
+        if let Ok(Some(image)) = inspect(api, &listed.id).await {
+            shared =
+                image.layers.iter().zip(layers).take_while(|(own, other)| own == other).count().max(shared);
+        }
+    }
+    Ok(shared)
+}
+
+/// Passes an archive to Docker as it arrives.
+pub(super) fn import(archive: &mut dyn Read) -> Result<()> {
+    let mut load = docker(["load", "--quiet"]).into_std();
+    let mut load = load.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let copied = io::copy(archive, load.stdin.as_mut().context("docker load has no input")?);
+
+    let ended = load.wait_with_output()?;
+    let messages = String::from_utf8_lossy(&ended.stderr);
+    ensure!(ended.status.success(), "cannot load the image: {}", failure(&messages, ended.status));
+    Ok(copied.map(drop)?)
 }
 
 async fn pinned_tags(api: &Docker<'_>, project: &Name) -> Result<Vec<String>> {
@@ -65,9 +129,10 @@ pub(super) async fn find(
     Ok(found)
 }
 
-pub(super) async fn pull(name: &str, platform: Option<&str>) -> Result<()> {
+pub(super) async fn pull(Pull { image: name, platform, logins }: &Pull) -> Result<()> {
     let mut pull = docker(["pull", "--quiet"]);
-    pull.args(platform.map(|platform| format!("--platform={platform}")));
+    let _loan = logins::lend(logins, &mut pull)?;
+    pull.args(platform.as_ref().map(|platform| format!("--platform={platform}")));
     output(pull.args(["--", name])).await.map(drop).with_context(|| format!("cannot pull {name}"))
 }
 

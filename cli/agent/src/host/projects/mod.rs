@@ -11,12 +11,18 @@
 //! | `survey` | Finds the project's data |
 //! | `unpack`, `merge` | Create and update the operator's files |
 //! | `received`, `beneath` | Record those files, and access them safely |
-//! | `images` | Finds, tags and deletes images |
+//! | `transfers`, `blocks` | Send and receive streams, and cache what was received |
+//! | `images`, `builds`, `logins` | Find, pull, build and tag images |
+//! | `owned`, `log_limit` | Keep images and logs from filling the disk |
+//! | `adoption` | Connects adopted containers with their replaced neighbours |
 //! | `replicas` | Starts and removes containers |
 //! | `drains` | Keeps traffic away from containers |
 //! | `registry` | Reads and changes the service registry |
 
+mod adoption;
 mod beneath;
+mod blocks;
+mod builds;
 mod compose;
 mod containers;
 mod directory;
@@ -26,31 +32,41 @@ mod facts;
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod files_tests;
 mod images;
+mod log_limit;
+mod logins;
 mod logs;
 mod merge;
+mod owned;
 mod received;
 mod registry;
 mod replicas;
 mod sockets;
 mod survey;
+mod transfers;
 mod unpack;
 
 use std::{
-    fs::File,
-    io::{self, Read as _, Seek as _, Write as _},
+    io::{self, Write as _},
     path::Path,
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use cli_common::exit::Exit;
 use cli_protocol::{
     Call as _, decode,
-    projects::{CHUNK, requests::Request},
+    projects::{
+        image::export,
+        requests::{Define, Request},
+        stream::Chunks,
+    },
 };
 use serde_json::Value;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _};
+use tokio::io::AsyncBufReadExt as _;
 
-use self::{compose::Compose, directory::Directory, drains::Drains, received::Received, replicas::Replicas};
+use self::{
+    compose::Compose, directory::Directory, drains::Drains, owned::Arrival, received::Received,
+    replicas::Replicas, transfers::Transfers,
+};
 use super::{Input, greet, respond};
 use crate::runtime_api::docker::{Docker, SOCKET};
 
@@ -60,15 +76,17 @@ struct Agent {
     compose: Option<Compose>,
     /// The project that this connection has locked.
     project: Option<(Directory, Drains)>,
-    /// An anonymous file that holds an archive or an image on its way to or from the operator.
-    transfer: Option<File>,
-    /// The bytes that follow the next response.
-    payload: Vec<u8>,
+    transfers: Transfers,
+    /// The image in the incoming stream.
+    arrival: Option<Arrival>,
+    /// The log settings of the Docker daemon.
+    log_settings: Option<Value>,
 }
 
 pub(super) async fn serve() -> Result<Exit> {
     let mut agent = Agent::default();
     let served = agent.serve().await;
+    agent.transfers.abort().await;
     if agent.project.is_some() {
         let ended = agent.directory()?.end_builds();
         agent.replicas()?.end_drains().await.and(ended)?;
@@ -88,7 +106,7 @@ impl Agent {
             })?;
 
             let mut out = io::stdout();
-            out.write_all(&std::mem::take(&mut self.payload))?;
+            out.write_all(&std::mem::take(&mut self.transfers.payload))?;
             out.flush()?;
             line.clear();
         }
@@ -113,13 +131,7 @@ impl Agent {
         Ok(Replicas { docker, compose: self.compose, directory, drains })
     }
 
-    /// Returns the transfer file, ready to be read from its beginning.
-    fn take_transfer(&mut self) -> Result<File> {
-        let mut file = self.transfer.take().context("nothing was uploaded")?;
-        file.rewind()?;
-        Ok(file)
-    }
-
+    #[expect(clippy::too_many_lines, reason = "one short arm for each request")]
     async fn handle(&mut self, request: Request, input: &mut Input) -> Result<Value> {
         match request {
             Request::Describe(call) => {
@@ -141,12 +153,14 @@ impl Agent {
             Request::Logs(call) => {
                 call.respond(logs::read(self.docker()?, &call.container, call.since_ns, call.tail).await?)
             }
+            Request::Choices(call) => call.respond(drains::choices(&call.addresses)?),
             Request::Lock(call) => {
                 let directory = Directory::lock(call.project.clone()).await?;
                 let drains = Drains::load(&directory)?;
                 self.project = Some((directory, drains));
 
                 // An agent that was killed, or has lost its power, could not end its builds and drains.
+                builds::record_steps(self.docker()?, self.directory()?, None).await?;
                 self.directory()?.end_builds()?;
                 self.replicas()?.end_drains().await?;
                 call.respond(self.directory()?.history()?)
@@ -160,25 +174,29 @@ impl Agent {
                 let container = container.context("the container has been removed")?;
                 call.respond(self.compose()?.config_of(&container).await?)
             }
-            Request::Define(call) => {
-                let saved =
-                    self.directory()?.save_definition(&call.service, &call.revision, &call.definition)?;
-                let checked = self.compose()?.run(&saved, &["config", "--quiet"]).await;
-                call.respond(checked.context("Compose rejects the service")?)
-            }
+            Request::Define(call) => call.respond(self.define(&call).await?),
             Request::Build(call) => {
-                let saved = self.directory()?.save_temporary(call.definition.clone())?;
-                let arguments: &[&str] = if call.pulls { &["build", "--pull"] } else { &["build"] };
-                call.respond(self.compose()?.run(&saved, arguments).await?)
+                call.respond(builds::build(self.docker()?, self.compose()?, self.directory()?, &call).await?)
             }
             Request::EndBuilds(call) => call.respond(self.directory()?.end_builds()?),
-            Request::Upload(call) => call.respond(self.upload(call.size, call.is_first, input).await?),
-            Request::Download(call) => {
-                let file = self.transfer.as_mut().context("no image was saved")?;
-                call.respond(file.take(CHUNK).read_to_end(&mut self.payload)? as u64)
+            Request::Assemble(call) => {
+                let (directory, _) = self.project.as_ref().context("no project is locked")?;
+                call.respond(self.transfers.assemble(directory, &call)?)
+            }
+            Request::KeepBlocks(call) => {
+                call.respond(self.transfers.blocks.keep(self.directory()?, &call.sources)?)
+            }
+            Request::ReadChunk(call) => call.respond(self.transfers.read_chunk().await?),
+            Request::WriteChunk(call) => call.respond(self.transfers.write_chunk(call.size, input).await?),
+            Request::EndStream(call) => {
+                self.transfers.end_stream().await?;
+                if let Some(arrival) = self.arrival.take() {
+                    arrival.record(self.docker()?, self.directory()?).await?;
+                }
+                call.respond(())
             }
             Request::Unpack(call) => {
-                let (archive, path) = (self.take_transfer()?, Path::new(&call.path));
+                let (archive, path) = (self.transfers.take_file()?, Path::new(&call.path));
                 call.respond(unpack::unpack(self.directory()?, archive, path, &call.provenance, call.fills)?)
             }
             Request::Merge(call) => call.respond(merge::run(self.directory()?, &call.0)?),
@@ -188,37 +206,61 @@ impl Agent {
             Request::Link(call) => {
                 call.respond(unpack::link(self.directory()?, Path::new(&call.path), Path::new(&call.target))?)
             }
-            Request::Pull(call) => call.respond(images::pull(&call.image, call.platform.as_deref()).await?),
+            Request::Pull(call) => {
+                let arrival = Arrival::expect(self.docker()?, &call.image).await?;
+                images::pull(&call).await?;
+                call.respond(arrival.record(self.docker()?, self.directory()?).await?)
+            }
             Request::Tag(call) => call.respond(images::tag(self.docker()?, &call.image, &call.tag).await?),
-            Request::SaveImage(call) => {
-                let mut file = directory::transfer_file()?;
-                images::save(&call.image, file.try_clone()?).await?;
-                file.rewind()?;
-                self.transfer = Some(file);
+            Request::FindImage(call) => call.respond(images::inspect(self.docker()?, &call.image).await?),
+            Request::SharedLayers(call) => {
+                call.respond(images::shared_layers(self.docker()?, &call.layers).await?)
+            }
+            Request::ExportImage(call) => {
+                let (name, skipped) = (call.image.clone(), call.skipped);
+                self.transfers.outgoing = Some(Chunks::spawn(move |out| export(&name, skipped, out)));
                 call.respond(())
             }
-            Request::LoadImage(call) => call.respond(images::load(self.take_transfer()?).await?),
+            Request::ImportImage(call) => {
+                self.arrival = Some(Arrival::expect(self.docker()?, &call.image).await?);
+                self.transfers.receive(images::import);
+                call.respond(())
+            }
             Request::Start(call) => call.respond(self.replicas()?.start(&call).await?),
             Request::Admit(call) => call.respond(self.replicas()?.admit(&call.container).await?),
             Request::Drain(call) => call.respond(self.replicas()?.drain(&call.containers).await?),
+            Request::Introduce(call) => {
+                call.respond(adoption::introduce(self.docker()?, self.directory()?.project(), &call).await?)
+            }
+            Request::Stop(call) => call.respond(self.replicas()?.stop_all(&call.containers).await?),
             Request::Remove(call) => call.respond(self.replicas()?.remove(&call.container).await?),
             Request::EndDrains(call) => call.respond(self.replicas()?.end_drains().await?),
             Request::Clean(call) => {
                 call.respond(self.replicas()?.clean(call.keep.clone(), &call.copies).await?)
             }
+            Request::Upload(call) => call.respond(self.transfers.upload(&call, input).await?),
+            Request::Download(call) => call.respond(self.transfers.download()?),
+            Request::SaveImage(call) => call.respond(self.transfers.save_image(&call.image).await?),
+            Request::LoadImage(call) => call.respond(images::load(self.transfers.take_file()?).await?),
         }
     }
 
-    async fn upload(&mut self, size: u64, is_first: bool, input: &mut Input) -> Result<()> {
-        // Read the payload first, so that the next request is found even if the write fails.
-        ensure!(size <= CHUNK, "the payload is too large");
-        let mut payload = vec![0; usize::try_from(size)?];
-        input.read_exact(&mut payload).await?;
-
-        if is_first {
-            self.transfer = Some(directory::transfer_file()?);
+    async fn define(&mut self, call: &Define) -> Result<()> {
+        let mut definition = call.definition.clone();
+        if call.limits_logs {
+            let service = &mut definition.document["services"][&call.service];
+            let daemon = match self.log_settings.take() {
+                Some(known) => known,
+                None => {
+                    log_limit::daemon_settings(self.docker()?, self.directory()?.project(), &service["image"])
+                        .await
+                        .context("cannot read Docker's log settings")?
+                }
+            };
+            log_limit::apply(service, self.log_settings.insert(daemon));
         }
-        let file = self.transfer.as_mut().context("the upload has not begun")?;
-        file.write_all(&payload).context("cannot store the upload")
+
+        let saved = self.directory()?.save_definition(&call.service, &call.revision, &definition)?;
+        self.compose()?.run(&saved, &["config", "--quiet"]).await.context("Compose rejects the service")
     }
 }

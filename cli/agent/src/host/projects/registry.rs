@@ -4,9 +4,10 @@ use std::{collections::BTreeSet, fs, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{hosts::NETWORK_PREFIX, member::first_responder};
+use cli_diagnose::containers::service::Snapshot;
 use cli_protocol::{
     cluster::files,
-    projects::{ClusterState, RegistryChange},
+    projects::{ClusterState, RegistryChange, release::Ports},
 };
 use overlay_api::{
     config::{EtcdApi, network::NetworkConfig},
@@ -74,6 +75,15 @@ pub(super) async fn change(change: RegistryChange) -> Result<()> {
             update(&client, |registry| add_addresses(registry, &pool, &project, &services, &balanced)).await
         }
         RegistryChange::Activate { service, container } => activate(&client, &service, &container).await,
+        RegistryChange::Publish { closed, opened, is_dry_run } => {
+            let network = with_timeout(search::find(&client, NETWORK_PREFIX, EtcdApi::Auto)).await?;
+            let snapshot = with_timeout(Snapshot::read(&client, &network.keys, NETWORK_PREFIX)).await?;
+            let change = |registry: &mut Registry| publish(registry, &snapshot, &closed, &opened);
+            if is_dry_run {
+                return change(&mut with_timeout(store::read(&client, NETWORK_PREFIX)).await?);
+            }
+            update(&client, change).await
+        }
         RegistryChange::Record { project, deployment, removed } => {
             let record = |registry: &mut Registry| {
                 record(registry, &project, &deployment, &removed);
@@ -126,6 +136,18 @@ fn add_addresses(
         }
     }
     Ok(pool.allocate(registry)?)
+}
+
+fn publish(registry: &mut Registry, snapshot: &Snapshot, closed: &Ports, opened: &Ports) -> Result<()> {
+    for (name, port) in closed {
+        if let Some(service) = registry.services.get_mut(name) {
+            service.published.remove(port);
+        }
+    }
+    for (name, port) in opened {
+        snapshot.publish(registry, name, &[*port]).with_context(|| format!("the x-publish of {name}"))?;
+    }
+    Ok(())
 }
 
 fn record(registry: &mut Registry, project: &Name, deployment: &Deployment, removed: &[Name]) {

@@ -8,15 +8,20 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use cli_common::json::{fields, items};
 use cli_protocol::projects::{Container, Definition, Hold, Launch, State, requests::Start};
+use futures_util::future::join_all;
 use overlay_api::containers::{NETWORK, engine::FullId};
 use serde_json::{Value, json};
 
 use super::{
+    adoption,
+    blocks::BlockCache,
+    builds,
     compose::{self, Compose},
     containers,
     directory::{Directory, SavedDefinition},
     drains::Drains,
     images,
+    owned::Owned,
 };
 use crate::{network::fixed_addresses, runtime_api::docker::Docker};
 
@@ -29,9 +34,7 @@ pub(super) struct Replicas<'a> {
 
 impl Replicas<'_> {
     async fn of_service(&self, service: &str) -> Result<Vec<Container>> {
-        let mut all = containers::list(self.docker, Some(self.directory.project())).await?;
-        all.retain(|container| container.service == service);
-        Ok(all)
+        containers::of_service(self.docker, self.directory.project(), service).await
     }
 
     /// Starts replicas, and returns their IDs. They are created first, so that they can be drained before they run.
@@ -156,18 +159,31 @@ impl Replicas<'_> {
         Ok(())
     }
 
-    pub(super) async fn remove(&mut self, id: &str) -> Result<()> {
-        if let Some(container) = containers::inspect(self.docker, id).await? {
-            if container.is_running() {
-                self.run_pre_stop_hooks(&container).await;
-            }
-            if container.state == State::Paused {
-                self.docker.post(&format!("containers/{id}/unpause"), None).await?;
-            }
+    pub(super) async fn stop_all(&self, ids: &[String]) -> Result<()> {
+        join_all(ids.iter().map(|id| self.stop(id)))
+            .await
+            .into_iter()
+            .try_for_each(|stopped| stopped.map(drop))
+    }
 
-            let failed = || format!("cannot remove {}: Docker", container.name);
-            self.docker.post_and_wait(&format!("containers/{id}/stop"), None).await.with_context(failed)?;
-            self.docker.remove(id).await.with_context(failed)?;
+    /// Stops a container, and returns its name, unless it is gone.
+    async fn stop(&self, id: &str) -> Result<Option<String>> {
+        let Some(container) = containers::inspect(self.docker, id).await? else { return Ok(None) };
+        if container.is_running() {
+            self.run_pre_stop_hooks(&container).await;
+        }
+        if container.state == State::Paused {
+            self.docker.post(&format!("containers/{id}/unpause"), None).await?;
+        }
+
+        let stopped = self.docker.post_and_wait(&format!("containers/{id}/stop"), None).await;
+        stopped.with_context(|| format!("cannot stop {}: Docker", container.name))?;
+        Ok(Some(container.name))
+    }
+
+    pub(super) async fn remove(&mut self, id: &str) -> Result<()> {
+        if let Some(name) = self.stop(id).await? {
+            self.docker.remove(id).await.with_context(|| format!("cannot remove {name}: Docker"))?;
         }
         self.drains.end(self.directory, &[id.to_owned()]).await
     }
@@ -212,6 +228,7 @@ impl Replicas<'_> {
     ) -> Result<()> {
         let project = self.directory.project();
         let containers = containers::list(self.docker, Some(project)).await?;
+        adoption::clean(self.docker, project, &containers).await?;
         if containers.is_empty() {
             let filter = containers::project_filter(Some(project));
             self.docker.post(&format!("networks/prune?{filter}"), None).await?;
@@ -219,7 +236,18 @@ impl Replicas<'_> {
 
         keep.extend(containers.into_iter().map(|container| (container.service, container.revision)));
         let definitions = self.directory.clean(&keep, copies)?;
-        images::clean(self.docker, project, &definitions).await
+        images::clean(self.docker, project, &definitions).await?;
+
+        let mut cache_limit = builds::MAX_CACHE_BYTES;
+        if keep.is_empty() {
+            BlockCache::default().keep(self.directory, &BTreeSet::new())?;
+            cache_limit = 0;
+        }
+
+        let mut owned = Owned::load(self.directory)?;
+        owned.delete_unused(self.docker, &keep.iter().map(|(service, _)| service).collect()).await?;
+        builds::trim_cache(self.docker, &mut owned, cache_limit).await?;
+        owned.save(self.directory)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Asks the kernel on which TCP ports a container accepts connections.
+//! Asks the kernel on which ports a container listens, and how many clients it has.
 //!
 //! A test connection would depend on the container's isolation, and show up in its log. The sockets are matched with
 //! the container's processes, because its network namespace may be the host's or another container's.
@@ -9,6 +9,12 @@ use overlay_types::sockets::{self, Socket};
 
 /// The directories of all processes in `/proc`, each with its cgroups, whose names include the container's ID.
 pub(super) struct Processes(Vec<(PathBuf, String)>);
+
+pub(super) struct Sockets {
+    pub(super) tcp_ports: BTreeSet<u16>,
+    pub(super) udp_ports: BTreeSet<u16>,
+    pub(super) connections: usize,
+}
 
 impl Processes {
     pub(super) fn scan() -> Self {
@@ -23,7 +29,7 @@ impl Processes {
         )
     }
 
-    pub(super) fn listening_ports(&self, container: &str) -> BTreeSet<u16> {
+    pub(super) fn sockets(&self, container: &str) -> Sockets {
         let own: Vec<&PathBuf> =
             self.0.iter().filter(|(_, groups)| groups.contains(container)).map(|(path, _)| path).collect();
 
@@ -36,36 +42,46 @@ impl Processes {
             })
             .collect();
 
-        let mut ports = BTreeSet::new();
-        for table in ["net/tcp", "net/tcp6"] {
-            // Any process will do, but it may have exited by now.
-            let text = own
-                .iter()
-                .find_map(|process| fs::read_to_string(process.join(table)).ok())
-                .unwrap_or_default();
-            ports.extend(
-                text.lines()
-                    .filter_map(listener)
-                    .filter(|(_, inode)| inodes.contains(*inode))
-                    .map(|(port, _)| port),
-            );
-        }
-        ports
+        // Any process will do, but it may have exited by now.
+        let read = |table: &str| {
+            own.iter().find_map(|process| fs::read_to_string(process.join(table)).ok()).unwrap_or_default()
+        };
+        parse(&(read("net/tcp") + &read("net/tcp6")), &(read("net/udp") + &read("net/udp6")), &inodes)
     }
 }
 
-/// Returns the port and the inode of a line of `/proc/net/tcp`, if it is a listener that other containers can reach.
-fn listener(line: &str) -> Option<(u16, &str)> {
-    let Socket { address, is_listening, inode } = sockets::parse(line)?;
-    if !is_listening || address.ip().to_canonical().is_loopback() {
-        return None;
-    }
-    Some((address.port(), inode))
+/// Returns the sockets of a table that other containers can reach.
+fn reachable(table: &str) -> impl Iterator<Item = Socket<'_>> {
+    table
+        .lines()
+        .filter_map(sockets::parse)
+        .filter(|socket| !socket.address.ip().to_canonical().is_loopback())
+}
+
+fn parse(tcp: &str, udp: &str, inodes: &BTreeSet<String>) -> Sockets {
+    let ports = |table: &str| -> BTreeSet<u16> {
+        let listeners =
+            reachable(table).filter(|socket| socket.is_listening && inodes.contains(socket.inode));
+        listeners.map(|socket| socket.address.port()).collect()
+    };
+    let tcp_ports = ports(tcp);
+
+    // A connection belongs to no process before it is accepted, or while the kernel sends the rest of a response.
+    let accepted =
+        reachable(tcp).filter(|socket| socket.is_open && tcp_ports.contains(&socket.address.port()));
+    Sockets { connections: accepted.count(), tcp_ports, udp_ports: ports(udp) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse_tcp(sockets: &[(&str, &str, u32)]) -> Sockets {
+        let line = |(local, state, inode): &(&str, &str, u32)| {
+            format!("0: {local} 00000000:0000 {state} 00000000:00000000 00:00000000 00000000 0 0 {inode} 1")
+        };
+        parse(&sockets.iter().map(line).collect::<Vec<_>>().join("\n"), "", &["4711".to_owned()].into())
+    }
 
     #[test]
     fn only_listeners_outside_the_loopback_interface_count() {
@@ -77,9 +93,22 @@ mod tests {
             ("00000000000000000000000001000000:0050", "0A", None),
             ("0000000000000000FFFF00000100007F:0050", "0A", None),
         ] {
-            let line =
-                format!("0: {local} 00000000:0000 {state} 00000000:00000000 00:00000000 00000000 0 0 4711 1");
-            assert_eq!(listener(&line), port.map(|port| (port, "4711")), "{local}");
+            assert_eq!(parse_tcp(&[(local, state, 4711)]).tcp_ports, BTreeSet::from_iter(port), "{local}");
+        }
+    }
+
+    #[test]
+    fn only_connections_of_waiting_clients_count() {
+        for (local, state, connections) in [
+            ("0200000A:0050", "01", 1),
+            ("0200000A:0050", "04", 1),
+            ("0200000A:0050", "08", 1),
+            ("0200000A:0050", "06", 0),
+            ("0200000A:A1B2", "01", 0),
+            ("0100007F:0050", "01", 0),
+        ] {
+            let sockets = parse_tcp(&[("00000000:0050", "0A", 4711), (local, state, 0)]);
+            assert_eq!(sockets.connections, connections, "{local} {state}");
         }
     }
 }

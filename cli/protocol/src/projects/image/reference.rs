@@ -13,6 +13,15 @@ pub fn check_reference(name: &str) -> Result<()> {
     check(name).map_err(|why| anyhow!("the image reference {name:?} is invalid, because {why}"))
 }
 
+/// Returns a reference with the parts that Docker assumes, such as `docker.io/library/nginx`.
+pub fn full_name(name: &str) -> String {
+    match name.split_once('/') {
+        Some((first, _)) if first == "localhost" || first.contains(['.', ':']) => name.to_owned(),
+        Some(_) => format!("docker.io/{name}"),
+        None => format!("docker.io/library/{name}"),
+    }
+}
+
 fn check(reference: &str) -> Result<()> {
     ensure!(!reference.contains("://"), "it is a URL: remove the scheme, such as https://");
 

@@ -1,0 +1,110 @@
+//! The state of the transfers between this host and the operator's command. There is at most one in each direction.
+
+use std::{
+    collections::BTreeSet,
+    fs::File,
+    io::{Read, Seek as _, Write as _},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use cli_protocol::projects::{
+    CHUNK,
+    requests::{Assemble, Upload},
+    stream::{Chunks, Consumer},
+};
+use tokio::io::AsyncReadExt as _;
+
+use super::{
+    blocks::{self, BlockCache},
+    directory::{Directory, transfer_file},
+    images,
+};
+use crate::host::Input;
+
+#[derive(Default)]
+pub(super) struct Transfers {
+    pub(super) outgoing: Option<Chunks>,
+    incoming: Option<Consumer>,
+    /// An anonymous file that holds an archive until it is unpacked.
+    file: Option<File>,
+    pub(super) blocks: BlockCache,
+    /// The bytes that follow the next response.
+    pub(super) payload: Vec<u8>,
+}
+
+/// A request reads its payload first, so that the next request is found even if this one fails.
+async fn read_payload(size: u64, input: &mut Input) -> Result<Vec<u8>> {
+    ensure!(size <= CHUNK, "the payload is too large");
+    let mut payload = vec![0; usize::try_from(size)?];
+    input.read_exact(&mut payload).await?;
+    Ok(payload)
+}
+
+impl Transfers {
+    /// Begins an incoming stream.
+    pub(super) fn receive(&mut self, consume: impl FnOnce(&mut dyn Read) -> Result<()> + Send + 'static) {
+        self.incoming = Some(Consumer::spawn(consume));
+    }
+
+    pub(super) fn assemble(&mut self, directory: &Directory, call: &Assemble) -> Result<BTreeSet<u64>> {
+        let archive = self.file.insert(transfer_file()?).try_clone()?;
+        let gaps = self.blocks.assemble(directory, call, &archive)?;
+        let offsets = gaps.iter().map(|gap| gap.offset).collect();
+
+        self.receive(move |input| blocks::fill(&archive, gaps, input));
+        Ok(offsets)
+    }
+
+    pub(super) async fn read_chunk(&mut self) -> Result<u64> {
+        self.payload =
+            self.outgoing.as_mut().context("no stream has begun")?.next().await?.unwrap_or_default();
+        Ok(self.payload.len() as u64)
+    }
+
+    pub(super) async fn write_chunk(&mut self, size: u64, input: &mut Input) -> Result<()> {
+        let chunk = read_payload(size, input).await?;
+        self.incoming.as_mut().context("no stream has begun")?.write(chunk).await
+    }
+
+    pub(super) async fn end_stream(&mut self) -> Result<()> {
+        self.incoming.take().context("no stream has begun")?.finish().await
+    }
+
+    /// Breaks both streams off.
+    pub(super) async fn abort(&mut self) {
+        self.outgoing = None;
+        if let Some(incoming) = self.incoming.take() {
+            incoming.abort().await;
+        }
+    }
+
+    /// Returns the transfer file, ready to be read from its beginning.
+    pub(super) fn take_file(&mut self) -> Result<File> {
+        let mut file = self.file.take().context("nothing was uploaded")?;
+        file.rewind()?;
+        Ok(file)
+    }
+}
+
+/// The `cli` of release 0.5.0 sends everything uncompressed, through the transfer file.
+impl Transfers {
+    pub(super) async fn upload(&mut self, call: &Upload, input: &mut Input) -> Result<()> {
+        let payload = read_payload(call.size, input).await?;
+        if call.is_first {
+            self.file = Some(transfer_file()?);
+        }
+        let file = self.file.as_mut().context("the upload has not begun")?;
+        file.write_all(&payload).context("cannot store the upload")
+    }
+
+    pub(super) fn download(&mut self) -> Result<u64> {
+        let file = self.file.as_mut().context("no image was saved")?;
+        Ok(file.take(CHUNK).read_to_end(&mut self.payload)? as u64)
+    }
+
+    pub(super) async fn save_image(&mut self, name: &str) -> Result<()> {
+        let file = self.file.insert(transfer_file()?);
+        images::save(name, file.try_clone()?).await?;
+        Ok(file.rewind()?)
+    }
+}

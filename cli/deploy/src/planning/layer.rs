@@ -1,0 +1,51 @@
+//! Divides the steps of services that do not depend on each other into stages.
+
+use std::collections::BTreeMap;
+
+use cli_protocol::projects::release::Release;
+
+use super::steps::{Stage, Step};
+
+/// The steps of one layer of the dependency order. They run in the order of the fields.
+#[derive(Default)]
+pub(super) struct Layer {
+    /// The removals that must precede any start.
+    pub(super) clearing: Stage,
+    pub(super) together: Stage,
+    pub(super) replacements: Vec<Replacement>,
+    /// The removals of replicas that have no successor.
+    pub(super) surplus: Stage,
+    /// The removals that must wait until all later layers are done.
+    pub(super) deferred: Stage,
+}
+
+/// A start, and the removal of the running replica that it replaces. A recreation has no removal of its own.
+pub(super) struct Replacement {
+    pub(super) before: Option<Step>,
+    pub(super) start: Step,
+    pub(super) after: Option<Step>,
+}
+
+impl Layer {
+    /// Returns the stages, without the deferred one. Each round replaces the next replicas of all services.
+    pub(super) fn into_stages(self, release: &Release) -> Vec<Stage> {
+        let mut rounds: BTreeMap<u32, [Stage; 3]> = BTreeMap::new();
+        let mut counts: BTreeMap<String, u32> = BTreeMap::new();
+        for Replacement { before, start, after } in self.replacements {
+            let count = counts.entry(start.service.clone()).or_default();
+            let parallelism = release.services[&start.service].parallelism.unwrap_or(1);
+            let [stops, starts, removals] =
+                rounds.entry(count.checked_div(parallelism).unwrap_or(0)).or_default();
+            *count += 1;
+
+            stops.extend(before);
+            starts.push(start);
+            removals.extend(after);
+        }
+
+        let mut stages = vec![self.clearing, self.together];
+        stages.extend(rounds.into_values().flatten());
+        stages.push(self.surplus);
+        stages
+    }
+}
