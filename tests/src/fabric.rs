@@ -71,6 +71,15 @@ pub const HOME_ROUTER_RULES: &str = "table ip home {
 pub const NIC_LIKE_OFFLOADS: &str =
     "tso off tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off tx-udp-segmentation off gro on";
 
+/// Returns the number of bytes that a device has sent.
+///
+/// # Errors
+/// Fails if there is no such device.
+pub fn sent_bytes(ns: &Namespace, device: &str) -> Result<u64> {
+    let links: Value = serde_json::from_str(ns.run("ip", &format!("-json -stats link show {device}"))?.ok()?)?;
+    links[0]["stats64"]["tx"]["bytes"].as_u64().context("ip shows no counter")
+}
+
 /// An underlay with hosts on it.
 #[derive(Debug)]
 pub struct Fabric {

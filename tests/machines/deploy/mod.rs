@@ -7,6 +7,8 @@ mod data;
 mod dockerignore;
 mod image_stores;
 mod operator;
+mod costs;
+mod handovers;
 mod projects;
 mod restores;
 mod tutorial;
@@ -39,7 +41,23 @@ impl DerefMut for Site<'_> {
     }
 }
 
+/// A part of a test that has a project of its own.
+type Scenario = (&'static str, fn(&Site<'_>) -> Result<()>);
+
 impl<'f> Site<'f> {
+    /// Runs all scenarios, and then reports those that have failed.
+    fn play(&self, scenarios: &[Scenario]) -> Result<()> {
+        let mut failed = Vec::new();
+        for (name, scenario) in scenarios {
+            if let Err(error) = scenario(self) {
+                eprintln!("{name}: {error:#}");
+                failed.push(name);
+            }
+        }
+        ensure!(failed.is_empty(), "these scenarios have failed: {failed:?}");
+        Ok(())
+    }
+
     fn with_cluster(fabric: &'f Fabric) -> Result<Self> {
         let site = Self(ComposeHosts::new(fabric)?);
         site.create_cluster()?;

@@ -9,6 +9,9 @@ use super::event::Daemon;
 use super::hosts::{Hosts, in_parallel};
 use super::layout::Host;
 
+const ALL_IMAGES: &str = "docker images --format '{{.ID}} {{.Repository}}:{{.Tag}}'";
+const KEPT_IMAGES: &str = "grep -ohs 'weft.invalid/[^\"]*' /srv/weft/*/revisions/*/compose.json | xargs -rn 1 docker images -q | sort -u";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Resource {
     MemoryKib,
@@ -18,6 +21,9 @@ enum Resource {
     Rules,
     Routes,
     StoreKeys,
+    /// The images that the definitions of the kept releases name.
+    Releases,
+    /// All other images.
     Images,
     Containers,
 }
@@ -34,9 +40,9 @@ impl Resource {
             Self::Rules => 20,
             // One table appears when it is first needed, and four exist while a path is being diagnosed.
             Self::Tables => 5,
-            Self::Routes | Self::Containers => 0,
+            Self::Routes | Self::Containers | Self::Images => 0,
             // A host may keep the current, the previous and one failed release of both projects.
-            Self::Images => 6,
+            Self::Releases => 6,
             Self::StoreKeys => 4,
         }
     }
@@ -76,7 +82,8 @@ impl Usage {
 
         for (resource, command) in [
             (Resource::Routes, "ip -4 route show table all | grep -v 'table local'; ip rule"),
-            (Resource::Images, "docker images --format '{{.ID}} {{.Repository}}:{{.Tag}}' | sort -uk 1,1"),
+            (Resource::Releases, KEPT_IMAGES),
+            (Resource::Images, &format!("{ALL_IMAGES} | grep -vF \"$(echo no-image; {KEPT_IMAGES})\" | sort -uk 1,1")),
             (Resource::Containers, "docker ps --all --format '{{.Names}}'"),
         ] {
             usage.count(&name, resource, &hosts.on(host, command)?);
@@ -133,9 +140,9 @@ mod tests {
         let mut reports = Vec::new();
         for images in 2..12 {
             let mut later = Usage::default();
-            later.count("web1", Resource::Images, &"image\n".repeat(images));
+            later.count("web1", Resource::Releases, &"image\n".repeat(images));
             reports.extend(baseline.take_growth(&later));
         }
-        assert_eq!(reports, ["Images of web1: 9 instead of 2"]);
+        assert_eq!(reports, ["Releases of web1: 9 instead of 2"]);
     }
 }
