@@ -19,6 +19,7 @@
 //! | `tunnels` | CPU time of the built-in WireGuard versus `wireguard-go`, and of the `udp` backend versus another overlayd |
 //! | `application` | An application's failed requests during deploys and power cuts: Weft versus Docker Swarm |
 //! | `ingress` | Failed requests through Traefik during a deploy, restarts of the daemons, a shutdown and a power cut |
+//! | `releases` | The bytes, time and failed requests of `cli deploy` versus `docker stack deploy` with a registry |
 //! | `waits` | Request latency with and without a stalled disk or large reads; also times `cli` and a restart of overlayd |
 //!
 //! Each command prints a table, and `--json FILE` also writes the result of every round. Run one with
@@ -37,6 +38,7 @@ mod grpc;
 mod hosts;
 mod idle;
 mod ingress;
+mod releases;
 mod leases;
 mod load;
 mod load_v3;
@@ -128,6 +130,10 @@ enum Benchmark {
     ///
     /// Also needs the tools that tests/run installs.
     Ingress,
+    /// Compare the cost of releases with Docker Swarm and a registry (needs root).
+    ///
+    /// Also needs the tools that tests/run installs.
+    Releases(releases::ReleasesArgs),
 }
 
 /// Runs the benchmark that the command line selects, and prints its report.
@@ -160,6 +166,7 @@ pub fn main() -> anyhow::Result<()> {
         Benchmark::Tunnels(args) => datapath::tunnels::run(&args)?,
         Benchmark::Application(args) => application::run(&args)?,
         Benchmark::Ingress => ingress::run()?,
+        Benchmark::Releases(args) => releases::run(&args)?,
         Benchmark::Waits(args) => waits::run(&args)?,
     };
     report.print()?;
