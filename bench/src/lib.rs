@@ -20,6 +20,7 @@
 //! | `application` | An application's failed requests during deploys and power cuts: Weft versus Docker Swarm |
 //! | `ingress` | Failed requests through Traefik during a deploy, restarts of the daemons, a shutdown and a power cut |
 //! | `releases` | The bytes, time and failed requests of `cli deploy` versus `docker stack deploy` with a registry |
+//! | `volumes` | Backups, restores and moves of a volume: `cli` versus `tar` through `ssh` |
 //! | `waits` | Request latency with and without a stalled disk or large reads; also times `cli` and a restart of overlayd |
 //!
 //! Each command prints a table, and `--json FILE` also writes the result of every round. Run one with
@@ -38,18 +39,19 @@ mod grpc;
 mod hosts;
 mod idle;
 mod ingress;
-mod releases;
 mod leases;
 mod load;
 mod load_v3;
 mod nodes;
 mod overlay;
 mod policies;
+mod releases;
 mod report;
 mod requests;
 mod services;
 mod store;
 mod traffic;
+mod volumes;
 mod waits;
 mod watcher;
 
@@ -134,6 +136,10 @@ enum Benchmark {
     ///
     /// Also needs the tools that tests/run installs.
     Releases(releases::ReleasesArgs),
+    /// Compare backups, restores and moves of a volume with tar through ssh (needs root).
+    ///
+    /// Also needs the tools that tests/run installs, and disk space for four times the data.
+    Volumes(volumes::VolumesArgs),
 }
 
 /// Runs the benchmark that the command line selects, and prints its report.
@@ -167,6 +173,7 @@ pub fn main() -> anyhow::Result<()> {
         Benchmark::Application(args) => application::run(&args)?,
         Benchmark::Ingress => ingress::run()?,
         Benchmark::Releases(args) => releases::run(&args)?,
+        Benchmark::Volumes(args) => volumes::run(&args)?,
         Benchmark::Waits(args) => waits::run(&args)?,
     };
     report.print()?;

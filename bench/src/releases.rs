@@ -74,7 +74,12 @@ pub(crate) fn run(args: &ReleasesArgs) -> Result<BenchReport> {
         ("no change", 2, 2, 2),
         (&format!("growing to {} services", args.services), 2, 2, args.services),
     ];
-    let releases = releases.map(|(name, code, variable, services)| Release { name: name.to_owned(), code, variable, services });
+    let releases = releases.map(|(name, code, variable, services)| Release {
+        name: name.to_owned(),
+        code,
+        variable,
+        services,
+    });
     let (weft, swarm) = (measure(Tool::Weft, &releases, args)?, measure(Tool::Swarm, &releases, args)?);
 
     let mut rows = Vec::new();
@@ -107,19 +112,32 @@ fn measure(tool: Tool, releases: &[Release], args: &ReleasesArgs) -> Result<Vec<
 
     let uplinks = [(&fabric.outside, "br0"), (&fabric.hosts[3].ns, "eth0")];
     for (ns, device) in uplinks {
-        ns.run("tc", &format!("qdisc add dev {device} root tbf rate {}mbit burst 256k latency 50ms", args.rate))?.ok()?;
+        ns.run(
+            "tc",
+            &format!("qdisc add dev {device} root tbf rate {}mbit burst 256k latency 50ms", args.rate),
+        )?
+        .ok()?;
     }
     let sent = || uplinks.iter().map(|(ns, device)| sent_bytes(ns, device)).sum::<Result<u64>>();
 
     // The library compresses to about half of its size.
     let directory = hosts.directory().join("app");
-    let library = format!("busybox head -c {}000000 /dev/urandom | busybox tr '\\020-\\277' '\\000' >/library", args.megabytes);
+    let library = format!(
+        "busybox head -c {}000000 /dev/urandom | busybox tr '\\020-\\277' '\\000' >/library",
+        args.megabytes
+    );
     fs::create_dir(&directory)?;
     fs::write(directory.join("Dockerfile"), format!("FROM busybox\nRUN {library}\nCOPY index.html /\n"))?;
     fs::write(directory.join(".dockerignore"), "compose.yaml")?;
 
     let timeout = Duration::from_secs(3);
-    let request = Request { server: (HOSTS[0], 80).into(), host: "app", timeout, expected: "release", foreign: "foreign" };
+    let request = Request {
+        server: (HOSTS[0], 80).into(),
+        host: "app",
+        timeout,
+        expected: "release",
+        foreign: "foreign",
+    };
     let mut costs = Vec::new();
     for release in releases {
         fs::write(directory.join("index.html"), format!("release {}", release.code))?;
@@ -151,7 +169,13 @@ fn on(hosts: &ComposeHosts<'_>, index: usize, script: &str) -> Result<()> {
 
 fn install(tool: Tool, hosts: &ComposeHosts<'_>) -> Result<()> {
     hosts.upload(0, &prepared::directory("debian-application")?.join("image.tar"))?;
-    on(hosts, 0, &format!("cd /root; echo '{NGINX}' >nginx.conf; tar -rf image.tar nginx.conf; docker import image.tar nginx"))?;
+    on(
+        hosts,
+        0,
+        &format!(
+            "cd /root; echo '{NGINX}' >nginx.conf; tar -rf image.tar nginx.conf; docker import image.tar nginx"
+        ),
+    )?;
     if tool == Tool::Weft {
         return hosts.create_cluster();
     }
@@ -193,14 +217,16 @@ fn project(tool: Tool, release: &Release) -> Value {
         service
     };
 
-    let mut server = json!({"command": ["busybox", "httpd", "-f"], "init": true, "environment": {"A": release.variable}});
+    let mut server =
+        json!({"command": ["busybox", "httpd", "-f"], "init": true, "environment": {"A": release.variable}});
     match tool {
         Tool::Weft => server["build"] = ".".into(),
         Tool::Swarm => server["image"] = pushed_image(release).into(),
     }
 
     let ports = json!([{"mode": "host", "published": 80, "target": 80}]);
-    let proxy = json!({"image": "nginx", "command": ["/usr/sbin/nginx", "-c", "/nginx.conf"], "ports": ports});
+    let proxy =
+        json!({"image": "nginx", "command": ["/usr/sbin/nginx", "-c", "/nginx.conf"], "ports": ports});
     let mut services = json!({"proxy": place(proxy, "web1"), "web": place(server.clone(), "all")});
     services["web"]["healthcheck"] = json!({"test": "busybox wget -qO- 127.0.0.1", "interval": "2s"});
     for number in 2..release.services {

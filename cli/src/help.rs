@@ -10,10 +10,11 @@ type Group = (&'static str, &'static [&'static str]);
 
 const FIRST_GROUPS: [Group; 2] = [
     ("clusters", &["cluster", "health", "ping-mesh", "demo"]),
-    ("applications", &["deploy", "ps", "logs", "exec", "undeploy"]),
+    ("applications", &["deploy", "ps", "logs", "exec", "volume", "undeploy"]),
 ];
 
-const OTHER_GROUPS: [Group; 8] = [
+const OTHER_GROUPS: [Group; 9] = [
+    ("services", &["run", "stop", "start", "restart", "port-forward"]),
     ("containers", &["containers", "reach", "service", "drain"]),
     ("Kubernetes", &["kube"]),
     ("the network", &["overlay", "network", "docker-opts"]),
@@ -98,7 +99,7 @@ fn describe(root: &Command, groups: &[Group]) -> String {
         text += &heading(root, &format!("Commands for {subject}"));
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
             let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-            let _ = write!(text, "  {literal}{:<11}{literal:#}  {about}", command.get_name());
+            let _ = write!(text, "  {literal}{:<12}{literal:#}  {about}", command.get_name());
             for alias in command.get_visible_aliases() {
                 let _ = write!(text, " [alias: {alias}]");
             }

@@ -16,13 +16,13 @@ macro_rules! pages {
 
 /// The topics and their pages. A topic must not have the name of a command, because `cli help COMMAND` prints
 /// that command's help.
-const PAGES: [(&str, &str); 25] = [
+const PAGES: [(&str, &str); 26] = [
     ("application", pages!("start/application.md")),
     ("authentication", pages!("guides/authentication.md", "reference/access-control.md")),
     ("changelog", pages!("../CHANGELOG.md")),
     ("compose", pages!("guides/compose.md", "reference/compose.md")),
     ("consistency", pages!("troubleshooting/consistency.md")),
-    ("deployment", pages!("guides/deployment.md", "reference/deployment.md")),
+    ("deployment", pages!("guides/deployment.md", "guides/daily-work.md", "reference/deployment.md")),
     ("disk", pages!("troubleshooting/disk.md")),
     ("dns", pages!("concepts/service-discovery.md", "reference/dns.md")),
     ("ingress", pages!("guides/ingress.md", "guides/proxies.md")),
@@ -50,6 +50,7 @@ const PAGES: [(&str, &str); 25] = [
     ("sites", pages!("guides/sites.md")),
     ("troubleshooting", pages!("troubleshooting/network.md")),
     ("upgrading", pages!("guides/upgrading.md")),
+    ("volumes", pages!("guides/volumes.md", "reference/volumes.md")),
 ];
 
 /// The names of topics in releases up to 0.3.0, each with its current name.

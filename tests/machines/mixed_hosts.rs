@@ -10,6 +10,7 @@
 use anyhow::{Result, ensure};
 use weft_tests::command::expect_stdout;
 use weft_tests::machine::Machine;
+use weft_tests::wait::{SOON, wait_for};
 
 use crate::cluster::{Site, on_disks};
 
@@ -105,7 +106,10 @@ fn direct_routing_ends_when_a_host_joins_whose_switch_port_drops_it() -> Result<
             .ok()?;
         site.run_expecting("cli cluster up --yes --direct-routing", &["mesh is complete"])?;
         ensure!(is_direct()?);
-        expect_stdout(&machines[0].run("cli overlay datapath")?, "external fast path on for TCP")?;
+        // overlayd has just restarted, and turns that path on only when the firewall rules have stopped changing.
+        wait_for("the external fast path", SOON, || {
+            expect_stdout(&machines[0].run("cli overlay datapath")?, "external fast path on for TCP")
+        })?;
 
         site.fabric.outside.nft(
             "table bridge cloud { chain c { type filter hook forward priority 0; iifname host66 ip saddr \

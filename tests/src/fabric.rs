@@ -76,7 +76,8 @@ pub const NIC_LIKE_OFFLOADS: &str =
 /// # Errors
 /// Fails if there is no such device.
 pub fn sent_bytes(ns: &Namespace, device: &str) -> Result<u64> {
-    let links: Value = serde_json::from_str(ns.run("ip", &format!("-json -stats link show {device}"))?.ok()?)?;
+    let links: Value =
+        serde_json::from_str(ns.run("ip", &format!("-json -stats link show {device}"))?.ok()?)?;
     links[0]["stats64"]["tx"]["bytes"].as_u64().context("ip shows no counter")
 }
 

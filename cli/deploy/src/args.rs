@@ -1,11 +1,23 @@
-//! The command lines of `cli deploy`, `undeploy`, `ps`, `logs` and `exec`.
+//! The command lines of `cli deploy` and the other commands for projects.
 
-use std::{path::PathBuf, time::Duration};
+mod volume;
+
+use std::{
+    io::{self, IsTerminal as _},
+    path::PathBuf,
+    time::Duration,
+};
 
 use clap::{Args, Subcommand};
 use cli_common::{connect::duration, output::TextOrJson};
 use cli_protocol::projects::MAX_LOG_LINES;
 use overlay_api::containers::Name;
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+
+pub(crate) use self::volume::{BackupArgs, RestoreArgs, VolumeCommand};
+
+const CHANGE_CODES: &str =
+    "Exit codes: 0 done, or nothing to do; 1 incomplete; 2 usage; 3 nothing was changed";
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -22,8 +34,7 @@ previous release. It is safe to rerun. See `cli help deployment`.
 Exit codes: 0 done, or nothing to do; 1 a replica has failed, or the deployment is incomplete; 2 usage; 3 nothing was changed")]
     Deploy(Box<DeployArgs>),
     /// Remove a project's containers and service addresses, and keep its volumes
-    #[command(after_help = "\
-Exit codes: 0 done, or nothing to do; 1 incomplete; 2 usage; 3 nothing was changed")]
+    #[command(after_help = CHANGE_CODES)]
     Undeploy(UndeployArgs),
     /// List the replicas of Compose projects, including stopped and missing ones
     #[command(after_help = "\
@@ -45,6 +56,36 @@ Examples:
 
 Exit codes: that of the command; 1 no replica is running; 2 usage; 255 the connection has failed")]
     Exec(ExecArgs),
+    /// Run a command in a one-off container of a service
+    #[command(after_help = "\
+Examples:
+  cli run web.shop ./manage.py migrate
+  cli run -e DEBUG=1 web.shop sh
+
+The container has the settings, volumes and isolation of the current release. It gets no traffic, and is removed afterwards.
+
+Exit codes: that of the command; 1 it cannot be started; 2 usage; 255 the connection has failed")]
+    Run(RunArgs),
+    /// Stop services until they are started or deployed again
+    #[command(after_help = CHANGE_CODES)]
+    Stop(StopArgs),
+    /// Start stopped services
+    #[command(after_help = CHANGE_CODES)]
+    Start(StartArgs),
+    /// Replace the replicas of services, one at a time
+    #[command(after_help = CHANGE_CODES)]
+    Restart(StartArgs),
+    /// Reach a service from this machine's loopback address
+    #[command(after_help = "\
+Examples:
+  cli port-forward db.shop 5432
+  cli port-forward web.shop 8000:80      port 8000 of this machine leads to port 80
+
+Exit codes: 1 no replica listens on the port, or the local one is taken; 2 usage")]
+    PortForward(ForwardArgs),
+    /// List, back up and restore the data of projects
+    #[command(subcommand)]
+    Volume(VolumeCommand),
 }
 
 /// The options that select the cluster.
@@ -79,8 +120,14 @@ pub struct DeployArgs {
     /// The host of new services that have no x-hosts. Repeatable
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     pub(crate) host: Vec<String>,
+    /// Update only this service, and those that it depends on. Repeatable
+    #[arg(long, value_name = "SERVICE", value_delimiter = ',')]
+    pub(crate) service: Vec<String>,
+    /// With --service, leave the services that it depends on as they are
+    #[arg(long, requires = "service")]
+    pub(crate) no_deps: bool,
     /// Restore the previous release
-    #[arg(long, conflicts_with_all = ["host", "pull", "recreate"])]
+    #[arg(long, conflicts_with_all = ["host", "pull", "recreate", "service"])]
     pub(crate) rollback: bool,
     /// Pull and build the images even if the hosts have them
     #[arg(long)]
@@ -88,7 +135,7 @@ pub struct DeployArgs {
     /// Replace this service's replicas even if nothing has changed. Repeatable
     #[arg(long, value_name = "SERVICE", value_delimiter = ',')]
     pub(crate) recreate: Vec<String>,
-    /// Start this service with the data that its host has, even if that is empty or a copy. Repeatable
+    /// Start this service with the data that its host has, even if that is empty or a copy, and move none. Repeatable
     #[arg(long, value_name = "SERVICE", value_delimiter = ',')]
     pub(crate) accept_data: Vec<String>,
     /// Read only this Compose file. Repeatable [default: the files that `docker compose` would read]
@@ -103,14 +150,52 @@ pub struct DeployArgs {
     /// Read variables from this file instead of .env. Repeatable
     #[arg(long, value_name = "FILE")]
     pub(crate) env_file: Vec<PathBuf>,
+    #[command(flatten)]
+    pub(crate) timing: Timing,
+    #[command(flatten)]
+    pub(crate) change: ChangeArgs,
+}
+
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub(crate) struct Timing {
     /// How long a new replica without a health check may take to listen on its predecessor's ports
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = duration)]
     pub(crate) port_timeout: Duration,
     /// How long a drained replica keeps running even without connections [default: 3s if a client may have cached its address]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub(crate) drain_wait: Option<Duration>,
+}
+
+#[derive(Debug, Args)]
+pub struct StopArgs {
+    /// A project (shop), or services of one project (web.shop)
+    #[arg(value_name = "NAME", required = true)]
+    pub(crate) names: Vec<Name>,
     #[command(flatten)]
     pub(crate) change: ChangeArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct StartArgs {
+    #[command(flatten)]
+    pub(crate) timing: Timing,
+    #[command(flatten)]
+    pub(crate) selection: StopArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct ForwardArgs {
+    /// A service, such as db.shop
+    #[arg(value_name = "SERVICE")]
+    pub(crate) name: Name,
+    /// The service's TCP port, and the local one if that differs. The local port 0 means any free one
+    #[arg(value_name = "[LOCAL:]PORT", value_parser = port_pair)]
+    pub(crate) ports: (u16, u16),
+    /// Use a replica on this host
+    #[arg(long, value_name = "HOST")]
+    pub(crate) host: Option<String>,
+    #[command(flatten)]
+    pub(crate) cluster: ClusterArgs,
 }
 
 #[derive(Debug, Args)]
@@ -141,9 +226,15 @@ pub struct LogsArgs {
     /// Keep printing new lines
     #[arg(long, short)]
     pub(crate) follow: bool,
-    /// The number of earlier lines to print of each replica
-    #[arg(long, short = 'n', value_name = "LINES", default_value_t = 200, value_parser = log_lines)]
-    pub(crate) tail: usize,
+    /// The number of earlier lines to print of each replica [default: 200, or 10000 with --since]
+    #[arg(long, short = 'n', value_name = "LINES", value_parser = log_lines)]
+    pub(crate) tail: Option<usize>,
+    /// Print only the lines since a time, such as 2027-01-02T15:04:05Z, or of the last 10m or 2h
+    #[arg(long, value_name = "TIME", value_parser = since)]
+    pub(crate) since: Option<i64>,
+    /// Remove the colours even on a terminal
+    #[arg(long)]
+    pub(crate) no_color: bool,
     /// Print the time of each line, in UTC
     #[arg(long, short)]
     pub(crate) timestamps: bool,
@@ -151,22 +242,92 @@ pub struct LogsArgs {
     pub(crate) cluster: ClusterArgs,
 }
 
+/// The options of the commands that start a process in a container.
 #[derive(Debug, Args)]
-pub struct ExecArgs {
-    /// Use a replica on this host
+pub(crate) struct ProcessArgs {
+    /// Run the command on this host
     #[arg(long, value_name = "HOST")]
     pub(crate) host: Option<String>,
     /// Run the command as this user of the container
     #[arg(long, short, value_name = "USER")]
     pub(crate) user: Option<String>,
+    /// Set an environment variable, by default to its value in your shell. The host may log it. Repeatable
+    #[arg(long, short, value_name = "NAME[=VALUE]")]
+    pub(crate) env: Vec<String>,
+    /// Run the command in this directory
+    #[arg(long, short, value_name = "DIR")]
+    pub(crate) workdir: Option<String>,
+    /// Keep standard input open, which is the default
+    #[arg(long, short)]
+    interactive: bool,
+    /// Allocate a terminal if the input is one [default: if the output is one too]
+    #[arg(long, short, overrides_with = "no_tty")]
+    tty: bool,
+    /// Do not allocate a terminal
+    #[arg(long, short = 'T', alias = "no-TTY")]
+    no_tty: bool,
     #[command(flatten)]
     pub(crate) cluster: ClusterArgs,
+}
+
+impl ProcessArgs {
+    pub(crate) fn has_terminal(&self) -> bool {
+        !self.no_tty && io::stdin().is_terminal() && (self.tty || io::stdout().is_terminal())
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct RunArgs {
+    #[command(flatten)]
+    pub(crate) process: ProcessArgs,
+    /// Replace the image's entry point
+    #[arg(long, value_name = "COMMAND")]
+    pub(crate) entrypoint: Option<String>,
+    /// Go on without this host, for example because it is down. Repeatable
+    #[arg(long, value_name = "HOST", value_delimiter = ',')]
+    pub(crate) skip: Vec<String>,
+    /// Remove the container afterwards, which is the default
+    #[arg(long)]
+    rm: bool,
+    /// Start no other service, which is the default
+    #[arg(long)]
+    no_deps: bool,
+    /// A service, such as web.shop
+    #[arg(value_name = "SERVICE")]
+    pub(crate) name: Name,
+    /// The command and its arguments [default: the service's own]
+    #[arg(value_name = "COMMAND", trailing_var_arg = true, allow_hyphen_values = true)]
+    pub(crate) command: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+pub struct ExecArgs {
+    #[command(flatten)]
+    pub(crate) process: ProcessArgs,
     /// A service, such as web.shop
     #[arg(value_name = "SERVICE")]
     pub(crate) name: Name,
     /// The command and its arguments
     #[arg(value_name = "COMMAND", required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     pub(crate) command: Vec<String>,
+}
+
+fn port_pair(text: &str) -> anyhow::Result<(u16, u16)> {
+    let (local, remote) = text.split_once(':').unwrap_or((text, text));
+    Ok((local.parse()?, remote.parse()?))
+}
+
+/// Returns nanoseconds since 1970. A time without a zone is in UTC, like those that the command prints.
+fn since(text: &str) -> anyhow::Result<i64> {
+    let complete = |ending| OffsetDateTime::parse(&format!("{text}{ending}"), &Rfc3339).ok();
+    let absolute = ["", "Z", ":00Z", "T00:00:00Z"].into_iter().find_map(complete);
+    let unix = || OffsetDateTime::from_unix_timestamp(text.parse().ok()?).ok();
+    let relative = || OffsetDateTime::now_utc().checked_sub(duration(text).ok()?.try_into().ok()?);
+
+    let Some(time) = absolute.or_else(unix).or_else(relative) else {
+        anyhow::bail!("write a duration such as 10m, or a time such as 2027-01-02T15:04:05Z");
+    };
+    Ok(time.unix_timestamp_nanos().max(0).try_into()?)
 }
 
 fn log_lines(text: &str) -> anyhow::Result<usize> {

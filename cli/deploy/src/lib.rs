@@ -1,4 +1,4 @@
-//! `cli deploy`, `undeploy`, `ps`, `logs` and `exec`: run Compose projects on a cluster's hosts, over SSH.
+//! `cli deploy` and its companions, such as `ps`, `run` and `volume`: run Compose projects on a cluster's hosts, over SSH.
 //!
 //! | Module | Responsibility | Free of I/O |
 //! |---|---|---|

@@ -1,7 +1,7 @@
-//! The part that `cli deploy` and `cli undeploy` share: they lock a project, inspect it, confirm a plan, and record
+//! The part that the commands which change a project share: they lock it, inspect it, confirm a plan, and record
 //! the result.
 
-use std::{cell::RefCell, collections::BTreeSet, process::ExitCode};
+use std::{cell::RefCell, collections::BTreeSet, fs, process::ExitCode};
 
 use anyhow::{Result, anyhow, ensure};
 use cli_common::{
@@ -16,6 +16,7 @@ use cli_protocol::projects::{
 };
 use cli_ssh::{screen::Screen, ssh::ssh_argument};
 use futures_util::future::join_all;
+use nix::unistd::{User, getuid};
 use overlay_api::{
     containers::Name,
     dns::known::project_of,
@@ -28,7 +29,7 @@ use overlay_api::{
 use crate::{
     args::ChangeArgs,
     cluster::{Cluster, Host},
-    planning::{HostState, World, ledger, records},
+    planning::{HostState, World, ledger, records, volumes::Item},
 };
 
 /// The problems that have ended a command before it changed any container.
@@ -48,7 +49,7 @@ pub(crate) async fn with_screen(
 ) -> Result<ExitCode> {
     let screen =
         Screen::new(if args.output == TextOrJson::Json { OutputFormat::Json } else { OutputFormat::Simple });
-    let exit = command(&screen).await.unwrap_or_else(|Refusal(problems)| {
+    let exit = Box::pin(command(&screen)).await.unwrap_or_else(|Refusal(problems)| {
         for problem in problems {
             screen.print(&format!("  {problem}"));
         }
@@ -89,13 +90,17 @@ pub(crate) struct Session<'a> {
     record: RefCell<Deployment>,
     /// The ledger with the facts of all surveys, which may not be saved yet.
     ledger: RefCell<Ledger>,
+    /// See [`World::arrived`].
+    pub(crate) arrived: Vec<Item>,
     printed_notes: RefCell<BTreeSet<String>>,
 }
 
 impl<'a> Session<'a> {
     /// Locks the project on all hosts, and reads its history.
     pub(crate) async fn lock(mut cluster: Cluster, screen: &'a Screen, project: Name) -> Result<Self> {
-        let lock = async |host: &Host| host.request(requests::Lock { project: project.clone() }).await;
+        let lock = async |host: &Host| {
+            host.request(requests::Lock { project: project.clone(), holder: operator() }).await
+        };
         let hosts: Vec<&Host> = cluster.docker_hosts().collect();
         let (first, others) =
             hosts.split_first().ok_or_else(|| anyhow!("no host of the cluster has Docker"))?;
@@ -129,8 +134,18 @@ impl<'a> Session<'a> {
             registry,
             record: record.into(),
             ledger,
+            arrived: Vec::new(),
             printed_notes: RefCell::default(),
         })
+    }
+
+    pub(crate) fn require_complete_restore(&self) -> Result<()> {
+        ensure!(
+            !self.history.is_restoring,
+            "a restore was interrupted, so the data may be from different times: repeat `cli volume restore`, or run \
+             `cli deploy` with --accept-data to go on with that data"
+        );
+        Ok(())
     }
 
     pub(crate) fn service_name(&self, service: &str) -> Result<Name> {
@@ -183,6 +198,7 @@ impl<'a> Session<'a> {
             skipped: self.cluster.skipped.iter().cloned().collect(),
             record,
             ledger,
+            arrived: self.arrived.clone(),
             current: self.history.current.clone(),
             is_from_0_5_0: !self.history.has_followed_files,
             ..World::default()
@@ -281,6 +297,23 @@ impl<'a> Session<'a> {
 
         self.ledger.replace(ledger);
         self.save_ledger().await
+    }
+
+    /// Replaces the ledger, completes it with a survey, and saves it everywhere.
+    pub(crate) async fn replace_ledger(&mut self, ledger: Ledger) -> Result<()> {
+        self.ledger.replace(ledger);
+        self.survey(&BTreeSet::new(), &BTreeSet::new()).await?;
+        self.save_ledger().await?;
+        self.save_history().await
+    }
+
+    /// Records that these services are meant to be down.
+    pub(crate) async fn mark_stopped(&self, names: &BTreeSet<String>) -> Result<()> {
+        let mut record = self.record.borrow().clone();
+        for (name, service) in &mut record.services {
+            service.is_stopped |= names.contains(name) && !service.is_job;
+        }
+        self.write_record(record, Vec::new()).await
     }
 
     /// Writes the ledger to the store, if it has changed.
@@ -423,6 +456,13 @@ impl<'a> Session<'a> {
     }
 }
 
+/// Returns the user and the machine that run this command.
+fn operator() -> String {
+    let uid = getuid();
+    let user = User::from_uid(uid).ok().flatten().map_or(uid.to_string(), |user| user.name);
+    format!("{user}@{}", fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim())
+}
+
 fn addressed_services(release: &Release) -> impl Iterator<Item = &String> {
     release
         .services
@@ -436,7 +476,6 @@ fn host_state(host: &Host, survey: Survey) -> HostState {
     HostState {
         survey,
         architecture: docker.architecture,
-        data_root: docker.data_root,
         ssh: ssh_argument(&host.listed.ssh),
         uses_sudo: host.uses_sudo,
         ..HostState::default()

@@ -7,7 +7,7 @@ use std::{
     env,
     fs::File,
     io::{self, IsTerminal as _},
-    net::Ipv4Addr,
+    net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
     process::{ExitStatus, Stdio},
     time::{Duration, Instant},
@@ -316,6 +316,13 @@ impl Ssh {
             return Err(LoginError::Host(why.to_owned()));
         };
         self.copy(destination, release).await
+    }
+
+    /// Starts an `ssh` whose input and output are a TCP connection from a host to `target`.
+    pub fn forward(&self, destination: &str, target: SocketAddr) -> Result<Child> {
+        let mut ssh =
+            self.command(&["-oBatchMode=yes", "-oLogLevel=ERROR", "-W", &target.to_string()], destination);
+        ssh.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().context("ssh")
     }
 
     /// Runs a program on a host with this process's standard input and output, and returns how it has ended.

@@ -19,7 +19,10 @@ const LEFTOVERS: &str = "docker images -aq | sort -u; docker ps -aq";
 fn release_sends_only_its_changes_and_leaves_nothing_behind() -> Result<()> {
     let fabric = Fabric::new(&HOSTS)?;
     let site = Site(ComposeHosts::from_recipes(&fabric, &["newest-host", "debian-docker", "newest-host"])?);
-    site.on(1, r#"echo '{"log-opts": {"max-size": "1g"}}' >/etc/docker/daemon.json; systemctl restart docker"#)?;
+    site.on(
+        1,
+        r#"echo '{"log-opts": {"max-size": "1g"}}' >/etc/docker/daemon.json; systemctl restart docker"#,
+    )?;
     site.create_cluster()?;
 
     site.play(&[
@@ -40,7 +43,8 @@ fn write_project(site: &Site<'_>, project: &str, mut service: Value) -> Result<(
 
 fn builds(site: &Site<'_>, project: &str, hosts: &[&str]) -> Result<()> {
     let leftovers = || {
-        let cache = site.on(0, "docker buildx du --verbose | grep -e 'hashed' -e 'COPY' -e 'by-hand' | sort")?;
+        let cache =
+            site.on(0, "docker buildx du --verbose | grep -e 'hashed' -e 'COPY' -e 'by-hand' | sort")?;
         anyhow::Ok([site.on(0, LEFTOVERS)?, site.on(1, LEFTOVERS)?, site.on(2, LEFTOVERS)?, cache])
     };
     site.on(0, "printf 'FROM busybox\\nRUN echo by-hand >/a' | docker build -q --network none -t by-hand -")?;
@@ -62,7 +66,11 @@ fn builds(site: &Site<'_>, project: &str, hosts: &[&str]) -> Result<()> {
 
         let sums = site.ok(&format!("cd {project}; md5sum code library"))?;
         for host in hosts {
-            site.expect(&format!("cli exec --host {host} app.{project} busybox md5sum code library"), 0, &sums)?;
+            site.expect(
+                &format!("cli exec --host {host} app.{project} busybox md5sum code library"),
+                0,
+                &sums,
+            )?;
             site.ok(&format!("ssh root@{host} '! grep -r hunter2 /srv/weft'"))?;
         }
     }
@@ -76,9 +84,16 @@ fn builds(site: &Site<'_>, project: &str, hosts: &[&str]) -> Result<()> {
 
 fn private_registry(site: &Site<'_>) -> Result<()> {
     let auth = json!({"htpasswd": {"realm": "test", "path": "/etc/users"}});
-    let config = json!({"version": "0.1", "storage": {"inmemory": {}}, "http": {"addr": REGISTRY}, "auth": auth});
-    let login = format!("mkdir -p /root/ci; echo '{}' >/root/ci/config.json", json!({"auths": {REGISTRY: {"auth": LOGIN}}}));
-    site.on(0, &format!("echo '{USERS}' >/etc/users; echo '{config}' >/etc/docker/registry/config.yml; {login}"))?;
+    let config =
+        json!({"version": "0.1", "storage": {"inmemory": {}}, "http": {"addr": REGISTRY}, "auth": auth});
+    let login = format!(
+        "mkdir -p /root/ci; echo '{}' >/root/ci/config.json",
+        json!({"auths": {REGISTRY: {"auth": LOGIN}}})
+    );
+    site.on(
+        0,
+        &format!("echo '{USERS}' >/etc/users; echo '{config}' >/etc/docker/registry/config.yml; {login}"),
+    )?;
     site.on(0, "systemctl restart docker-registry")?;
     for tag in 1..=4 {
         let image = format!("{REGISTRY}/site:{tag}");
@@ -90,7 +105,8 @@ fn private_registry(site: &Site<'_>) -> Result<()> {
     site.on(0, &format!("rm -r /root/ci; for tag in 2 3 4; do docker rmi {REGISTRY}/site:$tag; done"))?;
     site.write("ci/config.json", &json!({"auths": {REGISTRY: {"auth": LOGIN}}}).to_string())?;
     let deploy = "cli deploy site --host web1 --yes";
-    let tags = || site.on(0, &format!("docker images --format '{{{{.Tag}}}}' {REGISTRY}/site | sort | xargs"));
+    let tags =
+        || site.on(0, &format!("docker images --format '{{{{.Tag}}}}' {REGISTRY}/site | sort | xargs"));
 
     write_project(site, "site", json!({"image": format!("{REGISTRY}/site:$TAG")}))?;
     site.expect(&format!("TAG=2 {deploy}"), 3, "cannot pull")?;

@@ -103,11 +103,9 @@ fn fail_and_roll_back(site: &Site<'_>) -> Result<()> {
     site.edit(FILE, "renamed:", "data:")
 }
 
-/// Follows the steps that the refusal prints.
 fn move_to_web2(site: &Site<'_>) -> Result<()> {
     site.edit(FILE, "  db:\n", "  db:\n    x-hosts: [web2]\n")?;
-    let refused = site.expect("cli deploy books --yes", 3, "its data is on web1")?;
-    site.follow(&refused)?;
+    site.expect("cli deploy books", 3, "stop db, and copy ./archive and books_data from web1 to web2")?;
 
     let deploy =
         block("docs/guides/deployment.md#moving-a-service-with-data", 0)?.with("shop", "books")?.command()?;

@@ -32,7 +32,13 @@ fn get(port: u16) -> String {
 }
 
 fn fails_no_request(site: &Site<'_>, port: u16, event: impl FnOnce() -> Result<()>) -> Result<()> {
-    let request = Request { server: (HOSTS[0], port).into(), host: "app", timeout: TIMEOUT, expected: "good", foreign: "foreign" };
+    let request = Request {
+        server: (HOSTS[0], port).into(),
+        host: "app",
+        timeout: TIMEOUT,
+        expected: "good",
+        foreign: "foreign",
+    };
     let outcome = http_load::during(&site.fabric().outside, &[request], event)?;
     ensure!(outcome.failed == 0, "{outcome:?}");
     Ok(())
@@ -41,7 +47,10 @@ fn fails_no_request(site: &Site<'_>, port: u16, event: impl FnOnce() -> Result<(
 fn slow_requests(site: &Site<'_>) -> Result<()> {
     let deploy = "cli deploy slow --host web2 --yes --recreate web";
     // A command that waited for the whole grace period would exceed the test's time limit.
-    site.write("slow/compose.yaml", &format!("services: {{web: {{{SERVER}, x-publish: ['81:80'], stop_grace_period: 1h}}}}"))?;
+    site.write(
+        "slow/compose.yaml",
+        &format!("services: {{web: {{{SERVER}, x-publish: ['81:80'], stop_grace_period: 1h}}}}"),
+    )?;
     write_page(site, "slow", "sleep 6; echo good")?;
     site.ok(deploy)?;
     fails_no_request(site, 81, || site.ok(deploy).map(drop))?;
@@ -63,13 +72,16 @@ fn slow_requests(site: &Site<'_>) -> Result<()> {
 
 fn published_ports(site: &Site<'_>) -> Result<()> {
     let deploy = "cli deploy front --host web1 --yes";
-    let set = |ports: &str| site.write("front/compose.yaml", &format!("services: {{web: {{{SERVER}, {ports}}}}}"));
+    let set =
+        |ports: &str| site.write("front/compose.yaml", &format!("services: {{web: {{{SERVER}, {ports}}}}}"));
     write_page(site, "front", "echo good")?;
     set("x-publish: ['82:80']")?;
     site.expect(deploy, 0, "publish port 82:80/tcp of web.front on every host")?;
     fails_no_request(site, 82, || site.ok(&format!("{deploy} --recreate web")).map(drop))?;
 
-    for (ports, why) in [("['22:80']", "for SSH"), ("[80]", "its x-publish has 80"), ("['82:80', '82:81']", "twice")] {
+    for (ports, why) in
+        [("['22:80']", "for SSH"), ("[80]", "its x-publish has 80"), ("['82:80', '82:81']", "twice")]
+    {
         set(&format!("x-publish: {ports}"))?;
         site.expect(deploy, 3, why)?;
     }
@@ -78,7 +90,10 @@ fn published_ports(site: &Site<'_>) -> Result<()> {
 
     let expect_open = |open: &str| {
         wait_for("the ports", TIMEOUT, || {
-            let found = site.ok(&format!("for port in 82 83 84; do {} -o /dev/null && echo -n $port,; done; true", get(82).replace(":82", ":$port")))?;
+            let found = site.ok(&format!(
+                "for port in 82 83 84; do {} -o /dev/null && echo -n $port,; done; true",
+                get(82).replace(":82", ":$port")
+            ))?;
             ensure!(found == open, "the open ports are {found}");
             Ok(())
         })

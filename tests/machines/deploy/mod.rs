@@ -3,16 +3,18 @@
 
 mod behind_nat;
 mod compared;
+mod costs;
+mod daily_work;
 mod data;
 mod dockerignore;
+mod handovers;
 mod image_stores;
 mod operator;
-mod costs;
-mod handovers;
 mod projects;
 mod restores;
 mod tutorial;
 mod updates;
+mod volumes;
 
 use std::fs;
 use std::ops::{Deref, DerefMut};
@@ -101,12 +103,6 @@ impl<'f> Site<'f> {
             "`{command}` should say `{text}`: {output}"
         );
         Ok(output)
-    }
-
-    /// Runs the commands that a refusal has printed.
-    fn follow(&self, refusal: &Output) -> Result<()> {
-        let steps: Vec<&str> = refusal.stdout.lines().filter(|line| line.starts_with("      ")).collect();
-        self.ok(&steps.join("\n")).map(drop)
     }
 
     fn write(&self, path: &str, text: &str) -> Result<()> {

@@ -15,6 +15,7 @@ services:
     image: ${IMAGE:-busybox}
     x-hosts: ${DB:-web1}
     depends_on: [first]
+    restart: unless-stopped
     command: [sleep, "9999"]
     volumes: [data:/data, ./volumes/log:/log]
   last: {<<: *idle, depends_on: [db], command: [sh, -c, "${LAST:-sleep 9999}"]}
@@ -70,21 +71,21 @@ fn new_image(site: &Site<'_>) -> Result<()> {
 
 fn failed_moves(site: &Site<'_>) -> Result<()> {
     let to = |host: &str| format!("DB={host} {DEPLOY} --accept-data db");
-    site.follow(&site.expect(&format!("DB=web2 {DEPLOY}"), 3, "its data is on web1")?)?;
-    site.expect(&format!("FIRST='exit 1' {}", to("web2")), 1, "db is stopped")?;
+    site.expect(&format!("FIRST='exit 1' DB=web2 {DEPLOY}"), 1, "the previous release is restored")?;
+    site.on(0, "docker inspect -f '{{.HostConfig.RestartPolicy.Name}}' shop-db-1 | grep -x unless-stopped")?;
 
-    // The operator postpones the move, which outdates the copy even if the database is stopped again.
-    site.ok(DEPLOY)?;
+    // The database is back on web1, which outdates the copy even if it is stopped again.
     write(site, "b", "ab")?;
     site.on(0, "docker stop shop-db-1")?;
-    site.follow(&site.expect(&to("web2"), 3, "on web2 is outdated")?)?;
+    site.expect(&to("web2"), 3, "on web2 is outdated")?;
+    site.expect(&format!("FIRST='exit 1' DB=web2 {DEPLOY}"), 1, "db is stopped")?;
 
     // So does a start by hand, which no command sees.
     site.on(0, "sleep 2; docker start shop-db-1; docker stop shop-db-1")?;
-    site.follow(&site.expect(&to("web2"), 3, "on web2 is outdated")?)?;
+    site.expect(&to("web2"), 3, "on web2 is outdated")?;
 
     site.ok(&format!("cli kv get --print-value-only {RECORD} >record; test -s record"))?;
-    site.expect(&format!("LAST='exit 1' {}", to("web2")), 1, "its current data is now on web2")?;
+    site.expect(&format!("LAST='exit 1' DB=web2 {DEPLOY}"), 1, "its current data is now on web2")?;
     write(site, "c", "abc")?;
 
     // The store returns from a backup that is older than the move.

@@ -152,7 +152,7 @@ fn interrupt(site: &Site<'_>) -> Result<()> {
         format!("{} --drain-wait 9m >first &\nuntil grep -q 'is healthy' first; do sleep 0.2; done", good(4));
     let second = "cli undeploy app --yes || echo code $?";
     let refused = site.expect(&format!("{draining}\n{wait_for_drain}\n{second}\nkill -9 $!"), 0, "code 3")?;
-    ensure!(refused.stdout.contains("another command is changing app"), "{refused}");
+    ensure!(refused.stdout.contains("another command is changing app: that of root@"), "{refused}");
     wait_for("the end of the drain", TIMEOUT, || {
         ensure!(!site.store()?.contains("+drain"));
         Ok(())

@@ -38,8 +38,10 @@ fn deployed_project_keeps_its_containers_and_its_data() -> Result<()> {
         expect(&format!("{cli} deploy shop --yes"), "shop is up to date")?;
     }
 
-    let moved = run("DB_HOST=web3 cli deploy shop --yes")?;
-    ensure!(moved.exits(3)?.contains("its data is on web1"), "{moved}");
+    let moved = run("DB_HOST=web3 cli deploy shop")?;
+    ensure!(moved.exits(3)?.contains("from web1 to web3"), "{moved}");
+    expect("DB_HOST=web3 cli deploy shop --yes", "shop is deployed")?;
+    expect_data()?;
     expect("cli undeploy shop --yes; cli deploy shop --yes", "shop is deployed")?;
     expect_data()?;
 

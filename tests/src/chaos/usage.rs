@@ -83,7 +83,10 @@ impl Usage {
         for (resource, command) in [
             (Resource::Routes, "ip -4 route show table all | grep -v 'table local'; ip rule"),
             (Resource::Releases, KEPT_IMAGES),
-            (Resource::Images, &format!("{ALL_IMAGES} | grep -vF \"$(echo no-image; {KEPT_IMAGES})\" | sort -uk 1,1")),
+            (
+                Resource::Images,
+                &format!("{ALL_IMAGES} | grep -vF \"$(echo no-image; {KEPT_IMAGES})\" | sort -uk 1,1"),
+            ),
             (Resource::Containers, "docker ps --all --format '{{.Names}}'"),
         ] {
             usage.count(&name, resource, &hosts.on(host, command)?);

@@ -48,6 +48,7 @@ use nix::{
     unistd::geteuid,
 };
 use overlay::exports::host::Netlink;
+use overlay_api::containers::Name;
 use store_client::Printable;
 use tokio::{
     fs,
@@ -79,6 +80,19 @@ enum HostCommand {
         #[arg(long)]
         temporary: bool,
     },
+    /// Run Compose for `cli run`
+    #[command(name = cli_protocol::projects::COMPOSE_AGENT)]
+    Compose {
+        /// The deployed project
+        project: Name,
+        /// One of its services
+        service: String,
+        /// A saved revision of that service
+        revision: String,
+        /// The arguments for Compose
+        #[arg(last = true)]
+        arguments: Vec<String>,
+    },
     /// Install from a file created by `cli cluster pack`
     Unpack {
         /// File created by `cli cluster pack`
@@ -97,6 +111,7 @@ async fn run_async(args: &HostArgs, planner: &dyn Planner) -> Result<Exit> {
     let temporary = match &args.command {
         HostCommand::Serve { temporary } | HostCommand::Projects { temporary } => *temporary,
         HostCommand::Unpack { .. } => true,
+        HostCommand::Compose { .. } => false,
     };
     if temporary {
         std::fs::remove_file(std::env::current_exe()?)?;
@@ -106,6 +121,9 @@ async fn run_async(args: &HostArgs, planner: &dyn Planner) -> Result<Exit> {
     match &args.command {
         HostCommand::Serve { .. } => serve(planner).await,
         HostCommand::Projects { .. } => Box::pin(projects::serve()).await,
+        HostCommand::Compose { project, service, revision, arguments } => {
+            projects::exec_compose(project, service, revision, arguments).await
+        }
         HostCommand::Unpack { file, offset } => unpack::unpack(file, *offset, planner).await,
     }
 }

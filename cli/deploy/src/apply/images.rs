@@ -72,7 +72,7 @@ pub(crate) async fn fetch_missing(
             match fetch(session, host, &project.services[service], pulls).await {
                 // The host may have no way to reach the registry.
                 Err(_) if how == Fetch::Pull && own_image(name, host).is_some() && !pulls => {
-                    copies.push(name)
+                    copies.push(name);
                 }
                 fetched => fetched.with_context(|| failed(service))?,
             }

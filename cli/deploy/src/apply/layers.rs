@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
 use cli_protocol::projects::{
+    format_size,
     image::{Image, export},
     requests,
     stream::Chunks,
@@ -11,7 +12,7 @@ use cli_protocol::projects::{
 use cli_ssh::screen::Screen;
 use futures_util::future::join_all;
 
-use super::transfer::{Sender, size};
+use super::transfer::{Meter, Sender};
 use crate::cluster::{Host, all};
 
 pub(super) struct ImageCopy<'a> {
@@ -37,7 +38,8 @@ impl ImageCopy<'_> {
         while let Some((skipped, group)) = groups.pop_last() {
             all(group.iter().map(|host| host.request(requests::ImportImage { image: self.name.to_owned() })))
                 .await?;
-            let sent = self.export(skipped).await?.send(&group, self.screen, self.shown).await?;
+            let sent =
+                self.export(skipped).await?.send(&group, Meter::new(self.screen, self.shown, None)).await?;
 
             for (host, loaded) in
                 group.iter().zip(join_all(group.iter().map(|host| self.load(host, sent))).await)
@@ -68,7 +70,12 @@ impl ImageCopy<'_> {
         ensure!(is_complete, "{} still lacks {}", host.name(), self.shown);
 
         let source = self.source.map_or("this machine", Host::name);
-        self.screen.step(&format!("{} has {} from {source} ({} sent)", host.name(), self.shown, size(sent)));
+        self.screen.step(&format!(
+            "{} has {} from {source} ({} sent)",
+            host.name(),
+            self.shown,
+            format_size(sent)
+        ));
         Ok(())
     }
 }

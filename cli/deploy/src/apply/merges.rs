@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result};
 use cli_common::section::{count, english_list};
 use cli_protocol::projects::{
     LivePath, Merge, MergeInput,
-    listing::{Conflict, Summary},
+    listing::{Conflict, Listing, Summary},
     release::{ADOPTED, Release},
     requests,
 };
@@ -22,6 +22,7 @@ use crate::{
 };
 
 /// The merges of a release, by host and path.
+#[derive(Default)]
 pub(crate) struct Merges(BTreeMap<(String, String), Item>);
 
 struct Item {
@@ -30,8 +31,10 @@ struct Item {
     target: LivePath,
     input: MergeInput,
     uploads: Uploads,
-    /// The host from which the operator has copied the data for this deployment.
+    /// The host from which the data was copied for this deployment.
     former_host: Option<String>,
+    /// The base that a backup has saved, if the data has just been restored from it.
+    restored_base: Option<Listing>,
 }
 
 /// The parts of a plan that describe the merges.
@@ -66,6 +69,7 @@ impl Merges {
                             target: target.clone(),
                             input: input.clone(),
                             uploads: uploads.clone(),
+                            restored_base: None,
                             former_host: ledger::former_host(&target.path, host, world).cloned(),
                         });
                     item.services.insert(name.clone());
@@ -89,6 +93,14 @@ impl Merges {
             }
         }
         Ok(merges)
+    }
+
+    /// Keeps only the merges for whose host and path `base` returns the one of a backup.
+    pub(crate) fn restrict_to_restored(&mut self, base: impl Fn(&str, &str) -> Option<Listing>) {
+        self.0.retain(|(host, path), item| {
+            item.restored_base = base(host, path);
+            item.restored_base.is_some()
+        });
     }
 
     pub(crate) async fn preview(
@@ -158,7 +170,7 @@ impl Item {
         is_dry_run: bool,
         link: Option<&String>,
     ) -> Result<Summary> {
-        let mut base = None;
+        let mut base = self.restored_base.clone();
         if let Some(former) = &self.former_host {
             let request = requests::Base { path: self.target.path.clone() };
             base = Some(session.cluster.host(former)?.request(request).await?);

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`images`], `logins` | Pull and build images |
 //! | `layers`, `uploads`, [`transfer`] | Copy the parts of images and files that a host lacks |
+//! | [`data`], [`suspension`] | Move data, and stop its users meanwhile |
 //! | [`ports`] | Publishes the ports of `x-publish` |
 //! | [`prepare`] | Gives the hosts everything else that the new replicas need, without touching a container |
 //! | [`merges`] | Updates the operator's files inside data |
@@ -11,6 +12,7 @@
 //! | `drain` | Waits until a replica has no clients |
 //! | `readiness` | Decides whether a replica works, without I/O |
 
+pub(crate) mod data;
 mod drain;
 pub(crate) mod images;
 mod layers;
@@ -20,5 +22,6 @@ pub(crate) mod ports;
 pub(crate) mod prepare;
 mod readiness;
 pub(crate) mod rollout;
+pub(crate) mod suspension;
 pub(crate) mod transfer;
 mod uploads;

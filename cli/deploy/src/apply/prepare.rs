@@ -39,19 +39,33 @@ pub(crate) async fn prepare(
     let prepared = world.hosts.iter().map(async |(name, state)| {
         let host = session.cluster.host(name)?;
         let starting = starts.iter().filter(|(_, host)| host == name).map(|(service, _)| *service);
-        for service in starting.clone() {
+        for service in starting {
             define(host, service, plan).await.with_context(|| format!("cannot prepare {service}"))?;
         }
 
-        // The links come first, because a seed must not take the place of an adopted directory.
+        // The links come before the seeds, which must not take the place of an adopted directory.
         for (path, target) in state.links.clone() {
             host.request(requests::Link { path, target }).await?;
         }
-
-        let seeds = starting.flat_map(|service| project.services[service].files.seeds.clone());
-        seed(session.screen, host, &seeds.collect(), &state.survey).await
+        Ok(())
     });
     all(prepared).await.map(drop)
+}
+
+/// Gives the paths of data that are still missing their first contents.
+pub(crate) async fn seed_data(
+    session: &Session<'_>,
+    project: &Project,
+    plan: &Plan,
+    world: &World,
+) -> Result<()> {
+    let starts = steps::starts(&plan.stages);
+    let seeded = world.hosts.iter().map(async |(name, state)| {
+        let starting = starts.iter().filter(|(_, host)| host == name);
+        let seeds = starting.flat_map(|(service, _)| project.services[*service].files.seeds.clone());
+        seed(session.screen, session.cluster.host(name)?, &seeds.collect(), &state.survey).await
+    });
+    all(seeded).await.map(drop)
 }
 
 async fn define(host: &Host, name: &str, plan: &Plan) -> Result<()> {

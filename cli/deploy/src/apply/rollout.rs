@@ -22,6 +22,7 @@ use super::{
     readiness::{Expectation, Verdict, judge},
 };
 use crate::{
+    args::Timing,
     cluster::{Host, all},
     planning::{
         World, adoption, ledger,
@@ -33,12 +34,6 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of log lines that are shown of a replica that has failed.
 const FAILURE_LOG_LINES: usize = 20;
-
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Timing {
-    pub(crate) port_timeout: Duration,
-    pub(crate) drain_wait: Option<Duration>,
-}
 
 pub(crate) struct Rollout<'a> {
     session: &'a Session<'a>,

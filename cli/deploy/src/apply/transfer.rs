@@ -1,11 +1,15 @@
 //! Sends a stream from this machine or from one host to several hosts at once. Hosts cannot log in to each other.
 
 use anyhow::Result;
-use cli_common::section::english_list;
-use cli_protocol::projects::stream::Chunks;
+use cli_protocol::projects::{
+    format_size,
+    stream::{Chunks, plain_size},
+};
 use cli_ssh::screen::Screen;
 
 use crate::cluster::{Host, all};
+
+const BAR_WIDTH: u64 = 20;
 
 pub(crate) enum Sender<'a> {
     Local(Chunks),
@@ -22,10 +26,7 @@ impl Sender<'_> {
     }
 
     /// Writes the whole stream to the hosts' incoming streams, without ending those. Returns its compressed size.
-    pub(crate) async fn send(mut self, hosts: &[&Host], screen: &Screen, what: &str) -> Result<u64> {
-        let names = english_list(hosts.iter().map(|host| host.name()));
-        screen.progress(&format!("copying {what} to {names}"));
-
+    pub(crate) async fn send(mut self, hosts: &[&Host], mut meter: Meter<'_>) -> Result<u64> {
         let mut sent = 0;
         let mut next = self.next().await;
         while let Some(chunk) = next? {
@@ -35,18 +36,37 @@ impl Sender<'_> {
             written?;
 
             sent += chunk.len() as u64;
-            screen.progress(&format!("copying {what} to {names}: {}", size(sent)));
+            meter.add(&chunk);
         }
         Ok(sent)
     }
 }
 
-/// Formats a number of bytes in Docker's units.
-pub(crate) fn size(bytes: u64) -> String {
-    for (unit, name) in [(1_000_000_000, "GB"), (1_000_000, "MB"), (1000, "kB")] {
-        if bytes >= unit {
-            return format!("{}.{} {name}", bytes / unit, bytes % unit * 10 / unit);
-        }
+/// Shows the progress of a stream, with a bar if its size is known.
+pub(crate) struct Meter<'a> {
+    screen: &'a Screen,
+    what: &'a str,
+    done: u64,
+    total: Option<u64>,
+}
+
+impl<'a> Meter<'a> {
+    pub(crate) fn new(screen: &'a Screen, what: &'a str, total: Option<u64>) -> Self {
+        screen.progress(&format!("copying {what}"));
+        Self { screen, what, done: 0, total }
     }
-    format!("{bytes} B")
+
+    pub(crate) fn add(&mut self, chunk: &[u8]) {
+        self.done += plain_size(chunk);
+        let mut amount = format_size(self.done);
+
+        // An archive is not exactly as large as its files on a disk.
+        if let Some(total) = self.total.map(|total| total.max(self.done)) {
+            let bar: String = (1..=BAR_WIDTH)
+                .map(|cell| if self.done >= total / BAR_WIDTH * cell { '#' } else { ' ' })
+                .collect();
+            amount = format!("[{bar}] {amount} of {}", format_size(total));
+        }
+        self.screen.progress(&format!("copying {}: {amount}", self.what));
+    }
 }

@@ -16,7 +16,7 @@ use cli_protocol::projects::{
 };
 use cli_ssh::screen::Screen;
 
-use super::transfer::Sender;
+use super::transfer::{Meter, Sender};
 use crate::{
     cluster::{Host, all},
     planning::is_within,
@@ -105,7 +105,7 @@ impl<'a> Archive<'a> {
             }
             Ok(())
         });
-        Sender::Local(chunks).send(&[host], screen, shown).await?;
+        Sender::Local(chunks).send(&[host], Meter::new(screen, shown, None)).await?;
         host.request(requests::EndStream).await?;
 
         let provenance = Provenance { shown: shown.clone(), origin: tree.origin() };

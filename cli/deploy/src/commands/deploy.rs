@@ -3,7 +3,8 @@
 //! 1. The project is locked on all hosts, and inspected.
 //! 2. After the confirmation, the hosts get the missing images. The plan is then computed again, because an image
 //!    can turn out to be unchanged, or to have volumes.
-//! 3. The hosts get the files and definitions, and the history is marked as unfinished.
+//! 3. The hosts get the files and definitions. Data that moves is copied last, because its services are down from
+//!    then on. The history is marked as unfinished.
 //! 4. The replicas are replaced. If one fails, the current release of the history is restored, as far as
 //!    that is safe for the data.
 //! 5. The history and the store record the release.
@@ -11,27 +12,18 @@
 use std::{collections::BTreeSet, path::Path};
 
 use anyhow::{Context as _, Result, anyhow};
-use cli_common::{
-    exit::Exit,
-    output::with_causes,
-    section::{count, english_list},
-};
-use cli_protocol::projects::{Config, Resolved, State, release::Release, requests};
+use cli_common::{exit::Exit, section::english_list};
+use cli_protocol::projects::{Config, Resolved, requests};
 use cli_ssh::{screen::Screen, ssh::Ssh};
-use overlay_api::containers::{Health, Name};
+use overlay_api::containers::Name;
 
-use super::restore::restore;
+use super::release::{Settings, finish_without_steps, roll_out};
 use crate::{
-    apply::{
-        images,
-        merges::Merges,
-        ports, prepare,
-        rollout::{Rollout, Timing},
-    },
+    apply::{data, images, merges::Merges, ports, prepare, suspension::with_heartbeats},
     args::DeployArgs,
     cluster::{Cluster, Host},
     planning,
-    planning::{Options, Plan, World, adoption, describe, records, restore::Failed, steps},
+    planning::{Options, Plan, World, adoption, describe, records, steps},
     project,
     project::{Compose, Project, Source},
     session::{Refusal, Session, require_whole_cluster},
@@ -51,14 +43,30 @@ pub(super) async fn run(ssh: &Ssh, screen: &Screen, args: &DeployArgs) -> Result
 
     if args.rollback {
         let name = rollback_project(&cluster, args).await?;
-        return roll_back(Session::lock(cluster, screen, name).await?, args).await;
+        return roll_back(lock(cluster, screen, name, args).await?, args).await;
     }
 
     screen.progress("reading the project");
     let special_networks =
         cluster.docker_hosts().filter_map(Host::docker).flat_map(|docker| docker.special_networks.clone());
     let source = Source::read(resolver(&cluster)?, args, &special_networks.collect()).await?;
-    deploy(Session::lock(cluster, screen, source.name.clone()).await?, &source, args).await
+    deploy(lock(cluster, screen, source.name.clone(), args).await?, &source, args).await
+}
+
+async fn lock<'a>(
+    cluster: Cluster,
+    screen: &'a Screen,
+    project: Name,
+    args: &DeployArgs,
+) -> Result<Session<'a>> {
+    let mut session = Session::lock(cluster, screen, project).await?;
+    if session.history.is_restoring && !args.accept_data.is_empty() {
+        // An unfinished history is saved even if no container changes.
+        session.history.is_restoring = false;
+        session.history.is_unfinished |= !args.rollback;
+    }
+    session.require_complete_restore()?;
+    Ok(session)
 }
 
 /// Returns the host whose Compose resolves the project. It is always the same one, because the output of Compose
@@ -93,14 +101,21 @@ async fn deploy(mut session: Session<'_>, source: &Source, args: &DeployArgs) ->
     let mut options = Options {
         hosts: args.host.iter().map(|name| session.cluster.resolve(name)).collect::<Result<_>>()?,
         pulls: args.pull,
-        recreate: args.recreate.iter().cloned().collect(),
-        accept_data: args.accept_data.iter().cloned().collect(),
+        recreate: short_names(&session, &args.recreate),
+        accept_data: short_names(&session, &args.accept_data),
         ..Options::default()
     };
 
     let mut data = source.possible_data();
     let world = session.survey(&BTreeSet::new(), &data).await?;
-    let project = &project::load(source, &world.existing())?;
+    let mut project = project::load(source, &world.existing())?;
+    let sources = project.sources();
+    if !args.service.is_empty() {
+        let deployed =
+            world.containers().map(|(_, container)| &container.service).chain(world.record.services.keys());
+        project.select(short_names(&session, &args.service), !args.no_deps, &deployed.cloned().collect())?;
+    }
+    let project = &project;
     data.extend(adoption::old_paths(project, &world));
 
     let (world, own_images) = tokio::join!(survey(&session, project, &data), images::find_own(project));
@@ -132,7 +147,7 @@ async fn deploy(mut session: Session<'_>, source: &Source, args: &DeployArgs) ->
             Ok::<_, Refusal>(merges.prepare(&session).await?)
         };
         let prepared = prepared.await;
-        session.end_builds(&project.sources()).await;
+        session.end_builds(&sources).await;
         prepared?;
     }
 
@@ -147,8 +162,39 @@ async fn deploy(mut session: Session<'_>, source: &Source, args: &DeployArgs) ->
         prepare::save_adopted(&session, &adopted, &world).await?;
         session.history.current = Some(adopted);
     }
+
+    let mut settings = settings(&session, args);
+    if !plan.moves.is_empty() {
+        settings.moved = data::copy_moved(&mut session, &plan, &world).await?;
+        options.accept_data.extend(plan.moves.iter().flat_map(|moving| moving.services.clone()));
+        world = World { own_images: world.own_images, ..survey(&session, project, &data).await? };
+        plan = planning::plan(project, &world, &options).map_err(Refusal)?;
+        merges = Merges::new(&plan.release, Some(project), &world)?;
+    }
+    with_heartbeats(&session.cluster, prepare::seed_data(&session, project, &plan, &world)).await?;
+
     session.history.is_unfinished = true;
-    roll_out(session, plan, &merges, &world, args).await
+    let exit = roll_out(&mut session, plan, &merges, &world, &settings).await?;
+
+    let services = session.history.current.as_ref().map(|release| &release.services);
+    let keeps_running =
+        |name: &str| services.and_then(|services| services.get(name)).is_some_and(|service| !service.is_job);
+    session.print_notes(
+        describe::restart_note(project, &world, |name, service| service.may_be_job && keeps_running(name))
+            .as_slice(),
+    );
+    Ok(exit)
+}
+
+/// Returns the names that these services have in the Compose file. The operator may write `web` or `web.shop`.
+fn short_names(session: &Session<'_>, names: &[String]) -> BTreeSet<String> {
+    let suffix = format!(".{}", session.project);
+    names.iter().map(|name| name.strip_suffix(&suffix).unwrap_or(name).to_owned()).collect()
+}
+
+fn settings(session: &Session<'_>, args: &DeployArgs) -> Settings {
+    let accepted = short_names(session, &args.accept_data);
+    Settings { timing: args.timing, is_rollback: args.rollback, accepted, ..Settings::default() }
 }
 
 /// Inspects the project, and looks for its images, for its data, and for these further paths.
@@ -173,7 +219,7 @@ async fn confirm(
     project: Option<&Project>,
     args: &DeployArgs,
 ) -> Result<bool, Refusal> {
-    let preview = merges.preview(session, world, &args.accept_data.iter().cloned().collect()).await?;
+    let preview = merges.preview(session, world, &short_names(session, &args.accept_data)).await?;
     if !preview.problems.is_empty() {
         return Err(Refusal(preview.problems));
     }
@@ -203,7 +249,7 @@ async fn roll_back(mut session: Session<'_>, args: &DeployArgs) -> Result<Exit, 
     };
 
     let world = session.survey(&BTreeSet::new(), &BTreeSet::new()).await?;
-    let plan = planning::plan_rollback(target, &world, &args.accept_data.iter().cloned().collect())
+    let plan = planning::plan_rollback(target, &world, &short_names(&session, &args.accept_data))
         .map_err(Refusal)?;
     let merges = Merges::new(&plan.release, None, &world)?;
     if !confirm(&session, &plan, &merges, &world, None, args).await? {
@@ -212,174 +258,6 @@ async fn roll_back(mut session: Session<'_>, args: &DeployArgs) -> Result<Exit, 
     if plan.stages.is_empty() {
         return Ok(finish_without_steps(&mut session, plan.release, &merges, &world).await);
     }
-    roll_out(session, plan, &merges, &world, args).await
-}
-
-async fn roll_out(
-    mut session: Session<'_>,
-    plan: Plan,
-    merges: &Merges,
-    world: &World,
-    args: &DeployArgs,
-) -> Result<Exit, Refusal> {
-    if let Some(current) = &mut session.history.current {
-        records::learn_ports(current, world);
-    }
-    session.add_addresses(&plan.release, world).await?;
-    session.save_history().await?;
-    ports::take_over(&mut session, &plan.release, world).await?;
-
-    let timing = Timing { port_timeout: args.port_timeout, drain_wait: args.drain_wait };
-    let model = if args.rollback { Some(&plan.release) } else { session.history.current.as_ref() };
-    let mut rollout = Rollout::new(&session, &plan.release, model, world, timing);
-    let result = match merges.apply(&session).await {
-        Ok(applied) => rollout.run(&plan.stages).await.inspect_err(|_| session.print_notes(&applied.lasting)),
-        Err(error) => Err(error),
-    };
-    let Rollout { touched, completed, .. } = rollout;
-
-    if let Err(error) = result {
-        session.screen.fail(&with_causes(&error));
-        let accepted = args.accept_data.iter().cloned().collect();
-        restore(
-            &mut session,
-            Failed { release: &plan.release, touched: &touched, accepted: &accepted },
-            world,
-            timing,
-        )
-        .await;
-        return Ok(Exit::Failure);
-    }
-
-    let mut release = plan.release;
-    for (name, service) in &mut release.services {
-        service.is_job |= completed.contains(name);
-    }
-    let finished = async {
-        session.end_drains().await?;
-        let world = World {
-            disabled: world.disabled.clone(),
-            ..session.survey(&BTreeSet::new(), &BTreeSet::new()).await?
-        };
-        claim_all(&session, &release, &world).await?;
-        record(&mut session, release, &world).await?;
-        anyhow::Ok(world)
-    };
-    Ok(match finished.await {
-        Ok(world) => report(&session, &world, "is deployed"),
-        Err(error) => not_recorded(&session, &error),
-    })
-}
-
-/// Ends a command whose containers are all as they should be. An interrupted command may not have recorded that.
-async fn finish_without_steps(
-    session: &mut Session<'_>,
-    release: Release,
-    merges: &Merges,
-    world: &World,
-) -> Exit {
-    let changes_ports =
-        ports::changes(session, &release).is_ok_and(|changes| changes.iter().any(|ports| !ports.is_empty()));
-    let outcome = match merges.apply(session).await {
-        Ok(applied) if applied.has_changes || changes_ports => "is deployed",
-        Ok(_) => "is up to date",
-        Err(error) => {
-            session.screen.fail(&with_causes(&error));
-            return Exit::Failure;
-        }
-    };
-
-    let is_current =
-        session.history.current.as_ref().is_some_and(|current| {
-            current.is_equivalent(&release) && current.followed().eq(release.followed())
-        });
-    let recorded = async {
-        claim_all(session, &release, world).await?;
-        if !is_current
-            || changes_ports
-            || session.history.is_unfinished
-            || session.is_store_outdated(&release, world)
-        {
-            session.add_addresses(&release, world).await?;
-            record(session, release, world).await?;
-        }
-        anyhow::Ok(())
-    };
-    match recorded.await {
-        Ok(()) => report(session, world, outcome),
-        Err(error) => not_recorded(session, &error),
-    }
-}
-
-/// Records the data of a release that runs. A service can also give up a host without starting a replica.
-async fn claim_all(session: &Session<'_>, release: &Release, world: &World) -> Result<()> {
-    session
-        .claim(release.services.keys().filter(|name| !world.disabled.contains(*name)), release, world)
-        .await
-}
-
-/// Makes `release` the current one.
-async fn record(session: &mut Session<'_>, mut release: Release, world: &World) -> Result<()> {
-    session.activate_instances(&release, world).await?;
-    ports::publish(session, &release).await?;
-    for (name, service) in &mut release.services {
-        if let Some(same) = world.current_service(name).filter(|current| current.revision == service.revision)
-        {
-            service.listening.clone_from(&same.listening);
-            service.exposed.clone_from(&same.exposed);
-        }
-    }
-    records::learn_ports(&mut release, world);
-
-    let known = world.record.services.keys().chain(session.history.services().map(|(name, _)| name));
-    let removed: BTreeSet<&String> = known.filter(|name| !release.services.contains_key(*name)).collect();
-    let removed = removed.into_iter().map(|name| session.service_name(name)).collect::<Result<_>>()?;
-
-    session.settle(&world.disabled);
-    session.history.complete(release.clone());
-    session.save_history().await?;
-    session.save_record(&release, world, removed).await?;
-    session.clean(None).await;
-    Ok(())
-}
-
-fn not_recorded(session: &Session<'_>, error: &anyhow::Error) -> Exit {
-    session.screen.fail(&format!(
-        "the release runs, but is not recorded: {}. Run the same command again",
-        with_causes(error)
-    ));
-    Exit::Failure
-}
-
-/// Prints the last line. An unchanged replica that does not work makes the command fail, although it is left alone.
-fn report(session: &Session<'_>, world: &World, outcome: &str) -> Exit {
-    let project = &session.project;
-    let mut exit = Exit::Success;
-    for (host, container) in world.containers() {
-        let trouble = match container.state {
-            State::Restarting => "keeps restarting",
-            State::Paused => "is paused",
-            State::Running if container.health == Health::Unhealthy => "is unhealthy",
-            State::Running | State::Created | State::Exited => continue,
-        };
-        session.screen.print(&format!(
-            "{host}: {} {trouble}: see `cli logs {}.{project}`",
-            container.name, container.service
-        ));
-        exit = Exit::Failure;
-    }
-
-    let running: Vec<&String> =
-        world.containers().filter(|(_, container)| container.is_running()).map(|(host, _)| host).collect();
-    let hosts: BTreeSet<_> = running.iter().collect();
-    let place = if hosts.is_empty() { String::new() } else { format!(" on {}", english_list(hosts)) };
-    session
-        .screen
-        .step(&format!("{project} {outcome}, with {} running{place}", count(running.len(), "replica")));
-    if !world.skipped.is_empty() {
-        session
-            .screen
-            .print(&format!("Note: repeat the command when {} is back.", english_list(&world.skipped)));
-    }
-    exit
+    let settings = settings(&session, args);
+    roll_out(&mut session, plan, &merges, &world, &settings).await
 }

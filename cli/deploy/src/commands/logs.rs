@@ -4,7 +4,8 @@
 
 use std::{
     collections::BTreeMap,
-    io::{self, Write as _},
+    env,
+    io::{self, IsTerminal as _, Write},
     time::Duration,
 };
 
@@ -27,17 +28,20 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const DEFAULT_TAIL: usize = 200;
 
 pub(super) async fn run(ssh: &Ssh, args: &LogsArgs) -> Result<Exit> {
     let cluster = Cluster::connect(ssh, &args.cluster, None, &[]).await?;
-    let mut found = replicas::find(&cluster, Some(&args.name)).await;
+    let name = &replicas::resolve(&cluster, &args.name).await?;
+    let mut found = replicas::find(&cluster, Some(name)).await;
     found.warn_of_down_hosts();
     if found.replicas.is_empty() {
-        bail!(replicas::unknown(&args.name));
+        bail!(replicas::unknown(name));
     }
 
     let mut reader = Reader { args, positions: BTreeMap::new(), has_failed: false };
-    reader.print_new_lines(&found.replicas, args.tail).await?;
+    let default_tail = if args.since.is_some() { MAX_LOG_LINES } else { DEFAULT_TAIL };
+    reader.print_new_lines(&found.replicas, args.tail.unwrap_or(default_tail)).await?;
     loop {
         if !args.follow {
             break;
@@ -45,7 +49,7 @@ pub(super) async fn run(ssh: &Ssh, args: &LogsArgs) -> Result<Exit> {
         sleep(POLL_INTERVAL).await;
 
         let was_down = found.down;
-        found = replicas::find(&cluster, Some(&args.name)).await;
+        found = replicas::find(&cluster, Some(name)).await;
         for (host, why) in found.down.iter().filter(|(host, _)| !was_down.contains_key(*host)) {
             print_stderr(format_args!("the logs of {host} end here: {why}"));
         }
@@ -68,7 +72,9 @@ impl Reader<'_> {
     /// Prints up to `limit` unread lines of each replica.
     async fn print_new_lines(&mut self, replicas: &[(&Host, Container)], limit: usize) -> Result<()> {
         let read = async |(host, container): &(&Host, Container)| {
-            let Some(since_ns) = self.positions.get(&container.id).copied().unwrap_or(Some(0)) else {
+            let Some(since_ns) =
+                self.positions.get(&container.id).copied().unwrap_or(self.args.since.or(Some(0)))
+            else {
                 return Ok(Vec::new());
             };
             // Even `--tail 0` needs the last line, because its time is where the new lines begin.
@@ -96,6 +102,8 @@ impl Reader<'_> {
                 print_stderr(format_args!(
                     "{label} logs faster than this command reads, so some lines are skipped"
                 ));
+            } else if lines.len() == MAX_LOG_LINES && self.args.tail.is_none() {
+                print_stderr(format_args!("only the last {MAX_LOG_LINES} lines of {label} are shown"));
             }
             if let Some(latest) = lines.iter().map(|line| line.time_ns).max() {
                 self.positions.insert(id.clone(), Some(latest.saturating_add(1)));
@@ -109,7 +117,8 @@ impl Reader<'_> {
         }
 
         merged.sort_by_key(|(time_ns, _)| *time_ns);
-        let mut out = Printable::lines(io::stdout().lock());
+        let mut out = io::stdout().lock();
+        let has_colours = out.is_terminal() && !self.args.no_color && env::var_os("NO_COLOR").is_none();
         for (time_ns, line) in merged {
             if self.args.timestamps {
                 let format = format_description!(
@@ -121,8 +130,54 @@ impl Reader<'_> {
                     OffsetDateTime::from_unix_timestamp_nanos(time_ns.into())?.format(format)?
                 )?;
             }
-            writeln!(out, "{line}")?;
+            write_line(&mut out, &line, has_colours)?;
         }
         Ok(out.flush()?)
+    }
+}
+
+/// Writes a line with its tabs, and with or without its colours. All other control characters are escaped.
+fn write_line(out: &mut impl Write, mut line: &str, has_colours: bool) -> io::Result<()> {
+    let mut ending = "\n";
+    while let Some(start) = line.find(['\t', '\x1b']) {
+        let (text, rest) = line.split_at(start);
+        write!(Printable::lines(&mut *out), "{text}")?;
+
+        let parameters = rest.strip_prefix("\x1b[").unwrap_or_default();
+        let after_colour =
+            parameters.trim_start_matches(|letter| matches!(letter, '0'..='9' | ':' | ';')).strip_prefix('m');
+        line = after_colour.unwrap_or(&rest[1..]);
+        match &rest[..rest.len() - line.len()] {
+            "\t" => write!(out, "\t")?,
+            "\x1b" => write!(Printable::lines(&mut *out), "\x1b")?,
+            colour if has_colours => {
+                write!(out, "{colour}")?;
+                // The colour must not spill into another replica's line.
+                ending = "\x1b[0m\n";
+            }
+            _ => {}
+        }
+    }
+
+    write!(Printable::lines(&mut *out), "{line}")?;
+    write!(out, "{ending}")
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_tabs_and_colours_reach_the_terminal() {
+        for (line, has_colours, expected) in [
+            ("a\tb\x1b[1;31mc", true, "a\tb\x1b[1;31mc\x1b[0m\n"),
+            ("a\tb\x1b[1;31mc", false, "a\tbc\n"),
+            ("\x1b[2J\x1b]0;m\x1b[>4m\x1b", true, "\\u001b[2J\\u001b]0;m\\u001b[>4m\\u001b\n"),
+        ] {
+            let mut written = Vec::new();
+            write_line(&mut written, line, has_colours).unwrap();
+            assert_eq!(String::from_utf8(written).unwrap(), expected);
+        }
     }
 }

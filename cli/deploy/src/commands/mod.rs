@@ -1,12 +1,17 @@
-//! Runs the commands. Those that change a project share a [session].
+//! Runs the commands. Those that change a project share a [session](crate::session).
 
 mod deploy;
 mod exec;
+mod forward;
+mod lifecycle;
 mod logs;
+mod one_off;
 mod ps;
+mod release;
 mod replicas;
 mod restore;
 mod undeploy;
+mod volume;
 
 use std::process::ExitCode;
 
@@ -14,7 +19,10 @@ use anyhow::Result;
 use cli_common::runtime::with_runtime;
 use cli_ssh::ssh::Ssh;
 
-use crate::{args::Command, session};
+use crate::{
+    args::{Command, VolumeCommand},
+    session::with_screen,
+};
 
 /// Runs the command.
 pub fn run(command: &Command) -> Result<ExitCode> {
@@ -22,21 +30,36 @@ pub fn run(command: &Command) -> Result<ExitCode> {
 }
 
 async fn run_async(command: &Command) -> Result<ExitCode> {
-    let ssh = Ssh::new()?;
+    let ssh = &Ssh::new()?;
     let result = match command {
         Command::Deploy(args) => {
-            session::with_screen(&args.change, async |screen| Box::pin(deploy::run(&ssh, screen, args)).await)
-                .await
+            with_screen(&args.change, async |screen| Box::pin(deploy::run(ssh, screen, args)).await).await
         }
         Command::Undeploy(args) => {
-            session::with_screen(&args.change, async |screen| {
-                Box::pin(undeploy::run(&ssh, screen, args)).await
+            with_screen(&args.change, async |screen| undeploy::run(ssh, screen, args).await).await
+        }
+        Command::Stop(args) => {
+            with_screen(&args.change, async |screen| lifecycle::stop(ssh, screen, args).await).await
+        }
+        Command::Start(args) | Command::Restart(args) => {
+            let restarts = matches!(command, Command::Restart(_));
+            with_screen(&args.selection.change, async |screen| {
+                lifecycle::start(ssh, screen, args, restarts).await
             })
             .await
         }
-        Command::Ps(args) => ps::run(&ssh, args).await.map(ExitCode::from),
-        Command::Logs(args) => logs::run(&ssh, args).await.map(ExitCode::from),
-        Command::Exec(args) => exec::run(&ssh, args).await,
+        Command::Volume(VolumeCommand::Backup(args)) => {
+            with_screen(&args.change, async |screen| volume::backup::run(ssh, screen, args).await).await
+        }
+        Command::Volume(VolumeCommand::Restore(args)) => {
+            with_screen(&args.change, async |screen| volume::restore::run(ssh, screen, args).await).await
+        }
+        Command::Volume(VolumeCommand::List(args)) => volume::list::run(ssh, args).await.map(ExitCode::from),
+        Command::Ps(args) => ps::run(ssh, args).await.map(ExitCode::from),
+        Command::Logs(args) => logs::run(ssh, args).await.map(ExitCode::from),
+        Command::PortForward(args) => forward::run(ssh, args).await.map(ExitCode::from),
+        Command::Exec(args) => exec::run(ssh, args).await,
+        Command::Run(args) => Box::pin(one_off::run(ssh, args)).await,
     };
     ssh.close().await;
     result

@@ -31,6 +31,7 @@ struct ServiceStatus {
     /// `None` if `cli deploy` has not recorded the service.
     wanted: Option<u32>,
     is_job: bool,
+    is_stopped: bool,
     replicas: Vec<ReplicaStatus>,
 }
 
@@ -48,7 +49,11 @@ struct ReplicaStatus {
 
 pub(super) async fn run(ssh: &Ssh, args: &PsArgs) -> Result<Exit> {
     let cluster = Cluster::connect(ssh, &args.cluster, None, &[]).await?;
-    let found = replicas::find(&cluster, args.name.as_ref()).await;
+    let name = match &args.name {
+        Some(name) => Some(replicas::resolve(&cluster, name).await?),
+        None => None,
+    };
+    let found = replicas::find(&cluster, name.as_ref()).await;
     found.warn_of_down_hosts();
     if let Err(why) = &cluster.registry {
         print_stderr(format_args!("the store cannot be read, so the wanted replicas are not known: {why}"));
@@ -58,7 +63,7 @@ pub(super) async fn run(ssh: &Ssh, args: &PsArgs) -> Result<Exit> {
         cluster.registry.as_ref().map(|registry| registry.deployments.clone()).unwrap_or_default();
     let containers = found.replicas.iter().map(|(host, container)| (host.name(), container));
     let mut services = statuses(containers, &deployments, |host| found.down.contains_key(host));
-    if let Some(name) = &args.name {
+    if let Some(name) = &name {
         services.retain(|status| selects(name, &status.project, &status.service));
         if services.is_empty() {
             bail!(replicas::unknown(name));
@@ -93,6 +98,7 @@ fn statuses<'a>(
         {
             let status = services.entry((project.to_string(), service.clone())).or_default();
             status.is_job = record.is_job;
+            status.is_stopped = record.is_stopped;
             if record.is_job {
                 continue;
             }
@@ -150,6 +156,7 @@ fn table(services: &[ServiceStatus]) -> Vec<String> {
     for status in services {
         let ready = match status.wanted {
             _ if status.is_job => "job".to_owned(),
+            _ if status.is_stopped && status.ready == 0 => "stopped".to_owned(),
             Some(wanted) => format!("{} of {wanted}", status.ready),
             None => status.ready.to_string(),
         };

@@ -6,11 +6,8 @@ use anyhow::Result;
 use cli_common::{output::with_causes, section::english_list};
 
 use crate::{
-    apply::{
-        merges::Merges,
-        ports,
-        rollout::{Rollout, Timing},
-    },
+    apply::{merges::Merges, ports, rollout::Rollout},
+    args::Timing,
     planning::{
         World,
         restore::{self, Failed, Restore},
@@ -33,7 +30,7 @@ pub(super) async fn restore(session: &mut Session<'_>, failed: Failed<'_>, befor
         session.screen.print(&format!("{name} is left as it is, because {why}."));
     }
 
-    // The commands that copy a service's data stop it, and starting it again would outdate the copy.
+    // The operator may have stopped a service in order to copy its data, and starting it would outdate that copy.
     let has_steps = |name: &String| plan.stages.iter().flatten().any(|step| step.service == *name);
     for (name, service) in plan.release.services.iter().filter(|(name, _)| !has_steps(name)) {
         if service.is_job || service.total_replicas() == 0 || world.is_running(name) {

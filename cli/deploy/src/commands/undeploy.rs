@@ -8,8 +8,8 @@ use cli_protocol::projects::release::History;
 use cli_ssh::{screen::Screen, ssh::Ssh};
 
 use crate::{
-    apply::rollout::{Rollout, Timing},
-    args::UndeployArgs,
+    apply::rollout::Rollout,
+    args::{Timing, UndeployArgs},
     cluster::Cluster,
     planning::{Plan, World, describe, steps, steps::Purpose},
     session::{Refusal, Session, require_whole_cluster},
@@ -56,7 +56,8 @@ pub(super) async fn run(ssh: &Ssh, screen: &Screen, args: &UndeployArgs) -> Resu
 
 async fn remove(session: &mut Session<'_>, plan: &Plan, world: &World) -> Result<()> {
     // The record comes first. It would otherwise make an interrupted removal look like an accidental loss of containers.
-    session.history = History { generation: session.history.generation, ..History::default() };
+    let History { generation, is_restoring, .. } = session.history;
+    session.history = History { generation, is_restoring, ..History::default() };
     session.save_history().await?;
     session.save_record(&plan.release, world, Vec::new()).await?;
 

@@ -2,7 +2,7 @@
 //!
 //! | The release | Example |
 //! |---|---|
-//! | Runs the service on a host that does not have its current data | A changed `x-hosts`, or a replaced host |
+//! | Runs the service on a host that does not have its current data | A replaced host, or a change of `x-hosts` that is not [a move](moves) |
 //! | Needs data that has vanished from its host | `docker volume prune` |
 //! | Mounts something new in place of existing data | A renamed volume, or a renamed service with an anonymous one |
 //! | No longer mounts existing data | A deleted line, or a new copy of a file that the service has written to |
@@ -21,7 +21,7 @@ use super::{
     HostState, Problems, World,
     groups::{self, is_within},
     ledger::{self, Presence},
-    shell,
+    moves::{self, Move},
 };
 
 /// Returns the hosts that have each part of a service's current data. They may have left the cluster.
@@ -70,16 +70,17 @@ fn unrecorded_homes(name: &str, service: &Service, world: &World) -> BTreeSet<St
     with_data.map(|(host, _)| host.clone()).collect()
 }
 
+/// Returns the problems of a release, and the moves that it needs.
 pub(super) fn check(
     release: &Release,
     world: &World,
     accepted: &BTreeSet<String>,
     is_rollback: bool,
-) -> Problems {
+) -> (Problems, Vec<Move>) {
     let services = &release.services;
     let are_related = |one: &str, other: &str| groups::shares_data(&services[one], &services[other]);
 
-    let mut problems = Problems::new();
+    let (mut problems, mut moves) = (Problems::new(), Vec::new());
     for group in groups::connected(services.keys().map(String::as_str), are_related) {
         let is_accepted = group.iter().any(|name| accepted.contains(*name));
         let mut names: Vec<&str> =
@@ -87,22 +88,30 @@ pub(super) fn check(
         // A refusal names the database rather than its backup job.
         names.sort_by_key(|name| !services[*name].has_local_data());
 
+        let moving = if is_accepted || is_rollback { None } else { moves::find(&names, release, world) };
         problems.extend(names.into_iter().find_map(|name| {
-            let check = Check { name, service: &services[name], group: &group, release, world, is_rollback };
+            let check = Check {
+                name,
+                service: &services[name],
+                moving: moving.as_ref(),
+                release,
+                world,
+                is_rollback,
+            };
             // Consent to one service's move does not cover the anonymous volumes of another.
             let is_accepted = is_accepted && (accepted.contains(name) || !check.loses_volumes(name));
             let why = if is_accepted { check.outdated_move() } else { check.any_problem() };
             Some(format!("{name}: {}", check.omitted_user().or(why)?))
         }));
+        moves.extend(moving);
     }
-    problems
+    (problems, moves)
 }
 
 struct Check<'a> {
     name: &'a str,
     service: &'a Service,
-    /// The services that share data with this one, including itself.
-    group: &'a BTreeSet<&'a str>,
+    moving: Option<&'a Move>,
     release: &'a Release,
     world: &'a World,
     is_rollback: bool,
@@ -112,7 +121,10 @@ impl Check<'_> {
     fn any_problem(&self) -> Option<String> {
         let homes = homes(self.name, self.service, self.world);
         self.started_elsewhere(&homes)
-            .or_else(|| homes.iter().find_map(|homes| self.new_host(homes)))
+            .or_else(|| match self.moving {
+                Some(moving) => moving.problem(self.world, &self.flag()),
+                None => homes.iter().find_map(|homes| self.new_host(homes)),
+            })
             .or_else(|| self.lost_data())
             .or_else(|| self.changed_mount())
     }
@@ -186,32 +198,19 @@ impl Check<'_> {
             let state =
                 if self.world.skipped.contains(source) { "is skipped" } else { "has left the cluster" };
             return Some(format!(
-                "its data is on {source}, which {state}. Restore the data on {target} from a backup, and \
-                 add {flag}"
+                "its data is on {source}, which {state}. Run `cli volume restore` with --host {target}, or \
+                 restore the data there yourself, and add {flag}"
             ));
         }
 
-        if self.service.mounts.iter().all(|mount| mount.data.local_name().is_none()) {
-            return Some(format!(
-                "its data is in an anonymous volume on {source}, which cannot move. Add {flag} to start \
-                 without it on {target}, and give the service a named volume"
-            ));
-        }
-
-        let losers: BTreeSet<&str> =
-            self.group.iter().copied().filter(|name| self.loses_volumes(name)).collect();
-        let mut remains = String::new();
-        if !losers.is_empty() {
-            remains =
-                format!(". So do the anonymous volumes of {}, which start empty", english_list(&losers));
-        }
-
-        let flag = format!("--accept-data {}", Vec::from_iter(&losers | &[self.name].into()).join(","));
-        Some(format!(
-            "its data is on {source}, so it cannot simply start on {target}. To move the data, run this in \
-             bash:{}Then repeat this command with {flag}. The old copy stays on {source}{remains}",
-            self.moving_script(source, target)
-        ))
+        let fix = if self.is_rollback {
+            "A rollback moves no data: deploy the Compose file with the x-hosts that you want".to_owned()
+        } else {
+            format!(
+                "Data moves only from one host to one other, so change x-hosts in several deployments, or add {flag}"
+            )
+        };
+        Some(format!("its data is on {source}, so it cannot simply start on {target}. {fix}"))
     }
 
     fn loses_volumes(&self, name: &str) -> bool {
@@ -241,53 +240,10 @@ impl Check<'_> {
             };
             return Some(format!(
                 "the copy of {key} on {target} is outdated, because the data has been in use on {source} since. \
-                 To copy it again, run this in bash:{}Then repeat this command with {}",
-                self.moving_script(source, target),
-                self.flag()
+                 To copy it again, deploy without --accept-data"
             ));
         }
         None
-    }
-
-    fn services(&self) -> impl Iterator<Item = &Service> {
-        self.group.iter().map(|name| &self.release.services[*name])
-    }
-
-    /// Returns the commands that stop the data's users on one host, and copy it to another.
-    fn moving_script(&self, from: &str, to: &str) -> String {
-        let (source, target) = (&self.world.hosts[from], &self.world.hosts[to]);
-        let mut names: BTreeSet<&str> =
-            self.services().flat_map(Service::written_data).filter_map(Data::local_name).collect();
-        for name in self.group {
-            names.extend(ledger::seen_by(name, &self.release.services[*name], self.world).into_keys());
-        }
-        let links = source.links.keys().filter(|link| names.iter().any(|name| is_within(name, link)));
-        let links: Vec<&str> = links.map(String::as_str).collect();
-        names.extend(links);
-        names.retain(|name| source.survey.data.contains(*name));
-
-        // The data's present users may have other names than the services of the release.
-        let uses_data = |container: &&Container| {
-            let mut mounted = container.mounts.iter().filter_map(|mount| mount.data.local_name());
-            self.group.contains(container.service.as_str())
-                || container.borrows_data
-                || mounted.any(|own| names.iter().any(|name| is_within(own, name)))
-        };
-        let mut steps = shell::stop(source, source.survey.containers.iter().filter(uses_data));
-
-        // After a failed move, the source's copy must not replace data that has been in use on the target.
-        for (key, record) in &self.world.ledger.data {
-            if record.current.contains_key(to) && !record.current.contains_key(from) {
-                names.retain(|name| !is_within(key, name));
-            }
-        }
-
-        for name in &names {
-            if !names.iter().any(|outer| outer != name && is_within(name, outer)) {
-                steps.extend(shell::copy(name, source, target));
-            }
-        }
-        shell::script(&steps)
     }
 
     fn lost_data(&self) -> Option<String> {
@@ -295,7 +251,8 @@ impl Check<'_> {
         for (key, record) in ledger::seen_by(self.name, self.service, self.world) {
             let shown = if ledger::data_of(key) == Data::Anonymous { "its anonymous volume" } else { key };
             for (host, state) in self.wanted_hosts() {
-                if ledger::is_outdated(key, record, host, self.world) {
+                let is_replaced = self.moving.is_some_and(|moving| moving.brings(key, host));
+                if !is_replaced && ledger::is_outdated(key, record, host, self.world) {
                     return Some(format!(
                         "{host} has only an outdated copy of {shown}. Delete it, or add {flag} to start with it"
                     ));
@@ -306,8 +263,8 @@ impl Check<'_> {
                     Presence::Intact => {}
                     Presence::Missing => {
                         return Some(format!(
-                            "{host} no longer has {shown}. Restore the data from a backup, and add {flag}. \
-                             Without a backup, that option starts the service without the data"
+                            "{host} no longer has {shown}. Run `cli volume restore`, or add {flag} to start \
+                             with whatever data is there"
                         ));
                     }
                     Presence::Recreated => {
@@ -355,7 +312,8 @@ impl Check<'_> {
             for old in self.old_mounts(host, state) {
                 let new = self.service.mounts.iter().find(|new| new.target == old.mount.target);
                 // Removing one of several replicas with their own data is what the operator has asked for.
-                let is_scaled_in = old.is_own && !self.service.replicas.contains_key(host);
+                let is_source = self.moving.is_some_and(|moving| moving.source == *host);
+                let is_scaled_in = old.is_own && !is_source && !self.service.replicas.contains_key(host);
                 match new {
                     None if old.is_own => return Some(self.describe_dropped(&old.mount, host, state)),
                     Some(new) if !is_scaled_in && !self.keeps_data(&old, new, state) => {

@@ -11,8 +11,11 @@ use cli_protocol::projects::{
 use super::{
     Plan, World, groups,
     images::Fetch,
-    ledger, routes,
+    ledger,
+    moves::Move,
+    routes,
     steps::{self, Action, Step},
+    volumes,
 };
 use crate::project::{Project, missing_note, paths};
 
@@ -33,6 +36,19 @@ pub(crate) fn describe(plan: &Plan, world: &World, project: Option<&Project>) ->
             None => continue,
         };
         let _ = writeln!(text, "  {line}");
+    }
+
+    for Move { services, source, target, items } in
+        plan.moves.iter().filter(|moving| !moving.items.is_empty())
+    {
+        let data: BTreeSet<String> =
+            items.iter().map(|item| volumes::shown(&item.key, &world.ledger, &world.project_dir)).collect();
+        let _ = writeln!(
+            text,
+            "  stop {}, and copy {} from {source} to {target}. The original stays on {source}",
+            english_list(services),
+            english_list(data)
+        );
     }
 
     let mut described = BTreeSet::new();
@@ -119,9 +135,12 @@ fn describe_service(name: &str, steps: &[&Step], plan: &Plan, world: &World) -> 
 }
 
 fn reason(name: &str, service: &Service, plan: &Plan, world: &World) -> &'static str {
-    let Some(image) = plan.images.get(name) else { return "the earlier release" };
     let revisions: Vec<&str> =
         world.replicas(name).map(|(_, container)| container.revision.as_str()).collect();
+    let is_unchanged = revisions.iter().all(|revision| *revision == service.revision);
+    let Some(image) = plan.images.get(name) else {
+        return if is_unchanged { "a restart" } else { "the earlier release" };
+    };
     let current_tag = world.current_service(name).map(|current| &current.image.tag);
 
     if revisions.contains(&ADOPTED) {
@@ -130,10 +149,10 @@ fn reason(name: &str, service: &Service, plan: &Plan, world: &World) -> &'static
         "if the image or the settings differ"
     } else if current_tag.is_some_and(|tag| *tag != service.image.tag) {
         "new image"
-    } else if revisions.iter().any(|revision| *revision != service.revision) {
-        "new settings or files"
-    } else {
+    } else if is_unchanged {
         "a restart"
+    } else {
+        "new settings or files"
     }
 }
 
@@ -152,17 +171,8 @@ pub(crate) fn notes(project: &Project, plan: &Plan, world: &World) -> Vec<String
         notes.extend(project.notes.iter().cloned());
     }
 
-    let without_policy = project
-        .services
-        .iter()
-        .filter(|(name, draft)| is_new(name) && !draft.service.is_job && !draft.wishes.has_restart_policy);
-    let without_policy: Vec<&String> = without_policy.map(|(name, _)| name).collect();
-    if !without_policy.is_empty() {
-        notes.push(format!(
-            "a crash or a reboot would stop {} for good: set `restart: unless-stopped`",
-            english_list(without_policy)
-        ));
-    }
+    // Any other service may still turn out to be a job.
+    notes.extend(restart_note(project, world, |_, service| !service.may_be_job));
 
     notes.extend(project.warnings.iter().cloned());
     notes.extend(project.services.values().flat_map(|draft| draft.files.notes.iter().cloned()));
@@ -171,6 +181,32 @@ pub(crate) fn notes(project: &Project, plan: &Plan, world: &World) -> Vec<String
     notes.extend(separate_copies(project, plan));
     notes.extend(anonymous_volumes(plan, world));
     notes
+}
+
+/// Names those of the selected services that are new, and have no restart policy.
+pub(crate) fn restart_note(
+    project: &Project,
+    before: &World,
+    selects: impl Fn(&str, &Service) -> bool,
+) -> Option<String> {
+    let mut names = Vec::new();
+    for (name, draft) in project.services.iter().filter(|(name, _)| before.current_service(name).is_none()) {
+        if !draft.service.is_job && !draft.wishes.has_restart_policy && selects(name, &draft.service) {
+            names.push(name);
+        }
+    }
+
+    if names.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "a crash or a reboot would stop {} for good: set `restart: unless-stopped`",
+        english_list(names)
+    ))
+}
+
+fn is_moved(plan: &Plan, key: &str, host: &str) -> bool {
+    plan.moves.iter().any(|moving| moving.brings(key, host))
 }
 
 /// Returns what the operator should know before a rollback.
@@ -208,7 +244,7 @@ fn new_data(project: &Project, plan: &Plan, world: &World) -> Vec<String> {
     let mut notes = Vec::new();
     for (name, host) in steps::starts(&plan.stages) {
         let (files, state) = (&project.services[name].files, &world.hosts[host]);
-        let is_missing = |path: &String| !state.survey.data.contains(path);
+        let is_missing = |path: &String| !state.survey.data.contains(path) && !is_moved(plan, path, host);
         let is_new = state.replicas(name).next().is_none();
 
         for path in files.missing.iter().filter(|path| is_missing(path)) {
@@ -217,8 +253,10 @@ fn new_data(project: &Project, plan: &Plan, world: &World) -> Vec<String> {
         for (path, writable) in &project.writable {
             let is_seeded = files.seeds.keys().any(|seed| groups::is_within(seed, path)) && is_missing(path);
             let mut copies = files.copies.iter().filter(|(_, upload)| upload.shown == writable.shown);
-            let is_copied =
-                writable.is_copy && is_new && copies.any(|(copy, _)| !state.survey.copies.contains_key(copy));
+            let is_copied = writable.is_copy
+                && is_new
+                && copies
+                    .any(|(copy, _)| !state.survey.copies.contains_key(copy) && !is_moved(plan, copy, host));
             if is_seeded || is_copied {
                 let how = if writable.is_empty { "empty" } else { "as a copy of this machine's" };
                 notes.push(format!("{} starts {how} on {host}", writable.shown));
@@ -255,7 +293,9 @@ fn anonymous_volumes(plan: &Plan, world: &World) -> Vec<String> {
     let mut notes = Vec::new();
     for (name, host) in steps::starts(&plan.stages) {
         for target in ledger::abandoned_volumes(name, &plan.release.services[name], host, world) {
-            notes.push(format!("{name} gets an empty anonymous volume at {target} on {host}"));
+            if !is_moved(plan, &format!("{name}:{target}"), host) {
+                notes.push(format!("{name} gets an empty anonymous volume at {target} on {host}"));
+            }
         }
 
         let replicas = ledger::recorded_volumes(name, &plan.release.services[name], host, world);

@@ -30,14 +30,23 @@ impl Layer {
     /// Returns the stages, without the deferred one. Each round replaces the next replicas of all services.
     pub(super) fn into_stages(self, release: &Release) -> Vec<Stage> {
         let mut rounds: BTreeMap<u32, [Stage; 3]> = BTreeMap::new();
-        let mut counts: BTreeMap<String, u32> = BTreeMap::new();
+        // For each service, its first round and the number of its replacements so far.
+        let mut progress: BTreeMap<String, (u32, u32)> = BTreeMap::new();
+        let mut next_turn = 0;
         for Replacement { before, start, after } in self.replacements {
-            let count = counts.entry(start.service.clone()).or_default();
-            let parallelism = release.services[&start.service].parallelism.unwrap_or(1);
-            let [stops, starts, removals] =
-                rounds.entry(count.checked_div(parallelism).unwrap_or(0)).or_default();
-            *count += 1;
+            // Services that go down may stand in for each other, as the members of a database cluster do.
+            let service = &release.services[&start.service];
+            let takes_turns = service.exclusive.is_some();
+            let (first, count) =
+                progress.entry(start.service.clone()).or_insert((if takes_turns { next_turn } else { 0 }, 0));
 
+            let round = *first + count.checked_div(service.parallelism.unwrap_or(1)).unwrap_or(0);
+            *count += 1;
+            if takes_turns {
+                next_turn = round + 1;
+            }
+
+            let [stops, starts, removals] = rounds.entry(round).or_default();
             stops.extend(before);
             starts.push(start);
             removals.extend(after);

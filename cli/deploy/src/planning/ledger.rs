@@ -101,7 +101,8 @@ pub(super) fn abandoned_volumes<'a>(
     world: &World,
 ) -> Vec<&'a str> {
     let is_elsewhere = |mount: &&Mount| {
-        let record = key(name, mount).and_then(|key| world.ledger.data.get(&key));
+        let key = key(name, mount).filter(|key| world.arrived_volumes(key, host).is_none());
+        let record = key.and_then(|key| world.ledger.data.get(&key));
         mount.data == Data::Anonymous && record.is_some_and(|record| !record.current.contains_key(host))
     };
     service.mounts.iter().filter(is_elsewhere).map(|mount| mount.target.as_str()).collect()
@@ -174,7 +175,8 @@ pub(crate) fn recorded_volumes(
     for mount in service.mounts.iter().filter(|mount| mount.data == Data::Anonymous) {
         let Some(key) = key(name, mount) else { continue };
         let recorded = world.ledger.data.get(&key).and_then(|record| record.current.get(host)?.as_deref());
-        let volumes = recorded.unwrap_or_default().split_whitespace();
+        let arrived = world.arrived_volumes(&key, host);
+        let volumes = recorded.or(arrived.as_deref()).unwrap_or_default().split_whitespace();
 
         for (index, volume) in volumes.filter(|volume| state.survey.data.contains(*volume)).enumerate() {
             replicas.resize_with(replicas.len().max(index + 1), BTreeMap::new);
@@ -249,7 +251,7 @@ pub(crate) fn claim(name: &str, service: &Service, world: &World, ledger: &mut L
             record.current.retain(|host, _| service.replicas.contains_key(host));
         }
         for (host, state) in world.hosts.iter().filter(|(host, _)| service.replicas.contains_key(*host)) {
-            let recorded = record.current.remove(host).flatten();
+            let recorded = record.current.remove(host).flatten().or(world.arrived_volumes(key, host));
             let detached =
                 recorded.filter(|identity| presence(key, identity, state, &world.ledger) == Presence::Intact);
             record.current.insert(host.clone(), identity_on(state, key).or(detached));

@@ -7,6 +7,7 @@
 //! | [`ledger`] | What is recorded about the place of the data |
 //! | [`adoption`] | Where a project that was started by hand has its data |
 //! | `data` | Whether a service would start without its data |
+//! | [`moves`], [`volumes`] | Which data a move, a backup or a restore copies |
 //! | [`steps`] | Which containers start and stop, and in which order |
 //! | `layer` | Which of those steps run together |
 //! | `routes` | Whether old and new replicas would confuse Traefik |
@@ -25,6 +26,7 @@ pub(crate) mod ledger;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod model;
+pub(crate) mod moves;
 mod placement;
 pub(crate) mod records;
 pub(crate) mod restore;
@@ -34,6 +36,7 @@ pub(crate) mod steps;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests;
+pub(crate) mod volumes;
 mod world;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,6 +77,8 @@ pub(crate) struct Plan {
     pub(crate) release: Release,
     pub(crate) definitions: BTreeMap<String, Definition>,
     pub(crate) images: BTreeMap<String, ImagePlan>,
+    /// The data that must be copied before the first stage.
+    pub(crate) moves: Vec<moves::Move>,
     pub(crate) stages: Vec<Stage>,
     pub(crate) notes: Vec<String>,
 }
@@ -103,7 +108,9 @@ pub(crate) fn plan(project: &Project, world: &World, options: &Options) -> Resul
             problems.push(format!("{name}: {why}"));
         }
     }
-    problems.extend(data::check(&plan.release, world, &options.accept_data, false));
+    let (data_problems, moves) = data::check(&plan.release, world, &options.accept_data, false);
+    problems.extend(data_problems);
+    plan.moves = moves;
     if !problems.is_empty() {
         return Err(problems);
     }
@@ -137,7 +144,7 @@ pub(crate) fn plan_rollback(
             problems.push(format!("{name}: it ran on {}, which left the cluster", english_list(recorded)));
         }
     }
-    problems.extend(data::check(&release, world, accept_data, true));
+    problems.extend(data::check(&release, world, accept_data, true).0);
 
     let stages = steps::compute(&release, world, Purpose::Rollback);
     for (name, host) in steps::starts(&stages) {
@@ -150,6 +157,46 @@ pub(crate) fn plan_rollback(
     }
 
     if problems.is_empty() { Ok(Plan { release, stages, ..Plan::default() }) } else { Err(problems) }
+}
+
+/// Plans the start or the restart of some services of the current release.
+pub(crate) fn plan_start(names: &BTreeSet<String>, restarts: bool, world: &World) -> Result<Plan, Problems> {
+    check_current(names, world)?;
+    let mut release = world.current.clone().unwrap_or_default();
+    for service in release.services.values_mut() {
+        add_written_copies(service, world, service.starts_first);
+    }
+
+    let all = world.containers().map(|(_, container)| &container.service).chain(release.services.keys());
+    let is_job = |name: &str| release.services.get(name).is_some_and(|service| service.is_job);
+    let untouched: BTreeSet<String> =
+        all.filter(|name| !names.contains(*name) || is_job(name)).cloned().collect();
+
+    let recreate = if restarts { names - &untouched } else { BTreeSet::new() };
+    let stages =
+        steps::compute(&release, world, Purpose::Deploy { recreate: &recreate, untouched: &untouched });
+    Ok(Plan { release, stages, ..Plan::default() })
+}
+
+/// Checks that containers of these services can start from the current release, on their current data.
+pub(crate) fn check_current(names: &BTreeSet<String>, world: &World) -> Result<(), Problems> {
+    let mut release = world.current.clone().unwrap_or_default();
+    release.services.retain(|name, _| names.contains(name));
+
+    let mut problems = Problems::new();
+    for (name, service) in &mut release.services {
+        add_written_copies(service, world, service.starts_first);
+        let differs = world.replicas(name).any(|(_, container)| container.revision != service.revision);
+        if !service.is_job && (differs || world.ledger.upgraded.contains(name)) {
+            problems.push(format!("{name}: its last deployment is unfinished: complete it, or roll it back"));
+        }
+    }
+
+    let (data_problems, _) = data::check(&release, world, &BTreeSet::new(), true);
+    problems.extend(
+        data_problems.into_iter().map(|problem| problem + ". Only `cli deploy` can accept other data"),
+    );
+    if problems.is_empty() { Ok(()) } else { Err(problems) }
 }
 
 impl Plan {

@@ -2,7 +2,7 @@
 //! interrupted after any stage. These invariants must hold:
 //!
 //! 1. The database never runs twice, and never starts without all of its writes. That also holds for an operator
-//!    who copies its data whenever a refusal says so, and then keeps passing `--accept-data`.
+//!    who copies its data by hand, and then keeps passing `--accept-data`.
 //! 2. A stateless service never has fewer running replicas than both the old and the new release want.
 //! 3. A sidecar is left in the namespace of a container that exists.
 //! 4. A migration that has completed does not run again, until it changes.
@@ -57,11 +57,7 @@ impl Model {
     pub(super) fn new() -> Self {
         let mut world = World { project_dir: "/srv/weft/shop/".to_owned(), ..World::default() };
         for name in HOSTS {
-            let mut host = HostState {
-                ssh: format!("root@{name}"),
-                data_root: "/var/lib/docker".to_owned(),
-                ..HostState::default()
-            };
+            let mut host = HostState { ssh: format!("root@{name}"), ..HostState::default() };
             host.survey.images.insert("app".to_owned(), image("a", 1));
             world.hosts.insert(name.to_owned(), host);
         }
@@ -113,7 +109,7 @@ impl Model {
         survey.identities.insert(name.to_owned(), identity);
     }
 
-    /// Stops the database, and copies its newest data, as the commands in a refusal do.
+    /// Stops the database, and copies its newest data, as a move does.
     pub(super) fn copy_database(&mut self, target: &str) {
         let containers = self.world.hosts.values_mut().flat_map(|host| &mut host.survey.containers);
         containers
@@ -306,7 +302,7 @@ fn random_services(random: &mut StdRng, migration: u32) -> Value {
 
 #[test]
 fn random_releases_keep_the_invariants() {
-    let (mut completed, mut refused, mut outdated) = (0, 0, 0);
+    let (mut completed, mut moved, mut outdated) = (0, 0, 0);
     for seed in 0..60 {
         let random = &mut StdRng::seed_from_u64(seed);
         let mut model = Model::new();
@@ -332,10 +328,14 @@ fn random_releases_keep_the_invariants() {
             };
             let is_rollback = rollback.is_some();
 
-            let Ok(planned) = planned else {
-                refused += 1;
-                continue;
-            };
+            let Ok(mut planned) = planned else { continue };
+            if let Some(moving) = planned.moves.pop() {
+                assert_eq!(model.writes[&moving.source], model.all_writes(), "an outdated copy moves");
+                model.copy_database(&moving.target);
+                options.accept_data.extend(moving.services);
+                planned = plan(&project, &model.world, &options).unwrap();
+                moved += 1;
+            }
             if model.attempt(&planned.stages, &planned.release, random) && !is_rollback {
                 completed += 1;
                 let again = plan(&project, &model.world, &options).unwrap();
@@ -345,5 +345,5 @@ fn random_releases_keep_the_invariants() {
     }
     assert!(completed > 300, "only {completed} deployments have completed");
     assert!(outdated > 20, "only {outdated} outdated copies were refused");
-    assert!(refused > 100, "only {refused} moves of the database were refused");
+    assert!(moved > 100, "the database has moved only {moved} times");
 }

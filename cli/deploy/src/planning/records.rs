@@ -30,6 +30,8 @@ pub(crate) fn deployment(release: &Release, world: &World, generation: u64) -> D
         let mut record = DeployedService {
             replicas: service.replicas.clone(),
             is_job: service.is_job,
+            is_stopped: world.record.services.get(name).is_some_and(|old| old.is_stopped)
+                && !world.is_running(name),
             ..DeployedService::default()
         };
         if service.has_local_data() {

@@ -53,7 +53,7 @@ pub(crate) fn plan(failed: Failed<'_>, world: &World) -> Restore {
         left.extend(own_reason(name, failed, world).map(|why| (name.clone(), why)));
     }
 
-    // The commands that copy data have also stopped those of its users that the deployment has not reached.
+    // A move has also stopped those of the data's users that the deployment has not reached.
     for (name, current) in release.services.iter().filter(|(name, _)| !touched.contains(*name)) {
         if !current.is_job && !world.is_running(name) {
             left.extend(moved_data(name, current, failed.release, world).map(|why| (name.clone(), why)));

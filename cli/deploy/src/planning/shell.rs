@@ -23,49 +23,6 @@ pub(super) fn stop<'a>(host: &HostState, containers: impl Iterator<Item = &'a Co
     ]
 }
 
-/// Returns the commands that copy a volume or path to another host.
-pub(super) fn copy(name: &str, source: &HostState, target: &HostState) -> Vec<String> {
-    let mut steps = Vec::new();
-    let is_volume = !name.starts_with('/');
-    let path = |host: &HostState| {
-        if is_volume { format!("{}/volumes/{name}/_data", host.data_root) } else { name.to_owned() }
-    };
-    let (from, to) = (path(source), path(target));
-    let (from_dir, from_name) = from.rsplit_once('/').unwrap_or_default();
-    let to_dir = to.rsplit_once('/').unwrap_or_default().0;
-
-    if let Some(old) = source.links.get(name) {
-        steps.push(remote(source, ["mkdir", "-p", from_dir]));
-        steps.push(remote(source, ["ln", "-sT", old, name]));
-    }
-    steps.push(remote(
-        target,
-        if is_volume {
-            ["docker", "volume", "create", name].to_vec()
-        } else {
-            ["mkdir", "-p", to_dir].to_vec()
-        },
-    ));
-    if target.survey.data.contains(name) && !target.links.contains_key(name)
-        || target.survey.parents.contains(name)
-    {
-        // Files of an outdated copy must not mix with the current ones.
-        steps.push(remote(target, ["mv", "--backup=numbered", "-T", &to, &format!("{to}.old")]));
-    }
-
-    // The trailing dot makes tar follow the link to an adopted directory, and `-h` that to a file.
-    let member = if is_volume || !source.survey.files.contains(name) {
-        format!("{from_name}/.")
-    } else {
-        from_name.to_owned()
-    };
-    let create = if source.survey.files.contains(name) { "-chf" } else { "-cf" };
-    let pack = remote(source, ["tar", "-C", from_dir, "--numeric-owner", create, "-", &member]);
-    let unpack = remote(target, ["tar", "-C", to_dir, "--numeric-owner", "-xpf", "-"]);
-    steps.push(format!("{pack} | {unpack}"));
-    steps
-}
-
 /// Formats a command that the operator can paste in order to run `words` as root on a host.
 pub(super) fn remote<'a>(host: &HostState, words: impl IntoIterator<Item = &'a str>) -> String {
     let mut line = format!("ssh {}", shell_word(&host.ssh));

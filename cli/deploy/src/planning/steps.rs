@@ -188,7 +188,10 @@ impl<'a> Planner<'a> {
             let service = &self.release.services[name];
             let is_forced = self.is_forced(name, service);
             // A service that has joined a namespace must follow its owner, even if the failure did not reach it.
-            if !self.covers(name) && service.joins.is_empty() {
+            let owner_starts = self.started.iter().any(|(started, _)| service.joins.contains(started));
+            let is_restore = matches!(self.purpose, Purpose::Restore { .. });
+            let follows = if is_restore { !service.joins.is_empty() } else { owner_starts };
+            if !self.covers(name) && !follows {
                 continue;
             }
 

@@ -16,6 +16,7 @@ use super::{
     model::{Model, image},
     plan, records,
     restore::{self, Failed},
+    volumes,
 };
 use crate::project::resolved_project;
 
@@ -36,6 +37,12 @@ fn try_plan(model: &Model, services: Value, options: &Options) -> Result<Plan, S
 fn assert_refused(model: &Model, services: Value, why: &str) {
     let problem = try_plan(model, services, &Options::default()).unwrap_err();
     assert!(problem.contains(why), "{problem}");
+}
+
+/// Returns the keys of the data that a deployment would move.
+fn moved(model: &Model, services: Value) -> Vec<String> {
+    let moves = try_plan(model, services, &Options::default()).unwrap().moves;
+    moves.into_iter().flat_map(|moving| moving.items).map(|item| item.key).collect()
 }
 
 fn hosts_of<'a>(plan: &'a Plan, service: &str) -> Vec<&'a str> {
@@ -151,7 +158,10 @@ fn every_way_to_lose_sight_of_the_data_needs_consent() {
     };
 
     for (event, volume, hosts, why) in [
-        (unchanged, "data", json!(["web2"]), "ssh root@web1 tar -C /var/lib/docker/volumes/shop_data"),
+        (unchanged, "data", json!(["web2", "web3"]), "only from one host to one other"),
+        (unchanged, "renamed", json!(["web2"]), "would be the empty shop_renamed"),
+        (pruned, "data", json!(["web2"]), "cannot move, because it no longer exists"),
+        (recreated, "data", json!(["web2"]), "cannot move, because it has been created anew"),
         (unchanged, "data", json!("all"), "a replica on web2 would not have it"),
         (unchanged, "renamed", Value::Null, "/data would be the empty shop_renamed instead of shop_data"),
         (pruned, "data", Value::Null, "web1 no longer has shop_data"),
@@ -160,13 +170,17 @@ fn every_way_to_lose_sight_of_the_data_needs_consent() {
         (prepared, "renamed", Value::Null, "would be the empty shop_renamed"),
         (replaced, "data", json!(["web2"]), "web1, which has left the cluster"),
         (skipped, "data", json!(["web2"]), "web1, which is skipped"),
-        (stale_copy, "data", json!(["web2"]), "ssh root@web2 mv --backup=numbered"),
-        (undeployed, "data", json!(["web2"]), "its data is on web1"),
     ] {
         let mut model = with_database();
         event(&mut model);
         assert_refused(&model, database(volume, hosts.clone()), why);
         try_plan(&model, database(volume, hosts), &accepting("db")).unwrap();
+    }
+
+    for event in [unchanged, stale_copy, undeployed] {
+        let mut model = with_database();
+        event(&mut model);
+        assert_eq!(moved(&model, database("data", json!(["web2"]))), ["shop_data"]);
     }
 }
 
@@ -217,7 +231,7 @@ fn volume_of_the_image_counts_as_data() {
         text,
         "  db: replace 1 replica on web1 (new settings or files). It is briefly down, because it writes to a volume\n"
     );
-    assert_refused(&model, json!({"db": {"image": "app", "x-hosts": "web2"}}), "anonymous volume on web1");
+    assert_eq!(moved(&model, json!({"db": {"image": "app", "x-hosts": "web2"}})), ["db:/data"]);
     assert_refused(&model, database("data", Value::Null), "instead of an anonymous volume");
 }
 
@@ -240,10 +254,10 @@ fn data_is_not_left_behind_by_a_renamed_service_or_a_changed_mount() {
             renamed(named("new", "/data"), json!("web2")),
             "would be the empty shop_new instead of shop_data on web1",
         ),
-        (renamed(named("data", "/data"), json!("web2")), "ssh root@web1 docker stop shop-db-1"),
     ] {
         assert_refused(&model, services, why);
     }
+    assert_eq!(moved(&model, renamed(named("data", "/data"), json!("web2"))), ["shop_data"]);
 
     for (hosts, options) in [(Value::Null, Options::default()), (json!("web2"), accepting("pg"))] {
         let planned = try_plan(&model, renamed(named("data", "/data"), hosts), &options).unwrap();
@@ -344,8 +358,7 @@ fn shared_data_moves_as_a_whole_and_is_never_copied_over_its_current_copy() {
 
     model.create_volume("web2", "shop_data");
     ledger::claim("db", &release.services["db"], &model.world.clone(), &mut model.world.ledger);
-    let problem = try_plan(&model, services("web2"), &Options::default()).unwrap_err();
-    assert!(problem.contains("shop_dumps") && !problem.contains("shop_data"), "{problem}");
+    assert_eq!(moved(&model, services("web2")), ["shop_dumps"]);
 }
 
 #[test]
@@ -482,6 +495,23 @@ fn independent_services_are_replaced_together_as_their_parallelism_allows() {
 }
 
 #[test]
+fn members_of_a_quorum_are_never_down_together() {
+    let services = |version: &str| {
+        let member = |host: &str| {
+            let mut service = database(host, json!(host))["db"].take();
+            service["command"] = json!([version]);
+            service
+        };
+        json!({"a": member("web1"), "b": member("web2"), "c": member("web3")})
+    };
+    let mut model = Model::new();
+    model.deploy(services("1"), &Options::default());
+
+    let stages = try_plan(&model, services("2"), &Options::default()).unwrap().stages;
+    assert_eq!(stages.iter().map(Vec::len).collect::<Vec<_>>(), [1, 1, 1]);
+}
+
+#[test]
 fn plan_warns_only_of_traefik_objects_that_both_releases_define_differently() {
     let (rule, port) = ("traefik.http.routers.a.rule", "traefik.http.services.a.loadbalancer.server.port");
     let mut model = Model::new();
@@ -499,5 +529,25 @@ fn plan_warns_only_of_traefik_objects_that_both_releases_define_differently() {
         let planned = plan(&project, &model.world, &Options::default()).unwrap();
         let notes = describe::notes(&project, &planned, &model.world).concat();
         assert_eq!(notes.contains("conflict in http.routers.a"), warns, "{labels}");
+    }
+}
+
+#[test]
+fn backup_is_restored_only_into_the_projects_own_data() {
+    let mut model = with_database();
+    model.create_volume("web2", "blog_data");
+    let hosts = [(None, "web2".to_owned())].into();
+
+    for (name, host) in [
+        ("shop_data", None),
+        ("shop_new", Some("web2")),
+        ("/srv/weft/shop/data/uploads", Some("web2")),
+        ("blog_data", None),
+        ("/etc/cron.d/job", None),
+        ("/srv/weft/shop/history.json", None),
+        ("/srv/weft/shop/data/../../blog", None),
+    ] {
+        let placed = volumes::destinations(&volumes::items_of(name, None, "lost"), &hosts, &model.world);
+        assert_eq!(placed.ok().map(|items| items[0].host.clone()).as_deref(), host, "{name}");
     }
 }

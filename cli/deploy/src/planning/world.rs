@@ -9,7 +9,7 @@ use cli_protocol::projects::{
 };
 use overlay_api::services::deployment::{Deployment, Ledger};
 
-use super::groups::is_within;
+use super::{groups::is_within, volumes::Item};
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct World {
@@ -21,6 +21,8 @@ pub(crate) struct World {
     /// The store's record of the last completed deployment.
     pub(crate) record: Deployment,
     pub(crate) ledger: Ledger,
+    /// The data that this command has copied to its new hosts. The ledger follows when its services start there.
+    pub(crate) arrived: Vec<Item>,
     pub(crate) current: Option<Release>,
     /// Whether release 0.5.0 has written the history.
     pub(crate) is_from_0_5_0: bool,
@@ -38,8 +40,6 @@ pub(crate) struct HostState {
     /// The links to adopted data that the deployment will create. The survey anticipates them.
     pub(crate) links: BTreeMap<String, String>,
     pub(crate) architecture: String,
-    /// The directory in which Docker keeps its volumes.
-    pub(crate) data_root: String,
     /// The host's argument for `ssh`.
     pub(crate) ssh: String,
     pub(crate) uses_sudo: bool,
@@ -97,6 +97,13 @@ impl World {
             survey.data.retain(|path| !survey.parents.contains(path));
             survey.identities.retain(|path, _| !survey.parents.contains(path));
         }
+    }
+
+    /// Returns the names of the anonymous volumes that have just arrived on a host under this key, as in the ledger.
+    pub(super) fn arrived_volumes(&self, key: &str, host: &str) -> Option<String> {
+        let items =
+            self.arrived.iter().filter(|item| item.is_anonymous() && item.key == key && item.host == host);
+        items.map(|item| item.name.clone()).reduce(|names, name| format!("{names} {name}"))
     }
 
     pub(crate) fn is_running(&self, service: &str) -> bool {

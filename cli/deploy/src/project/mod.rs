@@ -87,6 +87,40 @@ pub(crate) struct WritablePath {
 }
 
 impl Project {
+    /// Keeps only these services and what they need. The others count as disabled, and so do those in `deployed`.
+    pub(crate) fn select(
+        &mut self,
+        mut names: BTreeSet<String>,
+        includes_dependencies: bool,
+        deployed: &BTreeSet<String>,
+    ) -> Result<()> {
+        if let Some(name) = names.iter().find(|name| !self.services.contains_key(*name)) {
+            return Err(anyhow!(
+                "the project has no service {name}, only {}",
+                english_list(self.services.keys())
+            ));
+        }
+
+        let is_needed_by = |name: &String, selected: &String| {
+            let (service, selected_service) =
+                (&self.services[name].service, &self.services[selected].service);
+            let is_tied = service.joins.contains(selected) || selected_service.joins.contains(name);
+            is_tied || includes_dependencies && selected_service.depends_on.contains_key(name)
+        };
+        while let Some(name) = self
+            .services
+            .keys()
+            .find(|name| !names.contains(*name) && names.iter().any(|selected| is_needed_by(name, selected)))
+        {
+            names.insert(name.clone());
+        }
+
+        self.disabled
+            .extend(self.services.keys().chain(deployed).filter(|name| !names.contains(*name)).cloned());
+        self.services.retain(|name, _| names.contains(name));
+        Ok(())
+    }
+
     /// Returns the paths of all files and directories that are copied, as the Compose file has them.
     pub(crate) fn sources(&self) -> BTreeSet<String> {
         let mut sources = BTreeSet::new();

@@ -129,6 +129,7 @@ Examples:
   cli cluster backup /srv/backups/monday.db
 
 The file is verified before it gets its final name, and only you can read it. An existing file is never overwritten.
+It has no volumes: `cli volume backup` saves those.
 
 Exit codes: 0 saved; 1 failed, or saved without quorum; 2 usage; 3 the file exists")]
     Backup {

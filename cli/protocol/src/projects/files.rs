@@ -1,7 +1,7 @@
 //! The parts of requests and responses that describe a project's files and data on a host.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs::Metadata,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
@@ -94,4 +94,32 @@ pub enum MergeInput {
     /// A copy in [`FILES`] is merged. With its entries, a dry run works before the host has the copy.
     /// A rollback does not have them.
     Contents { copy: String, listing: Option<Listing> },
+}
+
+/// The facts about a volume or path that a copy of it needs.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Measurement {
+    /// The disk space that it takes.
+    pub bytes: u64,
+    pub labels: BTreeMap<String, String>,
+}
+
+/// A volume or path in a stream.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Parcel {
+    /// Its name on the host that gets the request.
+    pub name: String,
+    /// The path of its root in the archive.
+    pub prefix: String,
+    pub measurement: Measurement,
+}
+
+/// Formats a number of bytes in Docker's units.
+pub fn format_size(bytes: u64) -> String {
+    for (unit, name) in [(1_000_000_000, "GB"), (1_000_000, "MB"), (1000, "kB")] {
+        if bytes >= unit {
+            return format!("{}.{} {name}", bytes / unit, bytes % unit * 10 / unit);
+        }
+    }
+    format!("{bytes} B")
 }

@@ -7,6 +7,7 @@
 //! | [`mounts`] | Decides which mounts hold data | Yes |
 //! | [`listing`] | Merges the operator's changes into files that containers can write to | Yes |
 //! | [`image`] | Identifies and exports images | |
+//! | [`section`] | Frames and verifies a volume in an archive | Yes |
 //! | [`stream`], [`blocks`] | Compress transfers, and leave out what a host has | |
 //! | [`tree`], [`ignore`], [`hash`], [`paths`] | List, hash and archive files | |
 
@@ -21,6 +22,7 @@ pub mod mounts;
 pub mod paths;
 pub mod release;
 pub mod requests;
+pub mod section;
 pub mod stream;
 pub mod tree;
 
@@ -64,6 +66,10 @@ pub const ADOPTION_NETWORK: &str = "weft-adoption-";
 /// The first of Linux's ephemeral ports. A program that listens on such a port without declaring it has probably
 /// chosen it at random.
 pub const FIRST_EPHEMERAL_PORT: u16 = 32768;
+/// The subcommand of `cli host` that runs Compose on a saved definition, with the operator's terminal.
+pub const COMPOSE_AGENT: &str = "compose-v1";
+/// How long a host keeps containers suspended without hearing from the operator.
+pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The maximum size of a payload, in bytes.
 pub const CHUNK: u64 = 4 << 20;
 /// The maximum number of lines that one response has of one container's log.
@@ -76,6 +82,9 @@ pub struct Facts {
     pub protocol: u32,
     /// The kernel's hostname, under which overlayd publishes the host's containers.
     pub hostname: String,
+    /// The path of the host's `cli`.
+    #[serde(default)]
+    pub program: String,
     /// The public keys of the host's CA and store member. It is empty if the host belongs to no cluster.
     pub keys: Vec<KeyHash>,
     /// `None` if Docker is not installed.

@@ -27,6 +27,8 @@ pub struct History {
     pub previous: Option<Release>,
     /// Whether a later deployment has begun, and has neither completed nor been undone.
     pub is_unfinished: bool,
+    /// Whether a restore has begun to swap the data, which may therefore be from different times.
+    pub is_restoring: bool,
     /// A copy of the store's ledger, in case the store is lost and returns from an older backup.
     pub ledger: Ledger,
     /// Whether the current release lists its followed files, which one that release 0.5.0 has written does not.

@@ -9,7 +9,8 @@ use std::{
 use overlay_api::containers::Name;
 
 use super::{
-    ClusterState, Container, Definition, Facts, Hold, Launch, LogLine, Provenance, RegistryChange, Resolved,
+    ClusterState, Container, Definition, Facts, Hold, Launch, LogLine, Measurement, Parcel, Provenance,
+    RegistryChange, Resolved,
     blocks::Block,
     image::{Image, Logins},
     listing::{Listing, Summary},
@@ -34,9 +35,21 @@ requests! {
     Logs { container: String, since_ns: i64, tail: usize } -> Vec<LogLine>;
     /// Asks whether the host can still send new connections to these addresses.
     Choices { addresses: BTreeSet<IpAddr> } -> super::Choices;
+    /// Measures those of the volumes and paths that exist.
+    Measure { names: BTreeSet<String> } -> BTreeMap<String, Measurement>;
+    /// Shows that the operator is still there. See [`super::SILENCE_TIMEOUT`].
+    Heartbeat -> ();
+    /// Removes the container of this name and its anonymous volumes when the connection ends.
+    RemoveAtEnd { name: Name } -> ();
     /// Excludes other deployments of the project until the connection ends. All of the following requests
     /// apply to this project.
-    Lock { project: Name } -> History;
+    Lock {
+        project: Name,
+        /// The operator, for the message that other commands get.
+        #[serde(default)]
+        holder: String,
+    } -> History;
+    Unlock -> ();
     /// Inspects the project, and looks for these images, volumes and paths.
     Survey { images: BTreeSet<String>, data: BTreeSet<String> } -> super::Survey;
     SaveHistory(History) -> ();
@@ -105,6 +118,26 @@ requests! {
     Stop { containers: Vec<String> } -> ();
     /// Stops and removes a container. Its volumes stay.
     Remove { container: String } -> ();
+    /// Stops containers so that they stay stopped after a reboot.
+    Halt { containers: Vec<String> } -> ();
+    /// Stops containers until [`Resume`]. Unless they are `held`, they also start when the command is interrupted.
+    Suspend { containers: Vec<String>, is_held: bool } -> ();
+    /// Starts those of the containers that are suspended, and returns them.
+    Resume { containers: Vec<String> } -> Vec<String>;
+    /// Fails if a suspended container has run, or if a running one that is not in `except` uses this data.
+    CheckUnused { names: Vec<String>, allows_readers: bool, except: Vec<String> } -> ();
+    /// Copies data to temporary files for [`ExportData`]. Returns `false` if the disk has no room for that.
+    Spool { parcels: Vec<Parcel> } -> bool;
+    /// Begins an outgoing stream with one section.
+    ExportData(Parcel) -> ();
+    /// Checks that the data can be replaced, and that its disks have room.
+    CheckRoom { parcels: Vec<Parcel> } -> ();
+    /// Begins an incoming stream with one section, which is unpacked beside the data that it is going to replace.
+    ImportData(Parcel) -> ();
+    /// Replaces the data with all that was imported. Returns the paths at which previous data is kept.
+    CommitData { keeps_previous: bool } -> Vec<String>;
+    /// Deletes what was imported, spooled or replaced. The agent also does that when the connection ends.
+    DiscardData -> ();
     /// Ends the drains and holds that this connection has left. The agent also does that when the connection
     /// ends.
     EndDrains -> ();
@@ -130,7 +163,11 @@ requests! {
 impl Protocol for Request {
     fn timeout(&self) -> Duration {
         let minutes = match self {
-            Self::ReadChunk(_)
+            Self::Measure(_)
+            | Self::Spool(_)
+            | Self::CommitData(_)
+            | Self::DiscardData(_)
+            | Self::ReadChunk(_)
             | Self::WriteChunk(_)
             | Self::EndStream(_)
             | Self::Pull(_)
@@ -139,6 +176,9 @@ impl Protocol for Request {
             | Self::LoadImage(_) => 120,
             // A container may have a long `stop_grace_period`.
             Self::Start(_)
+            | Self::Halt(_)
+            | Self::Suspend(_)
+            | Self::Resume(_)
             | Self::Stop(_)
             | Self::Assemble(_)
             | Self::Clean(_)

@@ -24,6 +24,11 @@ struct Compressor {
     sender: mpsc::Sender<Message>,
 }
 
+/// Returns the number of bytes that a chunk stands for.
+pub fn plain_size(chunk: &[u8]) -> u64 {
+    zstd::zstd_safe::get_frame_content_size(chunk).ok().flatten().unwrap_or(0).min(PLAIN_BYTES as u64)
+}
+
 impl Chunks {
     pub fn spawn(produce: impl FnOnce(&mut dyn Write) -> Result<()> + Send + 'static) -> Self {
         let (sender, receiver) = mpsc::channel(2);
@@ -113,7 +118,7 @@ impl io::Read for Decompressor {
         while !self.has_ended && self.plain.position() == self.plain.get_ref().len() as u64 {
             match self.receiver.blocking_recv() {
                 Some(Some(chunk)) => {
-                    self.plain = io::Cursor::new(zstd::bulk::decompress(&chunk, PLAIN_BYTES)?)
+                    self.plain = io::Cursor::new(zstd::bulk::decompress(&chunk, PLAIN_BYTES)?);
                 }
                 Some(None) => self.has_ended = true,
                 None => return Err(io::Error::other("the stream has broken off")),

@@ -127,8 +127,11 @@ fn deployed(registry: &Registry) -> BTreeMap<Name, Availability> {
     for (project, deployment) in &registry.deployments {
         for (service, record) in &deployment.services {
             let Ok(name) = format!("{service}.{project}").parse() else { continue };
-            let wanted =
-                if record.is_job { 0 } else { record.replicas.values().copied().map(u64::from).sum() };
+            let wanted = if record.is_job || record.is_stopped {
+                0
+            } else {
+                record.replicas.values().copied().map(u64::from).sum()
+            };
             services.insert(name, Availability { deployed: Some(wanted), ..Availability::default() });
         }
     }

@@ -26,6 +26,9 @@ pub struct DeployedService {
     /// Whether the service runs to completion, as a migration does.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_job: bool,
+    /// Whether `cli stop` has stopped the service.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_stopped: bool,
     /// The hosts that have the service's current data. Release 0.5.0 reads this and the next field in place
     /// of the ledger.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]

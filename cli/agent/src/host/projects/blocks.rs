@@ -62,7 +62,7 @@ impl BlockCache {
 
             match cached_as.as_ref().and_then(|path| load(path, block)) {
                 Some(contents) => {
-                    archive.write_all_at(&contents, offset).context("cannot store the upload")?
+                    archive.write_all_at(&contents, offset).context("cannot store the upload")?;
                 }
                 None => gaps.push(Gap { offset, block: block.clone(), cached_as }),
             }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `history.json` | The current and the previous release |
 //! | `drains.json` | The containers that the agent has drained |
+//! | `suspended.json`, `staging.json` | The stopped containers and the new data, during a backup, restore or move |
 //! | `revisions/SERVICE@REVISION/` | A definition: `compose.json`, and the variables for its secrets |
 //! | `files/HASH/content` | A copy of one of the operator's files or directories |
 //! | `builds/` | The inputs of the builds of the running command |
@@ -27,6 +28,7 @@ use nix::fcntl::Flock;
 use overlay_api::containers::Name;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
+use time::OffsetDateTime;
 use weft_common::file::{Writers, replace};
 
 use super::received::Received;
@@ -49,6 +51,21 @@ pub(super) struct Directory {
 pub(super) struct SavedDefinition {
     pub(super) file: PathBuf,
     pub(super) variables: BTreeMap<String, String>,
+}
+
+impl SavedDefinition {
+    pub(super) fn load(project_dir: &Path, service: &str, revision: &str) -> Result<Self> {
+        let directory = revision_dir(project_dir, service, revision)?;
+        let variables = read(&directory.join(VARIABLES))
+            .with_context(|| format!("this host does not have that release of {service}"))?;
+        Ok(Self { file: directory.join(COMPOSE_FILE), variables })
+    }
+}
+
+fn revision_dir(project_dir: &Path, service: &str, revision: &str) -> Result<PathBuf> {
+    let name = format!("{service}@{revision}");
+    ensure!(!name.contains('/'), "{name} is not a valid revision");
+    Ok(project_dir.join(REVISIONS).join(name))
 }
 
 fn create_private(path: &Path) -> Result<()> {
@@ -82,19 +99,24 @@ pub(super) fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<>
 
 impl Directory {
     /// Takes the project's lock. The kernel releases it when the agent ends, so it cannot be left behind.
-    pub(super) async fn lock(project: Name) -> Result<Self> {
+    pub(super) async fn lock(project: Name, holder: &str) -> Result<Self> {
         let path = format!("/run/weft-project-{project}.lock");
         let Some(mut lock) = try_lock(Path::new(&path), LOCK_TIMEOUT).await.context(path.clone())? else {
-            let process = fs::read_to_string(&path).unwrap_or_default();
+            let text = fs::read_to_string(&path).unwrap_or_default();
+            let (process, holder) = text.split_once(' ').unwrap_or((&text, ""));
+            let holder = if holder.is_empty() { "an unknown operator" } else { holder };
+            let since = OffsetDateTime::from(fs::metadata(&path)?.modified()?);
             return Err(anyhow!(
-                "another command is changing {project}. Wait for it, or end the process {} on this host if its machine \
-                 has gone offline",
-                process.trim()
+                "another command is changing {project}: that of {holder}, since {} {:02}:{:02} UTC. Wait for it, or \
+                 end the process {process} on this host if its machine has gone offline",
+                since.date(),
+                since.hour(),
+                since.minute()
             ));
         };
 
-        // The process ID only serves the message above, so a full `/run` is no reason to fail.
-        let _ = lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id()));
+        // The contents only serve the message above, so a full `/run` is no reason to fail.
+        let _ = lock.set_len(0).and_then(|()| write!(lock, "{} {holder}", std::process::id()));
         Ok(Self { path: project_dir(&project).into(), project, _lock: lock })
     }
 
@@ -124,6 +146,16 @@ impl Directory {
         write(&self.path.join(name), value)
     }
 
+    pub(super) fn delete(&self, name: &str) -> Result<()> {
+        let path = self.path.join(name);
+        if !path.exists() {
+            return Ok(());
+        }
+        fs::remove_file(&path)
+            .and_then(|()| File::open(&self.path)?.sync_all())
+            .with_context(|| path.display().to_string())
+    }
+
     pub(super) fn history(&self) -> Result<History> {
         self.read(HISTORY)
     }
@@ -133,9 +165,7 @@ impl Directory {
     }
 
     fn revision_dir(&self, service: &str, revision: &str) -> Result<PathBuf> {
-        let name = format!("{service}@{revision}");
-        ensure!(!name.contains('/'), "{name} is not a valid revision");
-        Ok(self.path.join(REVISIONS).join(name))
+        revision_dir(&self.path, service, revision)
     }
 
     pub(super) fn revisions(&self) -> BTreeSet<(String, String)> {
@@ -160,10 +190,7 @@ impl Directory {
     }
 
     pub(super) fn definition(&self, service: &str, revision: &str) -> Result<SavedDefinition> {
-        let directory = self.revision_dir(service, revision)?;
-        let variables = read(&directory.join(VARIABLES))
-            .with_context(|| format!("this host does not have that release of {service}"))?;
-        Ok(SavedDefinition { file: directory.join(COMPOSE_FILE), variables })
+        SavedDefinition::load(&self.path, service, revision)
     }
 
     /// Returns the settings of a service in one of its revisions, or null if that revision is not saved.

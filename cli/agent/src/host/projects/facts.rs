@@ -29,6 +29,7 @@ pub(super) async fn describe(docker: &Result<Docker<'_>>, compose: &Result<Compo
     };
     Facts {
         protocol: PROTOCOL,
+        program: std::env::current_exe().unwrap_or_default().to_string_lossy().into_owned(),
         hostname: hostname(),
         keys: certificates.iter().flat_map(|pem| hosts::keys_in(pem)).collect(),
         docker,

@@ -1,4 +1,4 @@
-//! `cli host projects-v1`: the agent that `cli deploy`, `undeploy`, `ps`, `logs` and `exec` run as root on each host.
+//! `cli host projects-v1`: the agent that `cli deploy` and the other commands for projects run as root on each host.
 //! It answers the requests of [`cli_protocol::projects`] until its input ends, and then ends the drains that it has
 //! begun. A request that has started runs to completion even if the connection is lost.
 //!
@@ -16,6 +16,7 @@
 //! | `owned`, `log_limit` | Keep images and logs from filling the disk |
 //! | `adoption` | Connects adopted containers with their replaced neighbours |
 //! | `replicas` | Starts and removes containers |
+//! | `volumes`, `suspension` | Copy and replace data, and stop its users meanwhile |
 //! | `drains` | Keeps traffic away from containers |
 //! | `registry` | Reads and changes the service registry |
 
@@ -42,12 +43,16 @@ mod registry;
 mod replicas;
 mod sockets;
 mod survey;
+mod suspension;
 mod transfers;
 mod unpack;
+mod volumes;
 
 use std::{
     io::{self, Write as _},
+    os::unix::process::CommandExt as _,
     path::Path,
+    process::Stdio,
 };
 
 use anyhow::{Context as _, Result};
@@ -56,16 +61,25 @@ use cli_protocol::{
     Call as _, decode,
     projects::{
         image::export,
+        project_dir,
         requests::{Define, Request},
         stream::Chunks,
     },
 };
+use overlay_api::containers::Name;
 use serde_json::Value;
 use tokio::io::AsyncBufReadExt as _;
 
 use self::{
-    compose::Compose, directory::Directory, drains::Drains, owned::Arrival, received::Received,
-    replicas::Replicas, transfers::Transfers,
+    compose::Compose,
+    directory::{Directory, SavedDefinition},
+    drains::Drains,
+    owned::Arrival,
+    received::Received,
+    replicas::Replicas,
+    suspension::Guard,
+    transfers::Transfers,
+    volumes::{Spool, staging},
 };
 use super::{Input, greet, respond};
 use crate::runtime_api::docker::{Docker, SOCKET};
@@ -81,29 +95,74 @@ struct Agent {
     arrival: Option<Arrival>,
     /// The log settings of the Docker daemon.
     log_settings: Option<Value>,
+    spool: Spool,
+    guard: Option<Guard>,
+    /// The container of `cli run`.
+    one_off: Option<Name>,
 }
 
 pub(super) async fn serve() -> Result<Exit> {
     let mut agent = Agent::default();
     let served = agent.serve().await;
     agent.transfers.abort().await;
+    agent.set_waiting(false);
+    if let Some(name) = &agent.one_off {
+        // Compose has removed the container already, unless the command was interrupted.
+        let _ = agent.docker()?.post_and_wait(&format!("containers/{name}/stop"), None).await;
+        let _ = agent.docker()?.delete(&format!("containers/{name}?force=1&v=1")).await;
+    }
     if agent.project.is_some() {
-        let ended = agent.directory()?.end_builds();
-        agent.replicas()?.end_drains().await.and(ended)?;
+        agent.clean_up().await?;
     }
     served.map(|()| Exit::Success)
 }
 
+/// Replaces this process with Compose, for a saved definition.
+pub(super) async fn exec_compose(
+    project: &Name,
+    service: &str,
+    revision: &str,
+    arguments: &[String],
+) -> Result<Exit> {
+    let saved = SavedDefinition::load(Path::new(&project_dir(project)), service, revision)?;
+    let mut command = Compose::find().await?.command_for(&saved, &[])?.into_std();
+    Err(command.args(arguments).stdin(Stdio::inherit()).exec()).context("cannot run Compose")
+}
+
 impl Agent {
+    /// Undoes or completes what a command has left in progress. A failure of one step does not skip the others.
+    async fn clean_up(&mut self) -> Result<()> {
+        // This comes first, because containers cannot start on a full disk.
+        self.spool = Spool::default();
+        let settled = staging::settle(self.docker()?, self.directory()?).await;
+        let resumed = self.replicas()?.end_suspensions().await;
+
+        // Without this record, only some disk space is lost.
+        let _ = builds::record_steps(self.docker()?, self.directory()?, None).await;
+        let ended = self.directory()?.end_builds();
+        self.replicas()?.end_drains().await.and(settled).and(resumed).and(ended)
+    }
+
+    fn set_waiting(&self, is_waiting: bool) {
+        if let Some(guard) = &self.guard {
+            guard.set_waiting(is_waiting);
+        }
+    }
+
     async fn serve(&mut self) -> Result<()> {
         let mut input = greet()?;
         let mut line = String::new();
         while input.read_line(&mut line).await? > 0 {
             // serde's message is omitted, because it may quote a secret.
-            respond(match decode(&line).ok().context("the request is invalid") {
-                Ok(request) => Box::pin(self.handle(request, &mut input)).await,
+            let response = match decode(&line).ok().context("the request is invalid") {
+                Ok(request) => {
+                    self.set_waiting(matches!(request, Request::WriteChunk(_)));
+                    Box::pin(self.handle(request, &mut input)).await
+                }
                 Err(error) => Err(error),
-            })?;
+            };
+            self.set_waiting(true);
+            respond(response)?;
 
             let mut out = io::stdout();
             out.write_all(&std::mem::take(&mut self.transfers.payload))?;
@@ -154,15 +213,23 @@ impl Agent {
                 call.respond(logs::read(self.docker()?, &call.container, call.since_ns, call.tail).await?)
             }
             Request::Choices(call) => call.respond(drains::choices(&call.addresses)?),
+            Request::Measure(call) => call.respond(volumes::measure(self.docker()?, &call.names).await?),
+            Request::Heartbeat(call) => call.respond(()),
+            Request::RemoveAtEnd(call) => {
+                self.one_off = Some(call.name.clone());
+                call.respond(())
+            }
+            Request::Unlock(call) => {
+                self.project = None;
+                call.respond(())
+            }
             Request::Lock(call) => {
-                let directory = Directory::lock(call.project.clone()).await?;
+                let directory = Directory::lock(call.project.clone(), &call.holder).await?;
                 let drains = Drains::load(&directory)?;
                 self.project = Some((directory, drains));
 
-                // An agent that was killed, or has lost its power, could not end its builds and drains.
-                builds::record_steps(self.docker()?, self.directory()?, None).await?;
-                self.directory()?.end_builds()?;
-                self.replicas()?.end_drains().await?;
+                // An agent that was killed, or has lost its power, could not do this itself.
+                self.clean_up().await?;
                 call.respond(self.directory()?.history()?)
             }
             Request::Survey(call) => {
@@ -234,6 +301,43 @@ impl Agent {
             }
             Request::Stop(call) => call.respond(self.replicas()?.stop_all(&call.containers).await?),
             Request::Remove(call) => call.respond(self.replicas()?.remove(&call.container).await?),
+            Request::Halt(call) => call.respond(self.replicas()?.halt(&call.containers).await?),
+            Request::Suspend(call) => {
+                if self.guard.is_none() {
+                    self.guard = Some(Guard::start(self.directory()?)?);
+                }
+                call.respond(self.replicas()?.suspend(&call.containers, call.is_held).await?)
+            }
+            Request::Resume(call) => call.respond(self.replicas()?.resume_suspended(&call.containers).await?),
+            Request::CheckUnused(call) => {
+                self.replicas()?.check_suspended().await?;
+                call.respond(volumes::check_unused(self.docker()?, &call).await?)
+            }
+            Request::Spool(call) => {
+                let docker = self.docker.as_ref().context("Docker does not respond")?;
+                call.respond(self.spool.fill(docker, &call.parcels).await?)
+            }
+            Request::ExportData(call) => {
+                let docker = self.docker.as_ref().context("Docker does not respond")?;
+                self.transfers.outgoing = Some(self.spool.export(docker, &call.0).await?);
+                call.respond(())
+            }
+            Request::CheckRoom(call) => {
+                call.respond(staging::check_room(self.docker()?, &call.parcels).await?)
+            }
+            Request::ImportData(call) => {
+                let fill = staging::begin(self.docker()?, self.directory()?, &call.0).await?;
+                self.transfers.receive(fill);
+                call.respond(())
+            }
+            Request::CommitData(call) => {
+                call.respond(staging::commit(self.directory()?, call.keeps_previous)?)
+            }
+            Request::DiscardData(call) => {
+                self.transfers.abort().await;
+                self.spool = Spool::default();
+                call.respond(staging::settle(self.docker()?, self.directory()?).await?)
+            }
             Request::EndDrains(call) => call.respond(self.replicas()?.end_drains().await?),
             Request::Clean(call) => {
                 call.respond(self.replicas()?.clean(call.keep.clone(), &call.copies).await?)

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use cli_common::json::{fields, items};
-use cli_protocol::projects::{Container, Definition, Hold, Launch, State, requests::Start};
+use cli_protocol::projects::{Container, Definition, Hold, Launch, REVISION_LABEL, State, requests::Start};
 use futures_util::future::join_all;
 use overlay_api::containers::{NETWORK, engine::FullId};
 use serde_json::{Value, json};
@@ -54,7 +54,7 @@ impl Replicas<'_> {
         // Compose stops the containers that it recreates, but without their hooks.
         if matches!(launch, Launch::Recreate(_)) {
             for container in before.iter().filter(|container| container.is_running()) {
-                self.run_pre_stop_hooks(container).await;
+                self.run_hooks(container, "pre_stop").await;
             }
         }
 
@@ -109,13 +109,11 @@ impl Replicas<'_> {
         self.hold(&ids, hold).await?;
         self.fix_addresses(service, revision, &ids).await?;
 
-        // The steps that move a service's data turn its restart policy off.
-        if let Some(policy) = self.directory.settings(service, revision)["restart"].as_str() {
-            let (name, retries) = policy.split_once(':').unwrap_or((policy, "0"));
-            let policy = json!({"Name": name, "MaximumRetryCount": retries.parse::<u32>()?});
+        // `cli stop` and a move of the service's data turn its restart policy off.
+        if let Some(policy) = restart_policy(&self.directory.settings(service, revision)) {
             self.docker.post(&format!("{path}/update"), Some(&json!({"RestartPolicy": policy}))).await?;
         }
-        self.docker.post_and_wait(&format!("{path}/start"), None).await.context("Docker")?;
+        self.start_again(id).await?;
         Ok(ids)
     }
 
@@ -170,7 +168,7 @@ impl Replicas<'_> {
     async fn stop(&self, id: &str) -> Result<Option<String>> {
         let Some(container) = containers::inspect(self.docker, id).await? else { return Ok(None) };
         if container.is_running() {
-            self.run_pre_stop_hooks(&container).await;
+            self.run_hooks(&container, "pre_stop").await;
         }
         if container.state == State::Paused {
             self.docker.post(&format!("containers/{id}/unpause"), None).await?;
@@ -188,12 +186,21 @@ impl Replicas<'_> {
         self.drains.end(self.directory, &[id.to_owned()]).await
     }
 
-    /// Runs the service's `pre_stop` commands. Compose would run them, but it can stop only all replicas together.
-    async fn run_pre_stop_hooks(&self, container: &Container) {
+    pub(super) async fn start_again(&self, id: &str) -> Result<()> {
+        let container = containers::inspect(self.docker, id).await?;
+        self.docker.post_and_wait(&format!("containers/{id}/start"), None).await.context("Docker")?;
+        if let Some(container) = container.filter(|container| !container.is_running()) {
+            self.run_hooks(&container, "post_start").await;
+        }
+        Ok(())
+    }
+
+    /// Runs the service's hooks of one kind. Compose would run them, but it starts and stops only all replicas together.
+    async fn run_hooks(&self, container: &Container, kind: &str) {
         let settings = self.directory.settings(&container.service, &container.revision);
         let text = |value: &Value| value.as_str().map(|text| text.replace("$$", "$"));
 
-        for hook in items(&settings["pre_stop"]) {
+        for hook in items(&settings[kind]) {
             let variables = fields(&hook["environment"])
                 .map(|(name, value)| format!("{name}={}", text(value).unwrap_or_default()));
             let exec = json!({
@@ -235,6 +242,11 @@ impl Replicas<'_> {
         }
 
         keep.extend(containers.into_iter().map(|container| (container.service, container.revision)));
+        // The containers of `cli run` are no replicas, but need their files too.
+        for running in self.docker.containers(&containers::project_filter(Some(project))).await? {
+            let label = |name| running.label(name).map(str::to_owned);
+            keep.extend(label("com.docker.compose.service").zip(label(REVISION_LABEL)));
+        }
         let definitions = self.directory.clean(&keep, copies)?;
         images::clean(self.docker, project, &definitions).await?;
 
@@ -249,6 +261,19 @@ impl Replicas<'_> {
         builds::trim_cache(self.docker, &mut owned, cache_limit).await?;
         owned.save(self.directory)
     }
+}
+
+/// Returns the restart policy of a service in the form of Docker's API.
+fn restart_policy(settings: &Value) -> Option<Value> {
+    let long = &settings["deploy"]["restart_policy"];
+    let text = long["condition"].as_str().or(settings["restart"].as_str())?;
+    let (name, retries) = text.split_once(':').unwrap_or((text, "0"));
+    let name = match name {
+        "none" => "no",
+        "any" => "always",
+        other => other,
+    };
+    Some(json!({"Name": name, "MaximumRetryCount": long["max_attempts"].as_u64().or(retries.parse().ok())}))
 }
 
 /// Returns a definition that mounts existing volumes, by their targets, in place of new anonymous ones.

@@ -35,22 +35,22 @@ struct Volumes {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Volume {
+pub(super) struct Volume {
     name: String,
     driver: String,
-    mountpoint: String,
-    labels: Option<BTreeMap<String, String>>,
+    pub(super) mountpoint: String,
+    pub(super) labels: Option<BTreeMap<String, String>>,
     #[serde(default)]
     options: Value,
 }
 
 impl Volume {
-    fn data(&self) -> Option<Data> {
+    pub(super) fn data(&self) -> Option<Data> {
         volume_data(&self.name, Some(&self.driver), &self.options)
     }
 
     /// The directory of any other volume is a mount point, whose identity depends on whether a container runs.
-    fn is_plain_directory(&self) -> bool {
+    pub(super) fn is_plain_directory(&self) -> bool {
         self.driver == "local" && self.options.get("device").is_none()
     }
 }

@@ -293,7 +293,8 @@ impl<R: Remote> Cluster<'_, R> {
                     format!("store: no member answers ({})", output::with_causes(error))
                 }
             };
-            self.screen.progress(&text);
+            // Members that are still starting do not answer, which is an error only at the deadline.
+            self.screen.progress(if read.is_ok() { &text } else { "store: waiting for its members" });
             if store.has_quorum && pending.is_empty() {
                 return Ok(text);
             }

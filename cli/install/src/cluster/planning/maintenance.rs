@@ -138,7 +138,10 @@ impl Work {
     pub(crate) fn describe(&self, restarts: bool) -> String {
         let sets = |wanted| self.store.iter().any(|(name, _)| *name == wanted);
         let parts = [
-            (self.backups, format!("a backup every day, in {}", rotation::BACKUP_DIR)),
+            (
+                self.backups,
+                format!("a backup of the store (not of volumes) every day, in {}", rotation::BACKUP_DIR),
+            ),
             (
                 sets(COMPACTION),
                 format!(

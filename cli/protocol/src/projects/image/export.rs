@@ -39,16 +39,31 @@ struct Manifest {
 
 /// Writes an image of this machine's Docker, without its lowest `skipped` layers.
 pub fn export(name: &str, skipped: usize, out: &mut dyn Write) -> Result<()> {
-    if skipped == 0 {
-        return save(name, |saved| Ok(io::copy(saved, out).map(drop)?));
-    }
-
-    let index = save(name, Index::read)?;
+    let mut archive = Builder::new(out);
+    let index = save(name, |saved| Index::read(saved, if skipped == 0 { Some(&mut archive) } else { None }))?;
     let manifests: Vec<Manifest> = serde_json::from_slice(index.contents(Path::new("manifest.json"))?)?;
     let manifest = manifests.first().context("docker save has written no image")?;
-    let omitted = index.omitted(&manifest.layers, skipped);
+    if skipped > 0 {
+        append_except(name, &index, &index.omitted(&manifest.layers, skipped), &mut archive)?;
+    }
 
-    let mut archive = Builder::new(out);
+    if !index.0.contains_key(Path::new(OCI_MARKER)) {
+        for (path, text) in index.oci_files(manifest)? {
+            let mut header = Header::new_gnu();
+            header.set_mode(0o644);
+            header.set_size(text.len() as u64);
+            archive.append_data(&mut header, path, text.as_bytes())?;
+        }
+    }
+    Ok(archive.finish()?)
+}
+
+fn append_except(
+    name: &str,
+    index: &Index,
+    omitted: &BTreeSet<PathBuf>,
+    archive: &mut Builder<&mut dyn Write>,
+) -> Result<()> {
     let mut large = BTreeSet::new();
     for (path, (header, contents)) in index.0.iter().filter(|(path, _)| !omitted.contains(*path)) {
         match contents {
@@ -69,16 +84,7 @@ pub fn export(name: &str, skipped: usize, out: &mut dyn Write) -> Result<()> {
         })?;
         ensure!(large.is_empty(), "{name} has changed while it was being copied");
     }
-
-    if !index.0.contains_key(Path::new(OCI_MARKER)) {
-        for (path, text) in index.oci_files(manifest)? {
-            let mut header = Header::new_gnu();
-            header.set_mode(0o644);
-            header.set_size(text.len() as u64);
-            archive.append_data(&mut header, path, text.as_bytes())?;
-        }
-    }
-    Ok(archive.finish()?)
+    Ok(())
 }
 
 /// Passes the output of `docker save` to `read`.
@@ -100,9 +106,10 @@ fn save<T>(name: &str, read: impl FnOnce(&mut dyn Read) -> Result<T>) -> Result<
 }
 
 impl Index {
-    fn read(archive: &mut dyn Read) -> Result<Self> {
+    /// Reads an archive, and also appends all of its entries to `copy`.
+    fn read(archive: &mut dyn Read, mut copy: Option<&mut Builder<&mut dyn Write>>) -> Result<Self> {
         let mut entries = BTreeMap::new();
-        let mut remaining = MAX_TOTAL_BYTES;
+        let mut remaining = if copy.is_some() { 0 } else { MAX_TOTAL_BYTES };
         for entry in Archive::new(archive).entries()? {
             let mut entry = entry?;
             let mut contents = None;
@@ -110,7 +117,16 @@ impl Index {
                 remaining = remaining.saturating_sub(entry.size());
                 entry.read_to_end(contents.insert(Vec::new()))?;
             }
-            entries.insert(entry.path()?.into_owned(), (entry.header().clone(), contents));
+
+            let (path, header) = (entry.path()?.into_owned(), entry.header().clone());
+            if let Some(copy) = &mut copy {
+                copy.append_data(
+                    &mut header.clone(),
+                    &path,
+                    contents.as_deref().unwrap_or_default().chain(entry),
+                )?;
+            }
+            entries.insert(path, (header, contents));
         }
         Ok(Self(entries))
     }
@@ -137,7 +153,8 @@ impl Index {
     }
 
     /// Returns the files that make an archive of Docker 24 or earlier an OCI layout too. The containerd store accepts
-    /// missing layers only in that format. It finds blobs by their hashes, whatever their paths.
+    /// missing layers only in that format, and otherwise may keep a layer under another hash than the next archive names.
+    /// It finds blobs by their hashes, whatever their paths.
     fn oci_files(&self, manifest: &Manifest) -> Result<[(&'static str, String); 3]> {
         let media_type = |kind: &str| format!("application/vnd.oci.image.{kind}");
         let describe = |kind: &str, bytes: &[u8]| {

@@ -1,0 +1,64 @@
+//! Reads and writes extended attributes, which include ACLs and capabilities, as the records of a pax header.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use base64::{Engine as _, prelude::BASE64_STANDARD_NO_PAD as BASE64};
+use rustix::{
+    fs::{XattrFlags, lgetxattr, llistxattr, lsetxattr},
+    io::Errno,
+};
+
+/// The prefix of GNU tar, whose records have the plain name and value.
+const PLAIN: &str = "SCHILY.xattr.";
+/// The prefix of bsdtar, whose records are encoded. The `tar` crate cannot read a plain one with a line break.
+const ENCODED: &str = "LIBARCHIVE.xattr.";
+/// This label depends on the host's policy, and Docker sets it when it starts a container.
+const SELINUX: &[u8] = b"security.selinux";
+
+pub(super) type Records = Vec<(String, Vec<u8>)>;
+
+/// Makes a system call that returns the needed size if its buffer is empty.
+fn fetch(call: impl Fn(&mut [u8]) -> Result<usize, Errno>) -> Result<Vec<u8>, Errno> {
+    let mut buffer = vec![0; call(&mut [])?];
+    if !buffer.is_empty() {
+        let length = call(&mut buffer)?;
+        buffer.truncate(length);
+    }
+    Ok(buffer)
+}
+
+pub(super) fn read(path: &Path) -> Result<Records> {
+    let names = match fetch(|buffer| llistxattr(path, buffer)) {
+        Err(Errno::NOTSUP) => Vec::new(),
+        names => names?,
+    };
+
+    let mut records = Records::new();
+    for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != SELINUX) {
+        let value = fetch(|buffer| lgetxattr(path, name, buffer))?;
+        let escaped = form_urlencoded::byte_serialize(name).collect::<String>().replace('+', "%20");
+        if escaped.as_bytes() == name && !value.contains(&b'\n') {
+            records.push((format!("{PLAIN}{escaped}"), value));
+        } else {
+            records.push((format!("{ENCODED}{escaped}"), BASE64.encode(value).into_bytes()));
+        }
+    }
+    Ok(records)
+}
+
+pub(super) fn write(path: &Path, records: &Records) -> Result<()> {
+    for (key, value) in records {
+        let (name, value) = match (key.strip_prefix(PLAIN), key.strip_prefix(ENCODED)) {
+            (Some(name), _) => (name.into(), value.clone()),
+            (_, Some(escaped)) => (
+                form_urlencoded::parse(escaped.as_bytes()).next().unwrap_or_default().0,
+                BASE64.decode(value)?,
+            ),
+            (None, None) => continue,
+        };
+        lsetxattr(path, &*name, &value, XattrFlags::empty())
+            .with_context(|| format!("cannot set the attribute {name}"))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,116 @@
+//! Creates a directory or a file from a section.
+//!
+//! An entry is accepted only directly inside a directory that an earlier entry has created, and never replaces
+//! anything. No path therefore leads through a symbolic link, or out of the root.
+
+use std::{
+    fs::{self, Permissions},
+    io::{self, Read},
+    os::unix::fs::{PermissionsExt as _, lchown, symlink},
+    path::{Component, Path, PathBuf},
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use cli_protocol::projects::{paths::join, section};
+use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, makedev, mknodat, utimensat};
+use tar::{Entry, EntryType, Header};
+
+use super::attributes::{self, Records};
+
+const OUTSIDE: &str = "it is outside its volume, so the archive is damaged or not from Weft";
+
+struct Extractor<'a> {
+    root: &'a Path,
+    prefix: &'a Path,
+    /// The directories around the last entry. They get their attributes after their contents.
+    open: Vec<Created>,
+}
+
+struct Created {
+    path: PathBuf,
+    header: Header,
+    records: Records,
+}
+
+/// Creates `root`, whose path must have no symbolic links, from the entries below `prefix`.
+pub(super) fn extract(input: &mut dyn Read, prefix: &Path, root: &Path) -> Result<()> {
+    let mut extractor = Extractor { root, prefix, open: Vec::new() };
+    section::read(input, &mut io::sink(), |mut entry| {
+        let name = entry.path()?.into_owned();
+        extractor.add(&name, &mut entry).with_context(|| format!("cannot create {}", name.display()))
+    })?;
+
+    let is_data = root.symlink_metadata().is_ok_and(|root| root.is_dir() || root.is_file());
+    ensure!(is_data, "the archive lacks {}", prefix.display());
+    extractor.open.iter().rev().try_for_each(Created::finish)
+}
+
+impl Extractor<'_> {
+    fn place(&self, name: &Path) -> Result<PathBuf> {
+        let inner = name.strip_prefix(self.prefix).ok().context(OUTSIDE)?;
+        ensure!(inner.components().all(|part| matches!(part, Component::Normal(_))), OUTSIDE);
+        Ok(join(self.root, inner))
+    }
+
+    fn add(&mut self, name: &Path, entry: &mut Entry<'_, impl Read>) -> Result<()> {
+        let path = self.place(name)?;
+        while let Some(complete) = self.open.pop_if(|directory| Some(&*directory.path) != path.parent()) {
+            complete.finish()?;
+        }
+        ensure!(path == self.root || !self.open.is_empty(), OUTSIDE);
+
+        let mut records = Records::new();
+        for record in entry.pax_extensions()?.into_iter().flatten() {
+            let record = record?;
+            records.push((record.key()?.to_owned(), record.value_bytes().to_vec()));
+        }
+
+        let created = Created { path, header: entry.header().clone(), records };
+        let path = &created.path;
+        match created.header.entry_type() {
+            EntryType::Directory => {
+                fs::create_dir(path)?;
+                self.open.push(created);
+                return Ok(());
+            }
+            EntryType::Link => {
+                let first = self.place(&entry.link_name()?.context(OUTSIDE)?)?;
+                let parent = first.parent().context(OUTSIDE)?;
+                ensure!(parent.canonicalize()? == parent, OUTSIDE);
+                return Ok(fs::hard_link(first, path)?);
+            }
+            // The `tar` crate takes such a name for a directory, and would accept an existing link to one.
+            EntryType::Regular | EntryType::GNUSparse if !entry.path_bytes().ends_with(b"/") => {
+                drop(entry.unpack(path)?);
+            }
+            EntryType::Symlink => symlink(entry.link_name()?.context("the link has no target")?, path)?,
+            EntryType::Fifo => created.make_node(FileType::Fifo)?,
+            EntryType::Char => created.make_node(FileType::CharacterDevice)?,
+            EntryType::Block => created.make_node(FileType::BlockDevice)?,
+            _ => bail!("it has an unknown type"),
+        }
+        created.finish()
+    }
+}
+
+impl Created {
+    fn make_node(&self, kind: FileType) -> Result<()> {
+        let device =
+            makedev(self.header.device_major()?.unwrap_or(0), self.header.device_minor()?.unwrap_or(0));
+        Ok(mknodat(CWD, &self.path, kind, Mode::empty(), device)?)
+    }
+
+    /// Sets the attributes. The owner comes first, because its change clears the setuid bit and the capabilities.
+    fn finish(&self) -> Result<()> {
+        let Self { path, header, records } = self;
+        lchown(path, Some(header.uid()?.try_into()?), Some(header.gid()?.try_into()?))?;
+        attributes::write(path, records)?;
+        if header.entry_type() != EntryType::Symlink {
+            fs::set_permissions(path, Permissions::from_mode(header.mode()? & 0o7777))?;
+        }
+
+        let time = Timespec { tv_sec: header.mtime()?.cast_signed(), tv_nsec: 0 };
+        let times = Timestamps { last_access: time, last_modification: time };
+        Ok(utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+    }
+}

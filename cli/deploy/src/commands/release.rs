@@ -1,0 +1,218 @@
+//! Rolls a planned release out, and records it. `cli deploy`, `start` and `restart` share this.
+
+use std::collections::BTreeSet;
+
+use anyhow::Result;
+use cli_common::{
+    exit::Exit,
+    output::with_causes,
+    section::{count, english_list},
+};
+use cli_protocol::projects::{State, release::Release};
+use overlay_api::containers::Health;
+
+use super::restore::restore;
+use crate::{
+    apply::{merges::Merges, ports, rollout::Rollout, suspension::Users},
+    args::Timing,
+    planning::{Plan, World, records, restore::Failed},
+    session::{Refusal, Session},
+};
+
+#[derive(Default)]
+pub(super) struct Settings {
+    pub(super) timing: Timing,
+    pub(super) is_rollback: bool,
+    /// The services of `--accept-data`.
+    pub(super) accepted: BTreeSet<String>,
+    /// The suspended containers whose data has been copied to other hosts.
+    pub(super) moved: Users,
+}
+
+pub(super) async fn roll_out(
+    session: &mut Session<'_>,
+    plan: Plan,
+    merges: &Merges,
+    world: &World,
+    settings: &Settings,
+) -> Result<Exit, Refusal> {
+    if let Some(current) = &mut session.history.current {
+        records::learn_ports(current, world);
+    }
+    session.add_addresses(&plan.release, world).await?;
+    session.save_history().await?;
+    ports::take_over(session, &plan.release, world).await?;
+
+    let timing = settings.timing;
+    let model = if settings.is_rollback { Some(&plan.release) } else { session.history.current.as_ref() };
+    let mut rollout = Rollout::new(session, &plan.release, model, world, timing);
+    let result = async {
+        retire(session, &settings.moved, &plan.release).await?;
+        let applied = merges.apply(session).await?;
+        rollout.run(&plan.stages).await.inspect_err(|_| session.print_notes(&applied.lasting))
+    };
+    let result = result.await;
+    let Rollout { mut touched, completed, .. } = rollout;
+    touched.extend(settings.moved.active().services());
+
+    if let Err(error) = result {
+        session.screen.fail(&with_causes(&error));
+        restore(
+            session,
+            Failed { release: &plan.release, touched: &touched, accepted: &settings.accepted },
+            world,
+            timing,
+        )
+        .await;
+        return Ok(Exit::Failure);
+    }
+
+    let mut release = plan.release;
+    for (name, service) in &mut release.services {
+        service.is_job |= completed.contains(name);
+    }
+    let finished = async {
+        session.end_drains().await?;
+        let world = World {
+            disabled: world.disabled.clone(),
+            ..session.survey(&BTreeSet::new(), &BTreeSet::new()).await?
+        };
+        claim_all(session, &release, &world).await?;
+        record(session, release, &world).await?;
+        anyhow::Ok(world)
+    };
+    Ok(match finished.await {
+        Ok(world) => report(session, &world, "is deployed"),
+        Err(error) => not_recorded(session, &error),
+    })
+}
+
+/// Makes sure that the former writers of moved data have not run since the copy, and will not run again by themselves.
+async fn retire(session: &Session<'_>, moved: &Users, release: &Release) -> Result<()> {
+    if moved.services().is_empty() {
+        return Ok(());
+    }
+    moved.check_others(session, &[], true).await?;
+
+    let stays = |host: &str, name: &str| {
+        release
+            .services
+            .get(name)
+            .is_some_and(|service| service.replicas.get(host).is_some_and(|count| *count > 0))
+    };
+    moved.only(|host, container| !stays(host, &container.service)).halt(session).await?;
+    moved.resume(session).await.map(drop)
+}
+
+/// Ends a command whose containers are all as they should be. An interrupted command may not have recorded that.
+pub(super) async fn finish_without_steps(
+    session: &mut Session<'_>,
+    release: Release,
+    merges: &Merges,
+    world: &World,
+) -> Exit {
+    let changes_ports =
+        ports::changes(session, &release).is_ok_and(|changes| changes.iter().any(|ports| !ports.is_empty()));
+    let outcome = match merges.apply(session).await {
+        Ok(applied) if applied.has_changes || changes_ports => "is deployed",
+        Ok(_) => "is up to date",
+        Err(error) => {
+            session.screen.fail(&with_causes(&error));
+            return Exit::Failure;
+        }
+    };
+
+    let is_current =
+        session.history.current.as_ref().is_some_and(|current| {
+            current.is_equivalent(&release) && current.followed().eq(release.followed())
+        });
+    let recorded = async {
+        claim_all(session, &release, world).await?;
+        if !is_current
+            || changes_ports
+            || session.history.is_unfinished
+            || session.is_store_outdated(&release, world)
+        {
+            session.add_addresses(&release, world).await?;
+            record(session, release, world).await?;
+        }
+        anyhow::Ok(())
+    };
+    match recorded.await {
+        Ok(()) => report(session, world, outcome),
+        Err(error) => not_recorded(session, &error),
+    }
+}
+
+/// Records the data of a release that runs. A service can also give up a host without starting a replica.
+async fn claim_all(session: &Session<'_>, release: &Release, world: &World) -> Result<()> {
+    session
+        .claim(release.services.keys().filter(|name| !world.disabled.contains(*name)), release, world)
+        .await
+}
+
+/// Makes `release` the current one.
+async fn record(session: &mut Session<'_>, mut release: Release, world: &World) -> Result<()> {
+    session.activate_instances(&release, world).await?;
+    ports::publish(session, &release).await?;
+    for (name, service) in &mut release.services {
+        if let Some(same) = world.current_service(name).filter(|current| current.revision == service.revision)
+        {
+            service.listening.clone_from(&same.listening);
+            service.exposed.clone_from(&same.exposed);
+        }
+    }
+    records::learn_ports(&mut release, world);
+
+    let known = world.record.services.keys().chain(session.history.services().map(|(name, _)| name));
+    let removed: BTreeSet<&String> = known.filter(|name| !release.services.contains_key(*name)).collect();
+    let removed = removed.into_iter().map(|name| session.service_name(name)).collect::<Result<_>>()?;
+
+    session.settle(&world.disabled);
+    session.history.complete(release.clone());
+    session.save_history().await?;
+    session.save_record(&release, world, removed).await?;
+    session.clean(None).await;
+    Ok(())
+}
+
+fn not_recorded(session: &Session<'_>, error: &anyhow::Error) -> Exit {
+    session.screen.fail(&format!(
+        "the release runs, but is not recorded: {}. Run the same command again",
+        with_causes(error)
+    ));
+    Exit::Failure
+}
+
+/// Prints the last line. An unchanged replica that does not work makes the command fail, although it is left alone.
+fn report(session: &Session<'_>, world: &World, outcome: &str) -> Exit {
+    let project = &session.project;
+    let mut exit = Exit::Success;
+    for (host, container) in world.containers() {
+        let trouble = match container.state {
+            State::Restarting => "keeps restarting",
+            State::Paused => "is paused",
+            State::Running if container.health == Health::Unhealthy => "is unhealthy",
+            State::Running | State::Created | State::Exited => continue,
+        };
+        session.screen.print(&format!(
+            "{host}: {} {trouble}: see `cli logs {}.{project}`",
+            container.name, container.service
+        ));
+        exit = Exit::Failure;
+    }
+
+    let running: Vec<&String> =
+        world.containers().filter(|(_, container)| container.is_running()).map(|(host, _)| host).collect();
+    let hosts: BTreeSet<_> = running.iter().collect();
+    let place = if hosts.is_empty() { String::new() } else { format!(" on {}", english_list(hosts)) };
+    session
+        .screen
+        .step(&format!("{project} {outcome}, with {} running{place}", count(running.len(), "replica")));
+    if !world.skipped.is_empty() {
+        session
+            .screen
+            .print(&format!("Note: repeat the command when {} is back.", english_list(&world.skipped)));
+    }
+    exit
+}

@@ -1,0 +1,217 @@
+//! `cli volume backup`: saves all of a project's data from one point in time.
+//!
+//! All writers stop, each host copies its data to a temporary file, and the writers start again before anything
+//! crosses the network. If a host has no room for that file, they stay stopped during the transfer.
+
+use std::{
+    collections::BTreeSet,
+    fmt::Write as _,
+    fs::File,
+    io::{self, BufWriter, IsTerminal as _, Write as _},
+    os::fd::AsFd as _,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use cli_common::{exit::Exit, output::with_causes, section::english_list};
+use cli_protocol::projects::{
+    format_size,
+    release::{Data, Release},
+    requests, section,
+    stream::Consumer,
+};
+use cli_ssh::{screen::Screen, ssh::Ssh};
+use tempfile::TempPath;
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+
+use super::{BUFFER_BYTES, FORMAT, Manifest};
+use crate::{
+    apply::{
+        data,
+        suspension::{Users, with_heartbeats},
+        transfer::Meter,
+    },
+    args::BackupArgs,
+    cluster::{Cluster, Host, all},
+    planning::{World, is_within, volumes},
+    session::{Refusal, Session, require_whole_cluster},
+};
+
+struct Output {
+    file: File,
+    /// A regular file gets its name only when it is complete.
+    paths: Option<(TempPath, PathBuf)>,
+}
+
+impl Output {
+    fn open(path: Option<&Path>) -> Result<Self> {
+        let Some(path) =
+            path.filter(|path| !["-", "/dev/stdout"].iter().any(|name| path.as_os_str() == *name))
+        else {
+            ensure!(!io::stdout().is_terminal(), "name a file for the backup, or redirect the output");
+            let file = io::stdout().as_fd().try_clone_to_owned()?.into();
+            // The plan and the steps must not end up in the archive.
+            nix::unistd::dup2_stdout(io::stderr())?;
+            return Ok(Self { file, paths: None });
+        };
+
+        let failed = || format!("cannot write {}", path.display());
+        if path.exists() && !path.is_file() {
+            return Ok(Self { file: File::create(path).with_context(failed)?, paths: None });
+        }
+
+        let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
+        let partial =
+            tempfile::Builder::new().prefix("weft-").suffix(".partial").tempfile_in(path.with_file_name(""));
+        let (file, partial) = partial.with_context(failed)?.into_parts();
+        Ok(Self { file, paths: Some((partial, path)) })
+    }
+
+    fn finish(mut self) -> Result<()> {
+        self.file.write_all(&section::END)?;
+        if self.file.metadata()?.is_file() {
+            self.file.sync_all()?;
+        }
+        if let Some((partial, path)) = self.paths {
+            partial.persist(&path)?;
+            File::open(path.with_file_name(""))?.sync_all()?;
+        }
+        Ok(())
+    }
+}
+
+pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &BackupArgs) -> Result<Exit, Refusal> {
+    let output = Output::open(args.file.as_deref())?;
+    let cluster = Cluster::connect(ssh, &args.change.cluster, None, &args.change.skip).await?;
+    require_whole_cluster(&cluster)?;
+    let session = &Session::lock(cluster, screen, args.project.clone()).await?;
+
+    let world = session.survey(&BTreeSet::new(), &BTreeSet::new()).await?;
+    let manifest = describe(session, &world, &args.exclude).await?;
+    let writers = Users::new(volumes::users(&manifest.items, &world, false), &world).active();
+    writers.check_others(session, &manifest.items, true).await?;
+
+    let mut text = String::new();
+    for item in &manifest.items {
+        writeln!(
+            text,
+            "  save {} from {} ({})",
+            manifest.shown(item),
+            item.host,
+            format_size(item.measurement.bytes)
+        )?;
+    }
+    if !writers.services().is_empty() {
+        writeln!(text, "  stop {} while the hosts copy that data", english_list(writers.services()))?;
+    }
+    if !session.confirm(&args.change, &text, &remote_notes(&world))? {
+        return Ok(Exit::Unchanged);
+    }
+
+    let (saved, resumed) = with_heartbeats(&session.cluster, async {
+        let saved = save(session, &manifest, &writers, &output.file).await;
+        data::discard(session).await;
+        (saved, writers.resume(session).await)
+    })
+    .await;
+
+    match saved.and_then(|()| output.finish()) {
+        Ok(()) => screen.step(&format!("the backup of {} is complete", args.project)),
+        Err(error) => screen.fail(&format!("the backup has failed: {}", with_causes(&error))),
+    }
+    let working = writers.only(|_, container| container.is_ready());
+    if let Err(error) = resumed.and(working.verify(session).await) {
+        screen.fail(&with_causes(&error));
+    }
+    Ok(Exit::Success)
+}
+
+/// Returns the manifest, unless the backup could lack something.
+async fn describe(session: &Session<'_>, world: &World, excluded: &[String]) -> Result<Manifest> {
+    session.require_complete_restore()?;
+    volumes::require_adopted(world)?;
+    let mut manifest = Manifest {
+        format: FORMAT,
+        project: session.project.clone(),
+        time: OffsetDateTime::now_utc().replace_nanosecond(0)?.format(&Rfc3339)?,
+        items: volumes::items(&world.ledger),
+        ledger: world.ledger.clone(),
+    };
+    manifest.items = manifest.without(excluded)?;
+
+    for item in &manifest.items {
+        if let Some(doubt) = volumes::doubt(item, world) {
+            let shown = manifest.shown(item);
+            bail!(
+                "{shown} {doubt}. `cli deploy` explains what to do. To save only the rest, add --exclude {shown}"
+            );
+        }
+    }
+
+    for path in world.current.iter().flat_map(Release::followed).map(|followed| &followed.target.path) {
+        for item in manifest.items.iter_mut().filter(|item| is_within(path, &item.name)) {
+            let base =
+                session.cluster.host(&item.host)?.request(requests::Base { path: path.clone() }).await?;
+            item.received.insert(path.clone(), base);
+        }
+    }
+    data::measure(session, &mut manifest.items).await?;
+    Ok(manifest)
+}
+
+fn remote_notes(world: &World) -> Vec<String> {
+    let mut notes = Vec::new();
+    for mount in world.containers().flat_map(|(_, container)| &container.mounts) {
+        if let Data::Remote(name) = &mount.data {
+            notes.push(format!("{name} is not saved, because it is on a file server"));
+        }
+    }
+    notes
+}
+
+async fn save(session: &Session<'_>, manifest: &Manifest, writers: &Users, mut file: &File) -> Result<()> {
+    let items = &manifest.items;
+    manifest.write(&mut file)?;
+    writers.suspend(session, false).await?;
+
+    let mut is_spooled = false;
+    if !writers.services().is_empty() {
+        session.screen.progress("copying the data on its hosts");
+        let hosts =
+            session.cluster.docker_hosts().filter(|host| items.iter().any(|item| item.host == host.name()));
+        let spool = async |host: &Host| {
+            host.request(requests::Spool { parcels: data::parcels_on(host, items) }).await
+        };
+        is_spooled = !all(hosts.map(spool)).await?.contains(&false);
+
+        if is_spooled {
+            writers.check_others(session, items, true).await?;
+            writers.resume(session).await?;
+        } else {
+            session.print_notes(&[
+                "a host has no room for a temporary copy, so the services stay stopped during the transfer"
+                    .to_owned(),
+            ]);
+        }
+    }
+
+    for item in items {
+        let host = session.cluster.host(&item.host)?;
+        host.request(requests::ExportData(item.parcel())).await?;
+
+        let mut out = BufWriter::with_capacity(BUFFER_BYTES, file.try_clone()?);
+        let mut writer = Consumer::spawn(move |input| {
+            section::read(input, &mut out, |_| Ok(()))?;
+            Ok(out.flush()?)
+        });
+        let shown = manifest.shown(item);
+        let mut meter = Meter::new(session.screen, &shown, Some(item.measurement.bytes));
+        while let Some(chunk) = host.read_chunk().await? {
+            meter.add(&chunk);
+            writer.write(chunk).await?;
+        }
+        writer.finish().await?;
+    }
+
+    if is_spooled { Ok(()) } else { writers.check_others(session, items, true).await }
+}

@@ -1,0 +1,299 @@
+//! Finds a project's data for a backup, the places for its restore, and the containers that must stop meanwhile.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use cli_common::section::english_list;
+use cli_protocol::projects::{
+    Container, Measurement, Parcel, is_copy,
+    listing::Listing,
+    paths::normalize,
+    release::{ADOPTED, Data},
+};
+use overlay_api::services::deployment::{DataRecord, Ledger};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    HostState, World, is_within,
+    ledger::{self, Presence},
+};
+use crate::project::paths;
+
+/// One host's copy of a volume, a directory or a file.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Item {
+    pub(crate) host: String,
+    /// Its key in the ledger. The anonymous volumes of a service's replicas share one.
+    pub(crate) key: String,
+    /// The name of the volume, or the path.
+    pub(crate) name: String,
+    #[serde(flatten)]
+    pub(crate) measurement: Measurement,
+    /// The operator's files inside it as the host had received them, by the paths of their mounts.
+    pub(crate) received: BTreeMap<String, Listing>,
+}
+
+impl Item {
+    /// Describes the item for a host on which it is called `name`.
+    pub(crate) fn parcel_as(&self, name: &str) -> Parcel {
+        let kind = if self.name.starts_with('/') { "" } else { "/volumes/" };
+        Parcel {
+            name: name.to_owned(),
+            prefix: format!("{}{kind}{}", self.host, self.name),
+            measurement: self.measurement.clone(),
+        }
+    }
+
+    pub(crate) fn parcel(&self) -> Parcel {
+        self.parcel_as(&self.name)
+    }
+
+    pub(crate) fn is_anonymous(&self) -> bool {
+        ledger::data_of(&self.key) == Data::Anonymous
+    }
+}
+
+/// Returns the name of data for people, such as `shop_data`, `./uploads` or `db:/data`.
+pub(crate) fn shown(key: &str, ledger: &Ledger, project_dir: &str) -> String {
+    let path =
+        key.strip_prefix(project_dir).and_then(paths::from_data_path).map(|path| paths::display(&path));
+    path.or_else(|| ledger.data.get(key)?.source.clone()).unwrap_or_else(|| key.to_owned())
+}
+
+/// Returns the current copies in a ledger, except for those inside others.
+pub(crate) fn items(ledger: &Ledger) -> Vec<Item> {
+    let mut items = Vec::new();
+    for (key, record) in ledger.data.iter().filter(|(_, record)| !record.is_replaced) {
+        for host in record.current.keys() {
+            let mut others = ledger
+                .data
+                .iter()
+                .filter(|(outer, record)| *outer != key && record.current.contains_key(host));
+            if !others.any(|(outer, _)| is_within(key, outer)) {
+                items.extend(items_of(key, Some(record), host));
+            }
+        }
+    }
+    items
+}
+
+pub(super) fn items_of(key: &str, record: Option<&DataRecord>, host: &str) -> Vec<Item> {
+    let item = |name: &str| Item {
+        host: host.to_owned(),
+        key: key.to_owned(),
+        name: name.to_owned(),
+        measurement: Measurement::default(),
+        received: BTreeMap::new(),
+    };
+    if ledger::data_of(key) != Data::Anonymous {
+        return vec![item(key)];
+    }
+
+    let volumes = record.and_then(|record| record.current.get(host)?.as_deref());
+    volumes.unwrap_or_default().split_whitespace().map(item).collect()
+}
+
+/// Fails if the ledger may not know all of the project's data.
+pub(crate) fn require_adopted(world: &World) -> Result<()> {
+    let mut by_hand = world.containers().filter(|(_, container)| container.revision == ADOPTED);
+    if let Some((host, container)) = by_hand.find(|(_, container)| container.has_opened_data()) {
+        bail!(
+            "{} on {host} was started by hand, so its data is not recorded: run `cli deploy` first",
+            container.name
+        );
+    }
+    Ok(())
+}
+
+/// Returns why an item is not known to be the project's current data.
+pub(crate) fn doubt(item: &Item, world: &World) -> Option<String> {
+    let Item { host, key, .. } = item;
+    let Some(state) = world.hosts.get(host) else {
+        return Some(format!("is on {host}, which is skipped or has left the cluster"));
+    };
+
+    let identity = world.ledger.data.get(key).and_then(|record| record.current.get(host)?.as_deref());
+    match ledger::presence(key, identity.unwrap_or_default(), state, &world.ledger) {
+        Presence::Intact => None,
+        Presence::Missing => Some(format!("no longer exists on {host}")),
+        Presence::Recreated => {
+            Some(format!("has been created anew on {host}, so it may be empty or outdated"))
+        }
+    }
+}
+
+/// Returns whether a container can write to this data or, with `includes_readers`, can see it.
+pub(crate) fn uses(container: &Container, name: &str, includes_readers: bool) -> bool {
+    let mounts = container.mounts.iter().filter(|mount| mount.is_writable || includes_readers);
+    let mut names = mounts.filter_map(|mount| mount.data.local_name().or(container.volume_at(&mount.target)));
+    names.any(|own| is_within(own, name)) || includes_readers && container.binds_path(name)
+}
+
+/// Returns the containers that must stop while these items are copied or, with `includes_readers`, replaced.
+pub(crate) fn users<'a>(
+    items: &[Item],
+    world: &'a World,
+    includes_readers: bool,
+) -> Vec<(&'a String, &'a Container)> {
+    let is_direct = |host: &String, state: &HostState, container: &Container| {
+        // An adopted container knows the data by the target of its link.
+        let links = state.links.iter().chain(&state.survey.links);
+        items.iter().filter(|item| item.host == *host).any(|item| {
+            let targets = links.clone().filter(|(link, _)| **link == item.name).map(|(_, target)| target);
+            targets.chain([&item.name]).any(|name| uses(container, name, includes_readers))
+        })
+    };
+
+    let mut users = Vec::new();
+    for (host, state) in &world.hosts {
+        let (direct, others): (Vec<_>, Vec<_>) =
+            state.survey.containers.iter().partition(|container| is_direct(host, state, container));
+
+        // A namespace ends when its owner stops.
+        let follows = |container: &&Container| {
+            let joined = world.current_service(&container.service).map(|service| &service.joins);
+            direct.iter().any(|owner| {
+                container.borrows_data
+                    || container.joins.contains(&owner.id)
+                    || joined.is_some_and(|joined| joined.contains(&owner.service))
+            })
+        };
+        users.extend(
+            direct
+                .iter()
+                .copied()
+                .chain(others.into_iter().filter(follows))
+                .map(|container| (host, container)),
+        );
+    }
+    users
+}
+
+/// Returns where each item of a backup goes. `hosts` maps the backup's hosts to new ones, and `None` means all others.
+pub(crate) fn destinations(
+    saved: &[Item],
+    hosts: &BTreeMap<Option<String>, String>,
+    world: &World,
+) -> Result<Vec<Item>> {
+    let mut placed: Vec<Item> = Vec::new();
+    let mut origins = BTreeMap::new();
+    for item in saved {
+        let shown = shown(&item.key, &world.ledger, &world.project_dir);
+        let host = destination(item, hosts, world).with_context(|| shown.clone())?;
+        ensure!(
+            *origins.entry((host.clone(), &item.key)).or_insert(&item.host) == &item.host,
+            "{shown}: the backup has a copy of it from several hosts, which cannot all go to {host}: pass --host OLD=NEW for each"
+        );
+
+        // A container keeps its anonymous volume, which gets the contents of the saved one.
+        let number = placed.iter().filter(|other| other.host == host && other.key == item.key).count();
+        let existing = items_of(&item.key, world.ledger.data.get(&item.key), &host).into_iter().nth(number);
+        let name = existing.map_or(item.name.clone(), |existing| existing.name);
+
+        let item = Item { host, name, ..item.clone() };
+        let overlaps =
+            |other: &Item| is_within(&item.name, &other.name) || is_within(&other.name, &item.name);
+        ensure!(
+            !placed.iter().any(|other| other.host == item.host && overlaps(other)),
+            "{shown} overlaps with other data of the backup"
+        );
+        check_ownership(&item, world).context(shown)?;
+        placed.push(item);
+    }
+
+    // An operator who only wants to try the backup on another host must not lose the present data.
+    for (old, new) in hosts {
+        let is_used = origins
+            .iter()
+            .any(|((host, _), origin)| host == new && old.as_ref().is_none_or(|old| old == *origin));
+        ensure!(
+            is_used,
+            "--host brings nothing to {new}. The backup is from {}, and data that the project still has is replaced where it is",
+            english_list(origins.values().collect::<BTreeSet<_>>())
+        );
+    }
+    Ok(placed)
+}
+
+fn destination(item: &Item, hosts: &BTreeMap<Option<String>, String>, world: &World) -> Result<String> {
+    let recorded = world.ledger.data.get(&item.key).into_iter().flat_map(|record| record.current.keys());
+    let mut homes: BTreeSet<&String> = recorded.filter(|host| world.hosts.contains_key(*host)).collect();
+    if homes.is_empty() {
+        // A file is not in the ledger before a container has written to it.
+        homes.extend(
+            world.containers().filter(|(_, container)| container.binds_path(&item.key)).map(|(host, _)| host),
+        );
+    }
+
+    let chosen = hosts.get(&Some(item.host.clone()));
+    if homes.is_empty() {
+        let host = chosen.or(hosts.get(&None)).unwrap_or(&item.host);
+        ensure!(world.hosts.contains_key(host), "{host} is not available: choose its host with --host");
+        return Ok(host.clone());
+    }
+
+    let only = homes.first().filter(|_| homes.len() == 1 && chosen.is_none());
+    let Some(host) = only.or(homes.get(chosen.unwrap_or(&item.host))) else {
+        bail!(
+            "the project has it on {}: pass --host {}=HOST with such a host",
+            english_list(homes),
+            item.host
+        );
+    };
+    Ok((*host).clone())
+}
+
+/// Keeps an archive from replacing anything that is not the project's.
+fn check_ownership(item: &Item, world: &World) -> Result<()> {
+    let Item { host, name, .. } = item;
+    let own: Vec<Item> = items(&world.ledger);
+    if let Some(outer) = own.iter().find(|outer| outer.name != *name && is_within(name, &outer.name)) {
+        bail!("it is now inside {}: leave it out with --exclude, and extract it with tar", outer.name);
+    }
+    if own.iter().any(|own| own.name == *name) {
+        return Ok(());
+    }
+
+    let inner = name.strip_prefix(&world.project_dir);
+    let is_data = inner.is_some_and(|inner| is_copy(name) || paths::from_data_path(inner).is_some());
+    let is_free =
+        !name.starts_with('/') || is_data && normalize(Path::new(name)).as_os_str() == name.as_str();
+    let is_mounted = world.containers().any(|(_, container)| container.binds_path(name));
+    ensure!(
+        is_free && (is_mounted || !world.hosts[host].has_contents(name)),
+        "{name} on {host} is not known to be this project's: deploy the project first, or leave it out with --exclude"
+    );
+    Ok(())
+}
+
+/// Records that restored items are the current data. The next survey adds their identities.
+pub(crate) fn record_restore(items: &[Item], saved: &Ledger, world: &World) -> Ledger {
+    let mut ledger = world.ledger.clone();
+    for item in items {
+        let mut keys: BTreeSet<&String> = saved.data.keys().chain(world.ledger.data.keys()).collect();
+        keys.retain(|key| is_within(key, &item.key));
+
+        for key in keys {
+            let record = ledger.data.entry(key.clone()).or_insert_with(|| DataRecord {
+                current: BTreeMap::new(),
+                outdated: BTreeMap::new(),
+                ..saved.data[key].clone()
+            });
+            if !record.current.contains_key(&item.host) {
+                record.current.retain(|host, _| world.hosts.contains_key(host));
+            }
+            record.outdated.remove(&item.host);
+
+            let identity = record.current.entry(item.host.clone()).or_default();
+            if !item.is_anonymous() {
+                *identity = None;
+            } else if !identity.get_or_insert_default().contains(&item.name) {
+                *identity = identity.take().map(|names| format!("{names} {}", item.name).trim().to_owned());
+            }
+        }
+    }
+    ledger
+}
