@@ -88,7 +88,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Probes to the host with the subnet {{ $labels.peer }} have been failing from the start.
+          summary: Probes to the host with the subnet {{ $labels.peer }} keep failing.
           description: Run `cli ping-mesh`. If it finds no fault, allow ICMP echo requests from the overlay network on all hosts.
       - alert: WeftNamesFail
         expr: overlayd_problems{code=~"names-.*"} > 0

@@ -215,7 +215,8 @@ impl Startup<'_> {
             tasks.spawn(probe::watch(Arc::clone(&prober)).boxed());
             tasks.spawn(probe::send_keepalives(Arc::clone(&prober)).boxed());
             if config.monitors_paths {
-                tasks.spawn(probe::monitor_paths(Arc::clone(&prober)).boxed());
+                let name = if identity.subnet.base().is_ipv4() { "paths.json" } else { "paths-v6.json" };
+                tasks.spawn(probe::monitor_paths(Arc::clone(&prober), config.persistent_file(name)).boxed());
                 tasks.spawn(probe::watch_address_conflicts(Arc::clone(&prober)).boxed());
             }
             probers.push(prober);

@@ -139,7 +139,7 @@ codes! {
     PathIpv6 Error "IPv4 works between two hosts of a dual-stack network, but IPv6 does not." => "Fix the IPv6 failure that the rest of the message describes.",
     PathLoss Warning "Some of the probes between two hosts were lost, both on the first attempt and on the retry." => "Measure the loss with `cli ping-mesh --count 50`, and check the underlay network.",
     PathSustainedLoss Error "The continuous probes between two hosts keep losing packets." => "Measure the loss with `cli ping-mesh --count 50`, and check the underlay network.",
-    PathUnmonitored Warning "The continuous probes between two hosts have been failing from the start. Either the path is broken, or a firewall drops or throttles only the probes." => "Run `cli ping-mesh`. If it finds no fault, allow ICMP echo requests from the overlay network on both hosts.",
+    PathUnmonitored Warning "The continuous probes between two hosts keep failing, but a firewall may drop or throttle only the probes." => "Run `cli ping-mesh`. If it finds no fault, allow ICMP echo requests from the overlay network on both hosts.",
     PathNotTested NotTested "Probes were lost, but the result is inconclusive: a host did not take part or was overloaded, or the retry gave a different result." => "Run `cli ping-mesh` again once both hosts respond.",
 }
 

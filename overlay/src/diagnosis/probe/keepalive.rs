@@ -40,7 +40,9 @@ pub(crate) async fn send_keepalives(prober: Arc<Prober>) {
             }
             keepalives.take_due(now)
         };
-        due.retain(|peer| prober.tests_tunnel_to(peer, &sessions));
+        for untested in due.extract_if(.., |peer| !prober.tests_tunnel_to(peer, &sessions)) {
+            lock(&prober.monitor).reset(untested.subnet);
+        }
         if !due.is_empty() {
             let prober = Arc::clone(&prober);
             let monitored = lock(&prober.monitor).paths_to(&due);

@@ -2,8 +2,9 @@
 //! the results. They need no probe endpoint and no nftables trace, so they change nothing on the host.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read as _};
-use std::net::SocketAddr;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,8 +12,10 @@ use etherparse::IcmpEchoHeader;
 use futures_util::future::join_all;
 use overlay_api::host_networks::is_overlay_device;
 use overlay_api::wire::mesh::monitor::{FailingPath, describe};
-use overlay_api::wire::mesh::{PORT, Probe, ProbeRequest, ProbeTarget, ip_header_bytes};
+use overlay_api::wire::mesh::{Probe, ProbeRequest, ProbeTarget, ip_header_bytes, probe_address};
 use overlay_api::wire::problem::Severity;
+use overlay_types::Family;
+use overlay_types::site::is_id_address;
 use socket2::SockRef;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
@@ -26,6 +29,7 @@ use crate::host::kernel::activity;
 use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::icmp;
 use crate::host::system::mutex::lock;
+use crate::host::system::state_file;
 use crate::problem::log_only;
 
 /// The time between the probes of a round, so that a full queue does not lose all of them. A round must not
@@ -35,8 +39,6 @@ const REPLY_TIMEOUT_MS: u64 = 2000;
 const ECHOES: ProbeRequest = ProbeRequest::new(SMALL_PINGS, SPACING_MS, REPLY_TIMEOUT_MS);
 /// The request ID of the UDP echoes. It is constant, because peers count the echoes of only a few requests.
 const ECHO_ID: u64 = 1;
-/// The identifier of the pings. It is constant, so that each path needs only one conntrack entry.
-const PING_ID: u16 = PORT;
 const ICMP_HEADER_BYTES: u16 = 8;
 /// How long changes of the leases are collected before the peers are chosen again.
 const BATCH_DELAY: Duration = Duration::from_millis(200);
@@ -45,8 +47,26 @@ const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 /// The maximum number of packets that are read without yielding.
 const MAX_READS: usize = 1024;
 
-/// Monitors the paths until the task is aborted.
-pub(crate) async fn monitor_paths(prober: Arc<Prober>) {
+/// Monitors the paths until the task is aborted. The failing ones are kept in `file`, so that they do not
+/// look healthy after a restart.
+pub(crate) async fn monitor_paths(prober: Arc<Prober>, file: PathBuf) {
+    let saved: Vec<_> = state_file::load(&file).unwrap_or_default();
+    let first_round = Instant::now() + first_round_delay(prober.me.is_encrypted);
+    for failure in &saved {
+        lock(&prober.monitor).restore(*failure, first_round);
+    }
+    if !saved.is_empty() {
+        prober.path_failed.notify_one();
+    }
+    prober.saved_failures.send_replace(saved);
+
+    tokio::select! {
+        () = state_file::keep_saved(file, prober.saved_failures.subscribe()) => {}
+        () = run_rounds(&prober) => {}
+    }
+}
+
+async fn run_rounds(prober: &Prober) {
     let mut targets = prober.context.targets.clone();
     let mut has_changed = true;
     loop {
@@ -54,12 +74,10 @@ pub(crate) async fn monitor_paths(prober: Arc<Prober>) {
         if has_changed {
             sleep(BATCH_DELAY).await;
             let first_round = Instant::now() + first_round_delay(prober.me.is_encrypted);
-            let peers = targets.borrow_and_update();
-            lock(&prober.monitor).set_peers(
-                prober.me.subnet,
-                peers.as_deref().unwrap_or_default(),
-                first_round,
-            );
+            if let Some(peers) = targets.borrow_and_update().as_deref() {
+                lock(&prober.monitor).set_peers(prober.me.subnet, peers, first_round);
+            }
+            prober.save_failures();
         }
         let due = lock(&prober.monitor).take_due(Instant::now());
         // Keepalives test whether an idle path stays open. Other packets would spoil that test, so the rounds
@@ -67,7 +85,7 @@ pub(crate) async fn monitor_paths(prober: Arc<Prober>) {
         if prober.keepalives.is_none() && !due.is_empty() {
             let suspects: Vec<_> =
                 due.iter().filter(|it| it.needs_echoes).map(|it| it.peer.clone()).collect();
-            prober.monitor_round(&due, confirm_with_echoes(&prober, &suspects)).await;
+            prober.monitor_round(&due, confirm_with_echoes(prober, &suspects)).await;
         }
         let next = lock(&prober.monitor).next_due().unwrap_or_else(|| Instant::now() + INTERVAL);
         has_changed = match timeout_at(next.into(), targets.changed()).await {
@@ -94,10 +112,15 @@ impl Prober {
         paths: &[MonitoredPath],
         echoes: impl Future<Output = Vec<Probe>>,
     ) -> Vec<Probe> {
-        let (pings, echoes) = tokio::join!(join_all(paths.iter().map(|path| self.ping(path))), echoes);
-        for (MonitoredPath { peer, .. }, pings) in paths.iter().zip(pings) {
+        let (pings, expired, echoes) = tokio::join!(
+            join_all(paths.iter().map(|path| self.ping(path))),
+            join_all(paths.iter().map(|path| self.send_expiring_ping(path))),
+            echoes
+        );
+        for ((MonitoredPath { peer, .. }, pings), expired) in paths.iter().zip(pings).zip(expired) {
             let mut replies =
                 pings.inspect_err(|error| debug!("cannot send pings: {error}")).unwrap_or_default();
+            replies.expired = expired;
             if let Some(probe) = echoes.iter().find(|probe| probe.subnet == peer.subnet) {
                 (replies.echoes_sent, replies.echoes_answered) = (probe.sent, probe.received);
             }
@@ -113,7 +136,16 @@ impl Prober {
                 None => info!("the path to {name} works"),
             }
         }
+        self.save_failures();
         echoes
+    }
+
+    fn save_failures(&self) {
+        let monitor = lock(&self.monitor);
+        let failures = monitor.failures_to_save();
+        if *self.saved_failures.borrow() != failures {
+            self.saved_failures.send_replace(failures);
+        }
     }
 
     /// Returns the failing paths, for this host's report.
@@ -143,19 +175,21 @@ impl Prober {
 
         let socket = icmp::open(self.me.subnet.base())?;
         SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
+        // Each round is a new connection for stateful firewalls. conntrack forgets it after 30 s.
+        let id = rand::random();
         let Pings { small, large } = path.pings;
         // Maps the sequence number of each unanswered ping to whether the ping is large.
         let mut waiting: BTreeMap<u16, bool> = (0..).zip((0..large + small).map(|n| n < large)).collect();
         for (&seq, &is_large) in &waiting {
             let payload = if is_large { &padded[..] } else { &token };
-            let packet = icmp::request(family, IcmpEchoHeader { id: PING_ID, seq }, payload);
+            let packet = icmp::request(family, IcmpEchoHeader { id, seq }, payload);
             // A failed send counts as packet loss. If the kernel has learned a lower path MTU, it fragments the
             // ping. That is no fault, because containers adapt in the same way.
             let _ = SockRef::from(&socket).send_to(&packet, &SocketAddr::new(to, 0).into());
             sleep(Duration::from_millis(SPACING_MS)).await;
         }
         let mut replies = Replies::default();
-        receive(&socket, |packet| {
+        receive(&socket, |_, packet| {
             let reply = icmp::parse_reply(family, packet).filter(|(_, payload)| payload.starts_with(&token));
             match reply.and_then(|(echo, _)| waiting.remove(&echo.seq)) {
                 Some(true) => replies.large += 1,
@@ -164,8 +198,41 @@ impl Prober {
             }
             waiting.is_empty()
         })
-        .await;
+        .await?;
         Ok(replies)
+    }
+
+    /// Sends a ping whose TTL ends at the peer, and returns whether the peer has reported that. Returns
+    /// `None` if the path needs no such ping, or cannot have one.
+    async fn send_expiring_ping(&self, path: &MonitoredPath) -> Option<bool> {
+        // Such a network has an unknown number of hops, and may admit only the ports of applications.
+        if self.context.routing.uses_host_routes() || !path.needs_expiring_ping() {
+            return None;
+        }
+
+        let peer = &path.peer;
+        let family = peer.subnet.family();
+        let to = SocketAddr::new(probe_address(peer.subnet)?, 0);
+        let token: [u8; 8] = rand::random();
+        let request = icmp::request(family, IcmpEchoHeader { id: rand::random(), seq: 0 }, &token);
+        let socket = icmp::open(self.me.subnet.base()).ok()?;
+
+        let may_be_relayed = is_id_address(self.me.public_ip) && is_id_address(peer.public_ip);
+        for hops in 1..=if may_be_relayed { 2 } else { 1 } {
+            match family {
+                Family::V4 => socket.set_ttl(hops).ok()?,
+                Family::V6 => SockRef::from(&socket).set_unicast_hops_v6(hops).ok()?,
+            }
+            // A failed send counts as packet loss.
+            let _ = SockRef::from(&socket).send_to(&request, &to.into());
+        }
+
+        // Linux quotes the whole ping in its error. The error of a relay or a router proves nothing.
+        let is_peer = |from| peer.subnet.contains(from) || from == peer.public_ip;
+        let is_ours = |packet: &[u8]| {
+            icmp::parse_time_exceeded(family, packet).is_some_and(|ping| ping.ends_with(&token))
+        };
+        receive(&socket, |from, packet| is_peer(from) && is_ours(packet)).await.ok()
     }
 
     /// Returns the size of the large pings. Containers may have a lower MTU than the overlay, but listing the
@@ -180,21 +247,23 @@ impl Prober {
     }
 }
 
-/// Passes the start of each received packet to `is_last`, until that returns `true` or the replies are overdue.
-async fn receive(socket: &UdpSocket, mut is_last: impl FnMut(&[u8]) -> bool) {
+/// Passes the sender and the start of each received packet to `is_last`, until that returns `true` or the
+/// replies are overdue. Returns whether the last packet has arrived.
+async fn receive(socket: &UdpSocket, mut is_last: impl FnMut(IpAddr, &[u8]) -> bool) -> io::Result<bool> {
+    // Tokio's own reads fail until its reactor has noticed the packets.
+    let reader = std::net::UdpSocket::from(SockRef::from(socket).try_clone()?);
     let deadline = Instant::now() + Duration::from_millis(REPLY_TIMEOUT_MS);
     let mut read_queued = || {
         let mut buffer = [0; 128];
         for _ in 0..MAX_READS {
-            let length = (&*SockRef::from(socket)).read(&mut buffer)?;
-            if is_last(&buffer[..length]) {
+            let (length, from) = reader.recv_from(&mut buffer)?;
+            if is_last(from.ip(), &buffer[..length]) {
                 return Ok(());
             }
         }
         Err(io::ErrorKind::WouldBlock.into())
     };
-    if timeout_at(deadline.into(), socket.async_io(Interest::READABLE, &mut read_queued)).await.is_err() {
-        // This process may have stalled while the replies arrived.
-        let _ = read_queued();
-    }
+    let outcome = timeout_at(deadline.into(), socket.async_io(Interest::READABLE, &mut read_queued)).await;
+    // This process may have stalled while the replies arrived.
+    Ok(outcome.unwrap_or_else(|_| read_queued()).is_ok())
 }

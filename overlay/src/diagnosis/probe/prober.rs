@@ -10,7 +10,7 @@ use overlay_datapath::status::Source;
 use overlay_types::Family;
 use overlay_types::site::is_id_address;
 use rand::seq::IteratorRandom as _;
-use tokio::sync::{Mutex, Notify};
+use tokio::sync::{Mutex, Notify, watch};
 
 use super::encryption::Sessions;
 use super::endpoint::{Attachment, EndpointSlot};
@@ -18,7 +18,7 @@ use super::port_check::Listeners;
 use super::{Identity, ProbeContext};
 use crate::diagnosis::rounds::heard::EchoCounts;
 use crate::diagnosis::rounds::keepalive::Keepalives;
-use crate::diagnosis::rounds::monitor::PathMonitor;
+use crate::diagnosis::rounds::monitor::{PathMonitor, SavedFailure};
 use crate::isolation::Isolation;
 
 /// How many peers [`sample_peers`] selects.
@@ -43,6 +43,7 @@ pub(crate) struct Prober {
     /// The keepalive state, or `None` if the backend needs no keepalives.
     pub(super) keepalives: Option<std::sync::Mutex<Keepalives>>,
     pub(super) monitor: std::sync::Mutex<PathMonitor>,
+    pub(super) saved_failures: watch::Sender<Vec<SavedFailure>>,
     /// Notified when a monitored path starts to fail.
     pub(super) path_failed: Notify,
     /// The addresses of unreachable peers for which several NICs answer, with their MAC addresses.
@@ -72,6 +73,7 @@ impl Prober {
             keepalives: context.keepalive_interval.map(|turn| Keepalives::new(turn).into()),
             monitor: PathMonitor::new(context.keepalive_interval.is_some(), is_id_address(me.public_ip))
                 .into(),
+            saved_failures: watch::Sender::default(),
             path_failed: Notify::new(),
             address_conflicts: std::sync::Mutex::default(),
             me,

@@ -5,11 +5,15 @@
 //! whether its daemon is busy, stopped, or flanneld. A firewall may drop or throttle pings, so a loss is ignored
 //! if UDP echoes pass, and is only a warning if the path has never done better.
 //!
+//! If nothing is answered, an *expiring ping* tells such a firewall from a dead tunnel. It is addressed to a
+//! container, and its TTL ends at the peer, whose kernel reports that without consulting its input chain.
+//!
 //! Evidence is counted in rounds and not in seconds, so that a stall of this host spoils only one round.
 //!
 //! While the host is idle, a flawless path gets short rounds. They are no evidence: a loss only brings the full rounds back.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use overlay_api::wire::mesh::ProbeTarget;
@@ -17,6 +21,7 @@ use overlay_api::wire::mesh::step::Step;
 use overlay_api::wire::problem::Code;
 use overlay_types::Subnet;
 use overlay_types::site::is_id_address;
+use serde::{Deserialize, Serialize};
 
 /// Each host probes two hosts on either side of it in a ring, and the same four hosts probe it. All releases
 /// must use the same seed.
@@ -56,6 +61,17 @@ pub(crate) struct Replies {
     pub large: u32,
     pub echoes_sent: u32,
     pub echoes_answered: u32,
+    /// Whether the peer has reported the expiring ping, or `None` if the round had none.
+    pub expired: Option<bool>,
+}
+
+/// A failing path, as it is saved for the next start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SavedFailure {
+    subnet: Subnet,
+    host: Subnet,
+    public_ip: IpAddr,
+    code: Code,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -89,7 +105,11 @@ pub(crate) struct MonitoredPath {
     pub tries_bridge: bool,
     due: Instant,
     best_round: RoundResult,
+    /// The rounds since the last reply to a ping or an echo.
     unanswered_rounds: u32,
+    /// The rounds since the last reply of any kind.
+    silent_rounds: u32,
+    has_sent_expiring_ping: bool,
     lossy_rounds: u32,
     /// The rounds since the last large reply in which all small pings were answered.
     black_hole_rounds: u32,
@@ -106,6 +126,8 @@ impl MonitoredPath {
             due,
             best_round: RoundResult::Unanswered,
             unanswered_rounds: 0,
+            silent_rounds: 0,
+            has_sent_expiring_ping: false,
             lossy_rounds: 0,
             black_hole_rounds: 0,
         }
@@ -115,20 +137,29 @@ impl MonitoredPath {
         self.black_hole_rounds > 0
     }
 
+    pub(crate) fn needs_expiring_ping(&self) -> bool {
+        self.silent_rounds > 0 || self.unanswered_rounds > 0
+    }
+
     fn record(&mut self, replies: Replies, required_rounds: u32, tolerated_losses: u32) {
-        let Replies { small, large, echoes_sent, echoes_answered } = replies;
+        let Replies { small, large, echoes_sent, echoes_answered, expired } = replies;
         let has_ping_reply = small + large > 0;
         self.tries_bridge ^= !has_ping_reply;
         if !has_ping_reply && echoes_answered == 0 {
             self.unanswered_rounds = self.unanswered_rounds.saturating_add(1);
+            self.has_sent_expiring_ping |= expired.is_some();
+            let is_filtered = expired == Some(true);
+            self.silent_rounds = if is_filtered { 0 } else { self.silent_rounds.saturating_add(1) };
+
             // Rarely send echoes to a firewall that has always dropped them. The peer would otherwise find them
             // in its traces, and report a rule that does not harm its containers.
-            self.needs_echoes = self.best_round > RoundResult::Unanswered
+            self.needs_echoes = self.best_round > RoundResult::Unanswered && !is_filtered
                 || self.unanswered_rounds < required_rounds
                 || self.unanswered_rounds.is_multiple_of(ECHO_RETRY_ROUNDS);
             return;
         }
         self.unanswered_rounds = 0;
+        self.silent_rounds = 0;
         self.needs_echoes = small < SMALL_PINGS;
         let is_lossless =
             small + tolerated_losses >= SMALL_PINGS || echoes_sent > 0 && echoes_answered == echoes_sent;
@@ -161,8 +192,14 @@ impl MonitoredPath {
     fn problem(&self, required_rounds: u32) -> Option<Code> {
         // If the path has never done better, a firewall may drop or throttle the probes and forward all else.
         let if_once = |result, code| if self.best_round >= result { code } else { Code::PathUnmonitored };
+        let silence = if self.has_sent_expiring_ping {
+            Code::PathTunnel
+        } else {
+            if_once(RoundResult::Lossy, Code::PathTunnel)
+        };
         let evidence = [
-            (if_once(RoundResult::Lossy, Code::PathTunnel), self.unanswered_rounds),
+            (silence, self.silent_rounds),
+            (Code::PathUnmonitored, self.unanswered_rounds),
             (Code::PathLength, self.black_hole_rounds),
             (if_once(RoundResult::Lossless, Code::PathSustainedLoss), self.lossy_rounds),
         ];
@@ -174,6 +211,44 @@ impl PathMonitor {
     pub(crate) fn new(has_keepalives: bool, is_behind_nat: bool) -> Self {
         let required_rounds = if has_keepalives { REQUIRED_KEEPALIVE_ROUNDS } else { REQUIRED_ROUNDS };
         Self { required_rounds, is_behind_nat, is_idle: false, paths: BTreeMap::new() }
+    }
+
+    /// Resumes a failure of the previous run. It is reported until a round disproves it.
+    pub(crate) fn restore(&mut self, saved: SavedFailure, first_round: Instant) {
+        let SavedFailure { subnet, host, public_ip, code } = saved;
+        let mut path = MonitoredPath::new(ProbeTarget { subnet, host, public_ip, skip: None }, first_round);
+        path.needs_echoes = true;
+        match code {
+            Code::PathTunnel => {
+                path.best_round = RoundResult::Lossy;
+                path.silent_rounds = self.required_rounds;
+            }
+            Code::PathSustainedLoss => {
+                path.best_round = RoundResult::Lossless;
+                path.lossy_rounds = self.required_rounds;
+            }
+            Code::PathLength => path.black_hole_rounds = self.required_rounds,
+            _ => return,
+        }
+        self.paths.insert(subnet, path);
+    }
+
+    pub(crate) fn failures_to_save(&self) -> Vec<SavedFailure> {
+        let save = |(ProbeTarget { subnet, host, public_ip, .. }, code)| SavedFailure {
+            subnet,
+            host,
+            public_ip,
+            code,
+        };
+        self.problems().into_iter().map(save).collect()
+    }
+
+    /// Discards the evidence about a path that gets no further rounds, so that its failure does not last
+    /// forever.
+    pub(crate) fn reset(&mut self, peer: Subnet) {
+        if let Some(path) = self.paths.get_mut(&peer) {
+            *path = MonitoredPath::new(path.peer.clone(), path.due);
+        }
     }
 
     /// Chooses the peers of the host with the subnet `own`. New paths are first due at `first_round`.

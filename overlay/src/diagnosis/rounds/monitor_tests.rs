@@ -23,6 +23,8 @@ struct Simulation {
     monitor: PathMonitor,
     now: Instant,
     random: StdRng,
+    /// The outcome of the expiring pings, if the host can send any.
+    expired: Option<bool>,
 }
 
 impl Simulation {
@@ -30,7 +32,7 @@ impl Simulation {
         let now = Instant::now();
         let mut monitor = PathMonitor::new(false, false);
         monitor.set_peers(host(0).subnet, &[host(1)], now);
-        Self { monitor, now, random: StdRng::seed_from_u64(seed) }
+        Self { monitor, now, random: StdRng::seed_from_u64(seed), expired: None }
     }
 
     /// Runs some rounds, and returns the problems that were reported during them.
@@ -46,6 +48,7 @@ impl Simulation {
                 large: answered(path.pings.large, large),
                 echoes_sent,
                 echoes_answered: answered(echoes_sent, echoes),
+                expired: if path.needs_expiring_ping() { self.expired } else { None },
             };
             self.monitor.record(path.peer.subnet, replies)[1]
         };
@@ -112,7 +115,7 @@ fn harmless_conditions_are_never_reported() {
 }
 
 #[test]
-fn only_a_peer_that_has_answered_at_its_address_counts_as_cut_off() {
+fn without_expiring_pings_only_a_peer_that_has_answered_at_its_address_counts_as_cut_off() {
     let mut simulation = Simulation::new(1);
     assert_eq!(simulation.run(CUT_OFF, ROUNDS_PER_MINUTE), [Code::PathUnmonitored].into());
     simulation.run(HEALTHY, 1);
@@ -165,5 +168,38 @@ fn idle_host_sends_short_rounds_and_still_reports_every_fault() {
             simulation.run(HEALTHY, ROUNDS_PER_MINUTE);
             assert_eq!(simulation.monitor.problems(), []);
         }
+    }
+}
+
+#[test]
+fn expiring_pings_tell_a_dead_tunnel_from_a_firewall_whatever_came_before() {
+    for healthy_rounds in [0, 5] {
+        for (expired, code) in [(false, Code::PathTunnel), (true, Code::PathUnmonitored)] {
+            let mut simulation = Simulation { expired: Some(expired), ..Simulation::new(1) };
+            simulation.run(HEALTHY, healthy_rounds);
+            assert_eq!(simulation.run(CUT_OFF, 10 * ROUNDS_PER_MINUTE), [code].into());
+        }
+    }
+}
+
+#[test]
+fn every_failure_survives_a_restart_and_ends_with_its_cause() {
+    for (loss, code) in
+        [(CUT_OFF, Code::PathTunnel), ([0, 100, 0], Code::PathLength), ([50; 3], Code::PathSustainedLoss)]
+    {
+        let mut before = Simulation::new(1);
+        before.run(HEALTHY, 1);
+        before.run(loss, ROUNDS_PER_MINUTE);
+
+        let mut after = Simulation::new(2);
+        after.monitor.restore(before.monitor.failures_to_save()[0], after.now);
+        after.monitor.set_peers(host(0).subnet, &[host(1)], after.now);
+        for _ in 0..ROUNDS_PER_MINUTE {
+            assert_eq!(after.monitor.problems(), [(host(1), code)]);
+            after.run(loss, 1);
+        }
+
+        after.run(HEALTHY, 3);
+        assert_eq!(after.monitor.failures_to_save(), []);
     }
 }

@@ -49,3 +49,14 @@ pub(crate) fn parse_reply(family: Family, packet: &[u8]) -> Option<(IcmpEchoHead
     let Icmpv4Type::EchoReply(echo) = header.icmp_type else { return None };
     Some((echo, payload))
 }
+
+/// Returns the packet that a "time exceeded" error quotes.
+pub(crate) fn parse_time_exceeded(family: Family, packet: &[u8]) -> Option<&[u8]> {
+    if family == Family::V6 {
+        let (header, quoted) = Icmpv6Header::from_slice(packet).ok()?;
+        return matches!(header.icmp_type, Icmpv6Type::TimeExceeded(_)).then_some(quoted);
+    }
+    let ip_header = Ipv4HeaderSlice::from_slice(packet).ok()?;
+    let (header, quoted) = Icmpv4Header::from_slice(&packet[ip_header.slice().len()..]).ok()?;
+    matches!(header.icmp_type, Icmpv4Type::TimeExceeded(_)).then_some(quoted)
+}

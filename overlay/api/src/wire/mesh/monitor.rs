@@ -31,7 +31,7 @@ pub fn describe(code: Code, peers: &str) -> String {
              which measures the path MTU and shows the fix"
         ),
         Code::PathUnmonitored => format!(
-            "probes to or from {peers} have been failing from the start: run `cli ping-mesh`; if it finds no fault, allow \
+            "probes to or from {peers} keep failing: run `cli ping-mesh`; if it finds no fault, allow \
              ICMP echo requests from the overlay network in the hosts' firewalls, without a rate limit"
         ),
         _ => format!(
