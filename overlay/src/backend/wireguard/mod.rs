@@ -7,10 +7,12 @@
 //! Departures from flannel: the device stays when the daemon exits, so a restart interrupts nothing, and the private key
 //! survives a reboot. If the kernel has no WireGuard, overlayd uses its built-in one: see [`provider`].
 
+mod datagram;
 mod heartbeat;
 mod key;
 mod peers;
 mod provider;
+mod quality;
 mod relays;
 
 use std::collections::BTreeMap;
@@ -99,7 +101,7 @@ impl WireGuard {
         if let Some(relays) = &relays
             && !matches!(role, Role::SharedIpv4(_))
         {
-            heartbeats.spawn(heartbeat::run(name, Arc::clone(relays)));
+            heartbeats.spawn(heartbeat::run(name, mtu, Arc::clone(relays)));
         }
 
         let status =
