@@ -40,6 +40,9 @@ use crate::host::system::mutex::lock;
 const DAD_TIMEOUT: Duration = Duration::from_millis(100);
 /// Time between two packets to the same peer.
 const INTERVAL: Duration = Duration::from_millis(100);
+/// How long a search for the path MTU may exceed its time, as it must on a slow path. The peer's endpoint
+/// stays for a second longer, and sizes would seem lost once it is gone.
+const SEARCH_OVERTIME: Duration = Duration::from_millis(800);
 /// How often to check whether all replies have arrived.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for the reply to the last echo of a burst.
@@ -407,7 +410,10 @@ impl ProbeEndpoint {
         self.with_state(|state| state.rounds.insert(id, PathMtuProbe::new(mtu, remotes.values().copied())));
         let is_complete =
             || self.with_state(|state| state.rounds.get(&id).is_none_or(PathMtuProbe::is_complete));
-        while !is_complete() && now() < deadline {
+        let is_searching =
+            || self.with_state(|state| state.rounds.get(&id).is_some_and(PathMtuProbe::is_searching));
+        let has_time = || now() < deadline || is_searching() && now() < deadline + SEARCH_OVERTIME;
+        while !is_complete() && has_time() {
             let next = now() + INTERVAL;
             let due = self.with_state(|state| state.rounds.get_mut(&id).map(|round| round.send(now())));
             for (n, (to, length)) in due.unwrap_or_default().into_iter().enumerate() {
