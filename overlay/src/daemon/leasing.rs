@@ -247,8 +247,15 @@ impl Startup<'_> {
 
         let public_ip = host.endpoint.public_ip;
         let network = self.network.network;
-        let claim =
-            Claim { public_ip, id, previous, has_previous_address, has_moved: self.has_moved, network };
+        let claim = Claim {
+            public_ip,
+            local_ip: host.endpoint.external.address,
+            id,
+            previous,
+            has_previous_address,
+            has_moved: self.has_moved,
+            network,
+        };
 
         // A clone would have the same snapshot, so a VTEP address from it does not prove that a lease is ours.
         let is_restored = self.leases.is_current()

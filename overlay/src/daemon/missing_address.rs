@@ -30,8 +30,7 @@ const ADVICE: &str = "Restore the address, or run `cli cluster up root@NEW` with
 pub(super) async fn serve_saved_subnet(config: &Config, netlink: &Netlink, isolation: &Isolation) {
     let Some(saved) = saved_subnet::last(config).filter(|_| config.kube.is_none()) else { return };
     let family = Family::of(saved.public_ip);
-    let flags =
-        EndpointFlags { interface: config.interface.clone(), public_ip: config.public_ip(family), family };
+    let flags = EndpointFlags::new(config, family);
     // Without a reservation or an address in the flags, overlayd uses whichever address the host gets, and may lease another subnet.
     let specifies_address =
         flags.public_ip.is_some() || flags.interface.names.iter().any(|name| name.parse::<IpAddr>().is_ok());

@@ -157,7 +157,11 @@ pub(super) async fn start(
     let (ready, ready_rx) = watch::channel(false);
     let (status_tx, status_rx) = watch::channel(None);
     let (reporter_tx, reporter) = watch::channel(None);
-    if let Some(address) = config.healthz {
+    if let Some(mut address) = config.healthz {
+        // `cli cluster` writes the same address into `-iface` and `-healthz-ip`.
+        if underlay.host_watch.replaceable_address() == Some(address.ip()) {
+            address.set_ip(underlay.endpoint.external.address);
+        }
         let health = Health::bind(address).map_err(|error| DaemonError::Health { address, error })?;
         let table = catalog.map(|catalog| catalog.subscribe().1);
         tasks.spawn(health.serve(ready_rx, status_rx, reporter, table, netlink.clone()).boxed());

@@ -79,11 +79,7 @@ impl HostWatch {
         family: Family,
         underlay: Family,
     ) -> Result<(Self, Endpoint), HostError> {
-        let flags = EndpointFlags {
-            interface: config.interface.clone(),
-            public_ip: config.public_ip(underlay),
-            family: underlay,
-        };
+        let flags = EndpointFlags::new(config, underlay);
         let host = netlink.for_family(underlay).host_state(flags.interface.can_reach, None).await?;
         let endpoint = choose(&flags, &host)?;
         let Endpoint { external, public_ip } = &endpoint;
@@ -341,6 +337,11 @@ impl HostWatch {
     /// Returns the underlay interface and this host's addresses.
     pub(crate) fn endpoint(&self) -> &Endpoint {
         self.tracker.in_use()
+    }
+
+    /// Returns the address in `-iface`, if the endpoint may have another one in its place.
+    pub(crate) fn replaceable_address(&self) -> Option<IpAddr> {
+        self.flags.replaceable_address()
     }
 
     /// Returns whether the host had its address at the last inspection.

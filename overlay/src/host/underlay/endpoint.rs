@@ -14,6 +14,10 @@
 //! A host may have its address on `lo` or a dummy device, and uplinks without addresses (BGP unnumbered). Its address is
 //! then the one that `-public-ip` or `-iface` names, or the default route's source. The interface is still an uplink.
 //!
+//! A host behind NAT is not identified by its address, which DHCP may change. If `-iface` names an address
+//! that such a host lacks, it uses the interface in that address's network, or else that of the default
+//! route.
+//!
 //! While overlayd runs, [`EndpointTracker`] compares the host with the endpoint in use. The address is kept as long as it exists, with
 //! two exceptions: the address that `-public-ip` asks for appears, or a deprecated or floating address gets a successor.
 //! When the address is gone, the flags are applied again.
@@ -22,7 +26,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use overlay_api::config::InterfaceChoice;
+use overlay_api::config::{Config, InterfaceChoice};
 use overlay_api::host_networks::{ReachableNetwork, ReachedBy};
 use overlay_types::{Family, Subnet};
 
@@ -46,11 +50,37 @@ pub struct EndpointFlags {
     pub public_ip: Option<IpAddr>,
     /// The address family of the underlay.
     pub family: Family,
+    /// Whether `-site` is set.
+    pub is_behind_nat: bool,
+}
+
+impl EndpointFlags {
+    pub(crate) fn new(config: &Config, family: Family) -> Self {
+        Self {
+            interface: config.interface.clone(),
+            public_ip: config.public_ip(family),
+            family,
+            is_behind_nat: config.datapath.site.is_some(),
+        }
+    }
+
+    /// Returns the address in `-iface`, if another one may take its place.
+    pub(crate) fn replaceable_address(&self) -> Option<IpAddr> {
+        if !self.is_behind_nat {
+            return None;
+        }
+        self.interface.names.iter().find_map(|name| name.parse().ok())
+    }
 }
 
 impl Default for EndpointFlags {
     fn default() -> Self {
-        Self { interface: InterfaceChoice::default(), public_ip: None, family: Family::V4 }
+        Self {
+            interface: InterfaceChoice::default(),
+            public_ip: None,
+            family: Family::V4,
+            is_behind_nat: false,
+        }
     }
 }
 
@@ -128,7 +158,29 @@ pub fn choose(flags: &EndpointFlags, host: &HostInterfaces) -> Result<Endpoint, 
         interface.addresses.sort_by_key(|address| floating.contains(address));
     }
     let up: Vec<Interface> = all.iter().filter(|i| host.up.contains(&i.index)).cloned().collect();
-    choose_among(&up, flags, host).or_else(|_| choose_among(&all, flags, host))
+    choose_among(&up, flags, host)
+        .or_else(|_| choose_among(&all, flags, host))
+        .or_else(|error| choose_replacement(&up, flags, host).ok_or(error))
+}
+
+/// Chooses the endpoint of a host behind NAT that no longer has the address in `-iface`.
+fn choose_replacement(
+    interfaces: &[Interface],
+    flags: &EndpointFlags,
+    host: &HostInterfaces,
+) -> Option<Endpoint> {
+    let lost = flags.replaceable_address()?;
+    if host.interfaces.iter().any(|interface| interface.addresses.contains(&lost)) {
+        return None;
+    }
+
+    let is_same_lan = |reached: &&ReachableNetwork| {
+        matches!(reached.by, ReachedBy::Address { .. }) && reached.network.contains(lost)
+    };
+    // Without any name, the default route decides.
+    let names = host.networks.iter().filter(is_same_lan).map(|reached| reached.interface.clone()).collect();
+    let interface = InterfaceChoice { names, ..InterfaceChoice::default() };
+    choose_among(interfaces, &EndpointFlags { interface, ..*flags }, host).ok()
 }
 
 fn choose_among(
@@ -274,9 +326,10 @@ impl EndpointTracker {
         let Some(problem) = problem else {
             self.unusable_since = None;
             let is_requested = |next: &Endpoint| {
-                let may_switch =
-                    flags.interface.is_empty() && next.external.address != self.in_use.external.address;
-                may_switch && flags.public_ip == Some(next.external.address)
+                let requested =
+                    if flags.interface.is_empty() { flags.public_ip } else { flags.replaceable_address() };
+                next.external.address != self.in_use.external.address
+                    && requested == Some(next.external.address)
             };
             let Some(next) = next.ok().filter(|next| is_requested(next) || self.is_successor(host, next))
             else {

@@ -36,7 +36,7 @@ fn host(interfaces: &[&str]) -> HostInterfaces {
 fn endpoint_flags(iface: &[&str], public_ip: &str) -> EndpointFlags {
     let names = iface.iter().map(|&name| name.to_owned()).collect();
     let interface = InterfaceChoice { names, ..InterfaceChoice::default() };
-    EndpointFlags { interface, public_ip: public_ip.parse().ok(), family: Family::V4 }
+    EndpointFlags { interface, public_ip: public_ip.parse().ok(), ..EndpointFlags::default() }
 }
 
 /// Formats the chosen interface, source address and advertised address, or the error.
@@ -329,4 +329,25 @@ fn floating_address_is_used_only_if_it_is_named_or_alone() {
     // Some providers assign the host's own address as a /32.
     let routed = host(&["eth0 203.0.113.5/32 10.77.0.12/24"]);
     assert_eq!(chosen(&EndpointFlags::default(), &routed), "eth0 203.0.113.5 203.0.113.5");
+}
+
+#[test]
+fn only_a_host_behind_nat_replaces_the_address_in_its_flags() {
+    let fixed = endpoint_flags(&["192.168.1.11"], "253.77.0.1");
+    let at_home = EndpointFlags { is_behind_nat: true, ..fixed.clone() };
+    for (lan, expected) in [("eth1 192.168.1.14/24", "eth1 192.168.1.14"), ("eth1", "eth0 10.0.0.2")] {
+        let moved = host(&["eth0 10.0.0.2/24", lan]);
+        assert!(choose(&fixed, &moved).is_err());
+        assert_eq!(chosen(&at_home, &moved), format!("{expected} 253.77.0.1"));
+
+        // DHCP may only have been slow.
+        let back = host(&["eth0 10.0.0.2/24", &format!("{lan} 192.168.1.11/24")]);
+        let mut tracker = EndpointTracker::new(choose(&at_home, &moved).unwrap());
+        let now = Instant::now();
+        tracker.evaluate(&at_home, &back, now);
+        assert_eq!(
+            tracker.evaluate(&at_home, &back, now + SETTLE_TIME),
+            EndpointVerdict::Changed(choose(&fixed, &back).unwrap())
+        );
+    }
 }

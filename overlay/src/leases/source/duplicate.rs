@@ -16,6 +16,9 @@
 //! | our VTEP address, and is our previous subnet | does not answer | takes the lease over: only our public address has changed |
 //! | our VTEP address | otherwise | gives its device a new VTEP address |
 //!
+//! Behind NAT, a clone has both our ID address and our key. A lease with another LAN address is therefore
+//! treated like one with another key.
+//!
 //! A missing answer does not prove that the holder is gone, so a takeover is provisional: a holder that was only
 //! stalled reclaims its lease ([`crate::leases::lease`]), and this check then runs again.
 //!
@@ -78,6 +81,8 @@ pub enum DuplicateError {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Claim {
     pub public_ip: IpAddr,
+    /// The address of the underlay interface.
+    pub local_ip: IpAddr,
     /// This host's VTEP address or WireGuard key from the previous run, if known.
     pub id: Option<HostId>,
     /// The subnet of the previous run.
@@ -113,10 +118,12 @@ impl Claim {
         if theirs == HostId::Address && (ttl_s.is_none() || self.previous == Some(*subnet)) {
             return Relation::Unrelated;
         }
+        let is_elsewhere = value.nat().is_some_and(|nat| nat.address != self.local_ip);
         match (value.public_ip == self.public_ip, Some(theirs) == self.id && theirs != HostId::Address) {
             (true, false) if self.previous == Some(*subnet) && self.has_previous_address => {
                 Relation::Unrelated
             }
+            (true, true) if is_elsewhere && !self.has_moved => Relation::SamePublicIp,
             (true, false) => Relation::SamePublicIp,
             (false, true) if self.previous == Some(*subnet) && self.has_moved => Relation::Unrelated,
             (false, true) if self.previous == Some(*subnet) => Relation::SameIdAndOurs,
@@ -341,6 +348,7 @@ mod tests {
         };
         let claim = Claim {
             public_ip: [10, 0, 0, 1].into(),
+            local_ip: [10, 0, 0, 1].into(),
             id: Some(HostId::Vtep(mac(1))),
             previous: Some(lease(5, 0, 0).subnet),
             has_previous_address: false,

@@ -22,7 +22,12 @@ pub(super) async fn interface_of_foreign_address(
     address: IpAddr,
 ) -> Option<String> {
     let family = Family::of(address);
-    let flags = EndpointFlags { interface: interface.clone(), public_ip: Some(address), family };
+    let flags = EndpointFlags {
+        interface: interface.clone(),
+        public_ip: Some(address),
+        family,
+        is_behind_nat: false,
+    };
     let host = netlink.for_family(family).host_state(interface.can_reach, None).await.ok()?;
     match choose(&flags, &host).and_then(|endpoint| check(&flags, &endpoint, &host)) {
         Err(InterfaceError::PublicIp { interface, .. }) => Some(interface),
