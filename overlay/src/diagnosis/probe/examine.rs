@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The endpoint is the probe endpoint, which emulates a container. The peer's overlayd only has to reply, so
-//! it may be of any release.
+//! it may be of any release. A current one also opens a TCP connection to the endpoint ([`callback`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::read_to_string;
@@ -29,7 +29,7 @@ use super::endpoint::{Attachment, EndpointSlot, ProbeEndpoint};
 use super::forwarding::{device_faults, not_forwarding, other_interface, route_override};
 use super::injector::Injector;
 use super::prober::Prober;
-use super::{probe, rule_lookup, underlay};
+use super::{callback, probe, rule_lookup, underlay};
 use crate::diagnosis::explain::counters::{Counts, explain, full_table};
 use crate::diagnosis::explain::drops::{ProbingHost, TrafficKind, drops};
 use crate::diagnosis::explain::{legacy, rule};
@@ -116,6 +116,8 @@ impl Prober {
         let peer_wait = async {
             if were_lost {
                 self.wait_for_the_peers(peers).await;
+            } else {
+                Box::pin(self.request_callbacks_to_docker0(peers)).await;
             }
         };
         let probes = async {
@@ -186,6 +188,14 @@ impl Prober {
         // Fall back to a known problem, such as a device that overlayd cannot create. Its message includes
         // the fix.
         counted.unwrap_or_else(|| Findings::from_faults(route.or_else(|| known_problem(true))))
+    }
+
+    /// If docker0 has only a slice of the subnet, lets the trace also see the rules for that bridge.
+    async fn request_callbacks_to_docker0(&self, peers: &[ProbeTarget]) {
+        let Ok(endpoint) = self.docker0_endpoint.get(&self.me, REPLY_TIMEOUT).await else { return };
+        let to = peers.iter().map(|peer| (peer.subnet, peer.subnet.base())).collect();
+        let length = min_packet_length(self.me.subnet.family());
+        endpoint.probe_paths(callback::new_request_id(), length, &to, REPLY_TIMEOUT).await;
     }
 
     /// Waits while the peers probe. If the tunnel hides probes from the trace, sends datagrams to its port, so that the
@@ -286,8 +296,7 @@ impl Prober {
     ) -> Lost {
         // Request IDs are random 64-bit numbers, so these 16-bit IDs do not collide with them. Each ID
         // selects its own source port.
-        let [host_id, outbound_id, inbound_id, container_id] =
-            std::array::from_fn(|_| u64::from(rand::random::<u16>()));
+        let [host_id, inbound_id, container_id] = std::array::from_fn(|_| u64::from(rand::random::<u16>()));
         let to: BTreeMap<Subnet, IpAddr> =
             peers.iter().map(|peer| (peer.subnet, peer.subnet.base())).collect();
         let tunnel = self.context.firewall.device;
@@ -303,7 +312,7 @@ impl Prober {
                 // Use a random source port in the dynamic range.
                 endpoint.connect(*peer, 0xc000 | rand::random::<u16>());
             }
-            let outbound = endpoint.probe_paths(outbound_id, min_length, &to, REPLY_TIMEOUT);
+            let outbound = endpoint.probe_paths(callback::new_request_id(), min_length, &to, REPLY_TIMEOUT);
             let inbound = async {
                 let Some(injector) = &injector else { return BTreeMap::new() };
                 let known = to.iter().filter(|(_, peer)| injector.has_neighbour(**peer));

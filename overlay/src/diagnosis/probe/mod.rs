@@ -9,6 +9,7 @@
 #![expect(clippy::disallowed_methods, reason = "this I/O layer reads the clock")]
 
 mod address_conflict;
+mod callback;
 mod container_path;
 mod dns_check;
 pub(super) mod encryption;
@@ -161,6 +162,7 @@ async fn answer(socket: &UdpSocket, prober: &Prober) -> io::Result<()> {
     let Identity { network, subnet, .. } = prober.me;
     let mut buffer = [0u8; ECHO_BYTES + 1];
     let mut limit = RateLimit::new(REPLIES_PER_S, Instant::now());
+    let mut callbacks = RateLimit::new(callback::MAX_PER_S, Instant::now());
     loop {
         let (length, from) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
@@ -173,7 +175,12 @@ async fn answer(socket: &UdpSocket, prober: &Prober) -> io::Result<()> {
         if !limit.take(Instant::now()) {
             continue;
         }
-        lock(&prober.heard).count(echo.id, from.ip());
+        if !callback::is_request_id(echo.id) {
+            lock(&prober.heard).count(echo.id, from.ip());
+        } else if callbacks.take(Instant::now()) {
+            // This precedes the reply, after which the peer may end its trace.
+            prober.call_back(from.ip());
+        }
         if let Some(keepalives) = &prober.keepalives {
             lock(keepalives).record_echo(echo.id, from.ip(), subnet.base(), Instant::now());
         }
