@@ -14,6 +14,7 @@ mod peers;
 mod provider;
 mod quality;
 mod relays;
+mod saved_endpoints;
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -38,6 +39,7 @@ use self::peers::{AddressChanges, Hosts};
 use self::provider::Provider;
 pub(crate) use self::provider::implementation;
 use self::relays::Relays;
+use self::saved_endpoints::SavedEndpoints;
 use super::device::{DeviceError, check_ipv6_fits, inner_mtu};
 use super::routed::{RouteMode, Routed};
 use super::status::DeviceStatus;
@@ -97,11 +99,13 @@ impl WireGuard {
             }
         }
 
-        let mut heartbeats = JoinSet::new();
+        let mut tasks = JoinSet::new();
+        let extension = if family == Family::V4 { "endpoints.json" } else { "endpoints-v6.json" };
+        let saved_endpoints = SavedEndpoints::load(context.key_file.with_extension(extension), &mut tasks);
         if let Some(relays) = &relays
             && !matches!(role, Role::SharedIpv4(_))
         {
-            heartbeats.spawn(heartbeat::run(name, mtu, Arc::clone(relays)));
+            tasks.spawn(heartbeat::run(name, mtu, Arc::clone(relays)));
         }
 
         let status =
@@ -121,7 +125,8 @@ impl WireGuard {
             status,
             lease_data,
             relays,
-            _heartbeats: heartbeats,
+            saved_endpoints,
+            _tasks: tasks,
         };
         Ok(Box::new(Routed::new(context, Vni::DEFAULT, RouteMode::OnlyTunnel, Some(Box::new(data_path)))))
     }
@@ -191,8 +196,9 @@ struct WireGuardDataPath {
     status: Arc<Status>,
     lease_data: Value,
     relays: Option<SharedRelays>,
-    /// Dropping this ends the task.
-    _heartbeats: JoinSet<()>,
+    saved_endpoints: SavedEndpoints,
+    /// Dropping this ends the tasks.
+    _tasks: JoinSet<()>,
 }
 
 /// Which family's data path writes the peers to the device. If both share one device, each keeps its own address and route,
@@ -280,13 +286,16 @@ impl WireGuardDataPath {
         }
 
         self.address_changes.record(&self.applied, &hosts);
-        let change = peers::changes(
+        let mut change = peers::changes(
             &self.config,
             self.key.private,
             (&self.applied, &hosts),
             &self.address_changes,
             &state,
         );
+        self.saved_endpoints.record(&hosts, &state);
+        self.saved_endpoints.complete(&mut change);
+
         let count = change.removed_peers.len()
             + change.peers.len()
             + usize::from(change.private_key.is_some() || change.port.is_some());
