@@ -6,11 +6,12 @@ use std::net::Ipv4Addr;
 use anyhow::{Result, ensure};
 use overlay_api::dns::ZONE;
 use overlay_api::dns::client::DnsClient;
-use weft_tests::fabric::{Fabric, HOSTS};
+use weft_tests::fabric::{Fabric, HOSTS, tcp_exchange, try_tcp_exchange};
 use weft_tests::nodes::Overlay;
 use weft_tests::wait::{ONE_TRY, SOON, TIMEOUT, wait_for};
 
 use crate::mesh_pair::{CONFIG, ContainerPair};
+use crate::path_monitor::wait_for_health;
 
 /// A usual input chain, which admits only replies, pings, the tunnel and the UDP probes.
 const INPUT_POLICY: &str = "table inet filter { chain input { type filter hook input priority 0; policy drop; \
@@ -82,4 +83,29 @@ fn path_that_loses_or_corrupts_only_tcp_is_broken() -> Result<()> {
     fabric.hosts[0].ns.nft(INPUT_POLICY)?;
     fabric.hosts[1].ns.run("iptables", "-A OUTPUT -p tcp -d 172.17.0.0/16 -j DROP")?.ok()?;
     pair.wait_complete()
+}
+
+#[test]
+fn rule_that_drops_only_new_tcp_connections_to_containers_fails_the_health_check() -> Result<()> {
+    for backend in ["vxlan", "wireguard"] {
+        let fabric = Fabric::new(&HOSTS[..2])?;
+        let pair = ContainerPair::start(&fabric, &CONFIG.replace("vxlan", backend), &[])?;
+        let [client, server] = [&pair.containers[0], &pair.containers[1]];
+        fabric.hosts[1].ns.nft(
+            "table inet filter { chain forward { type filter hook forward priority 0; \
+             ct state established,related accept; ct state invalid drop; \
+             oifname docker0 meta l4proto tcp drop; }; }",
+        )?;
+        ensure!(try_tcp_exchange(&client.ns, &server.ns, server.address).is_err());
+        wait_for_health(&fabric, 1, "drops TCP between containers")?;
+
+        pair.run_suggested_command(&wait_for("a fix", SOON, || {
+            let out = pair.cli(&["ping-mesh"])?;
+            ensure!(out.stdout.contains("nft insert rule"), "{out}");
+            Ok(out)
+        })?)?;
+        tcp_exchange(&client.ns, &server.ns, server.address)?;
+        wait_for_health(&fabric, 0, "cluster is healthy")?;
+    }
+    Ok(())
 }

@@ -155,9 +155,16 @@ const FAULTS: &[Fault] = &[
             it.restart()?;
             it.put(CONFIG_KEY, CONFIG)
         },
-        alert: "WeftPathUnmonitored",
+        alert: "WeftPathFails",
         finding: Some(("config-differs", &[HOST, "restart overlayd"])),
         fix: Fix::Do(|it| it.restart()),
+    },
+    Fault {
+        name: "a firewall that drops only the probes",
+        inject: |it| it.paste(&format!("nft '{}'", crate::path_monitor::DROP_PROBES)),
+        alert: "WeftPathUnmonitored",
+        finding: None,
+        fix: Fix::Do(|it| it.paste("nft delete table inet probes")),
     },
     Fault {
         name: "isolation that ends without a request",
