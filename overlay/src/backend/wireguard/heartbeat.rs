@@ -7,6 +7,7 @@
 //! Those datagrams are one established connection for the relay's firewall too. The ID of the pings and the
 //! port of a second socket therefore change regularly.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -33,9 +34,8 @@ const PORT: u16 = 8474;
 const UDP_HEADER_BYTES: u16 = 8;
 /// How often a proposal and its acceptance are sent, because the relay may be lossy.
 const COPIES: u32 = 5;
-/// How long a WireGuard process may take to read the acceptance, which must still leave through the old
-/// relay. If it takes longer, the two ends meet by searching.
-const SEND_DELAY: Duration = Duration::from_millis(20);
+/// The time between two datagrams of one kind. A burst would be coalesced (GRO), and lost as a whole.
+const SPACING: Duration = Duration::from_millis(20);
 /// The socket must hold the replies of all paths that are being measured.
 const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 
@@ -66,8 +66,8 @@ async fn run_connection(device: &str, mtu: Mtu, relays: &Mutex<Relays>) -> io::R
             SockRef::from(socket).bind_device(Some(device.as_bytes()))?;
         }
 
-        sockets.send_round(&mut lock(relays), round == 0, mtu);
-        let heard = sockets.listen(device, relays).await?;
+        let sending = sockets.send_round(relays, round == 0, mtu);
+        let heard = tokio::join!(sending, sockets.listen(device, relays)).1?;
 
         let mut relays = lock(relays);
         let has_changed = relays.finish_round(&heard);
@@ -97,33 +97,52 @@ impl Sockets {
         })
     }
 
-    fn send_round(&self, relays: &mut Relays, is_new_connection: bool, mtu: Mtu) {
-        let ping = |to, id, count| {
-            let request = icmp::request(self.family, IcmpEchoHeader { id, seq: 0 }, &[]);
-            send(&self.pings, SocketAddr::new(to, 0), &request, count);
-        };
-        for relay in relays.relay_addresses() {
-            ping(relay, PORT, 1);
+    async fn send_round(&self, relays: &Mutex<Relays>, is_new_connection: bool, mtu: Mtu) {
+        let reachable = lock(relays).relay_addresses();
+        for relay in reachable {
+            self.ping(relay, PORT);
         }
 
-        let full_length =
-            usize::from(mtu.get().saturating_sub(ip_header_bytes(self.family) + UDP_HEADER_BYTES));
-        let [small, large] = [SMALL, full_length.max(SMALL)].map(|length| Datagram::Echo { length }.encode());
-        for Outgoing { to, probes, proposal } in relays.start_round(is_new_connection) {
-            ping(to, self.ping_id, probes.pings);
+        let full_length = mtu.get().saturating_sub(ip_header_bytes(self.family) + UDP_HEADER_BYTES);
+        let large = Datagram::Echo { length: usize::from(full_length).max(SMALL) };
+        let small = Datagram::Echo { length: SMALL };
 
-            let to = SocketAddr::new(to, PORT);
+        let mut batches: BTreeMap<u32, Vec<_>> = BTreeMap::new();
+        let outgoing = lock(relays).start_round(is_new_connection);
+        for Outgoing { to, probes, proposal } in outgoing {
+            if probes.pings > 0 {
+                self.ping(to, self.ping_id);
+            }
+
+            let mut schedule = |socket, datagram, count| {
+                for number in 0..count {
+                    batches.entry(number).or_default().push((socket, to, datagram));
+                }
+            };
             // An echo is a heartbeat too.
             if probes.small == 0 {
-                send(&self.fixed_port, to, &Datagram::Heartbeat.encode(), 1);
+                schedule(&self.fixed_port, Datagram::Heartbeat, 1);
             }
-            send(&self.new_port, to, &small, probes.from_new_port);
-            send(&self.fixed_port, to, &large, probes.large);
-            send(&self.fixed_port, to, &small, probes.small);
+            schedule(&self.new_port, small, probes.from_new_port);
+            // A datagram can be coalesced with a longer one before it, so the shortest comes first.
+            schedule(&self.fixed_port, small, probes.small);
             if let Some(relay) = proposal {
-                send(&self.fixed_port, to, &Datagram::Propose(relay).encode(), COPIES);
+                schedule(&self.fixed_port, Datagram::Propose(relay), COPIES);
             }
+            schedule(&self.fixed_port, large, probes.large);
         }
+
+        for batch in batches.into_values() {
+            for (socket, to, datagram) in batch {
+                send(socket, SocketAddr::new(to, PORT), &datagram.encode());
+            }
+            sleep(SPACING).await;
+        }
+    }
+
+    fn ping(&self, to: IpAddr, id: u16) {
+        let request = icmp::request(self.family, IcmpEchoHeader { id, seq: 0 }, &[]);
+        send(&self.pings, SocketAddr::new(to, 0), &request);
     }
 
     /// Responds to the datagrams that arrive during one round, and counts the replies.
@@ -150,15 +169,18 @@ impl Sockets {
             let replies = heard.entry(from.ip()).or_default();
             match Datagram::decode(&datagram[..length]) {
                 Datagram::Echo { length } => {
-                    send(&self.fixed_port, from, &Datagram::Reply { length }.encode(), 1);
+                    send(&self.fixed_port, from, &Datagram::Reply { length }.encode());
                 }
                 // Any process on the other host can send from another port.
                 _ if from.port() != PORT => {}
                 Datagram::Reply { length: SMALL } => replies.small += 1,
                 Datagram::Reply { .. } => replies.large += 1,
                 Datagram::Propose(relay) if lock(relays).accepts(from.ip(), relay) => {
-                    send(&self.fixed_port, from, &Datagram::Accept(relay).encode(), COPIES);
-                    sleep(SEND_DELAY).await;
+                    // These must leave through the old relay. If all are lost, the ends meet by searching.
+                    for _ in 0..COPIES {
+                        send(&self.fixed_port, from, &Datagram::Accept(relay).encode());
+                        sleep(SPACING).await;
+                    }
                     agree(device, &mut lock(relays), from.ip(), relay)?;
                 }
                 Datagram::Accept(relay) => agree(device, &mut lock(relays), from.ip(), relay)?,
@@ -178,10 +200,8 @@ fn open_udp(device: &str, family: Family, port: u16) -> io::Result<UdpSocket> {
 }
 
 /// A failed send counts as packet loss.
-fn send(socket: &UdpSocket, to: SocketAddr, packet: &[u8], count: u32) {
-    for _ in 0..count {
-        let _ = SockRef::from(socket).send_to(packet, &to.into());
-    }
+fn send(socket: &UdpSocket, to: SocketAddr, packet: &[u8]) {
+    let _ = SockRef::from(socket).send_to(packet, &to.into());
 }
 
 fn agree(device: &str, relays: &mut Relays, peer: IpAddr, relay: WireGuardKey) -> io::Result<()> {

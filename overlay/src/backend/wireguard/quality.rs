@@ -9,14 +9,14 @@ use std::collections::BTreeMap;
 
 use overlay_types::WireGuardKey;
 
-const MEASURED_ROUNDS: u32 = 10;
+const MEASURED_ROUNDS: u32 = 15;
 /// The probes in each round of a measurement.
 const MEASURING: Probes = Probes { small: 10, large: 2, from_new_port: 1, pings: 1 };
 /// A round is lossy if it loses this many small echoes. An echo passes the relay twice, so a relay that drops
 /// a fifth of all packets makes 92% of the rounds lossy. With 2% of loss on every link, 19% are.
 const LOST_ECHOES: u32 = 2;
 /// A relay is lossy if this many measured rounds are. A short interruption or stall spoils fewer.
-const LOSSY_ROUNDS: u32 = 7;
+const LOSSY_ROUNDS: u32 = 11;
 /// The minimum number of rounds between two measurements of one relay.
 const REST_ROUNDS: u32 = 20;
 /// After this many unanswered attempts, the peer's firewall is assumed to drop, and log, echoes from new

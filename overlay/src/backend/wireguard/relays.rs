@@ -7,7 +7,7 @@
 //! Both try the next relay. From then on, the end with the lower key waits at each relay until the other has tried all.
 //!
 //! That end also measures the [quality](super::quality) of the relay. To leave a faulty one, it proposes
-//! another, and moves once the other end accepts. Packets are then lost only while that reply is on its way.
+//! another, and moves once the other end accepts. That interrupts the path for about a tenth of a second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,8 +1,8 @@
 //! Tests the choice of relays with both ends of a simulated path.
 
 use proptest::prelude::*;
+use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 use crate::host::kernel::wireguard::PeerState;
