@@ -76,6 +76,12 @@ fn run(config: Config, is_dns_only: bool) -> anyhow::Result<()> {
     daemon::supervise()?;
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    if daemon::is_handover_process() {
+        let outcome = runtime.block_on(daemon::run_handover(&config));
+        runtime.shutdown_background();
+        return Ok(outcome?);
+    }
+
     let outcome = if is_dns_only {
         runtime.block_on(daemon::run_fallback_dns(&config))
     } else {

@@ -1,9 +1,9 @@
-//! Tests who answers DNS queries when systemd restarts or stops overlayd.
+//! Tests who answers DNS queries and owns the isolation tables when systemd restarts or stops overlayd.
 
 use std::fs;
 use std::net::UdpSocket;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::machine::Root;
 use weft_tests::programs;
@@ -28,10 +28,7 @@ const KILL: &str = "pid=$(systemctl show --value -p MainPID overlayd); [ $pid !=
 /// A query for the IPv4 address of `db.weft.internal`.
 const QUERY: &[u8] = b"\0\x01\x01\0\0\x01\0\0\0\0\0\0\x02db\x04weft\x08internal\0\0\x01\0\x01";
 
-#[test]
-fn killed_overlayd_restarts_at_once_unless_it_keeps_crashing_or_is_being_stopped() -> Result<()> {
-    let fabric = Fabric::new(&HOSTS[..1])?;
-    let host = &fabric.hosts[0];
+fn disk_with_units() -> Result<Root> {
     let disk = Root::new()?;
     for program in ["store", "overlayd", "cli"] {
         fs::copy(programs::ours(program)?, disk.file("/usr/bin").join(program))?;
@@ -40,7 +37,14 @@ fn killed_overlayd_restarts_at_once_unless_it_keeps_crashing_or_is_being_stopped
         let packaged = format!("{}/../../packaging/{unit}", env!("CARGO_MANIFEST_DIR"));
         fs::copy(packaged, disk.file("/etc/systemd/system").join(unit))?;
     }
+    Ok(disk)
+}
 
+#[test]
+fn killed_overlayd_restarts_at_once_unless_it_keeps_crashing_or_is_being_stopped() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let host = &fabric.hosts[0];
+    let disk = disk_with_units()?;
     let machine = disk.boot(&host.ns)?;
     let run = |script: &str| machine.run(script)?.ok().map(drop);
     let wait_for_state = |state: &str| {
@@ -76,4 +80,56 @@ fn killed_overlayd_restarts_at_once_unless_it_keeps_crashing_or_is_being_stopped
     client.set_read_timeout(Some(ONE_TRY))?;
     wait_for("the fallback server", TIMEOUT, resolve)?;
     wait_for_state("failed")
+}
+
+/// Holds the start of both units for as long as `/run/hold` exists, so that the test can act between two processes.
+const HOLD_STARTS: &str = r#"
+    for unit in overlayd overlayd-names; do
+        printf '%s\n' '[Service]' 'Environment=WEFT_HANDOVER_SEC=600' \
+            'ExecStartPre=+/bin/sh -c "touch /run/held; while [ -e /run/hold ]; do sleep 0.1; done"' \
+            >>/etc/systemd/system/$unit.service
+    done
+"#;
+
+#[test]
+fn dns_and_isolation_continue_between_two_processes() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let host = &fabric.hosts[0];
+    let disk = disk_with_units()?;
+    let machine = disk.boot(&host.ns)?;
+    let run = |script: &str| machine.run(script)?.ok().map(drop);
+    let wait_until = |script: &str| wait_for(script, TIMEOUT, || run(script));
+    run(HOLD_STARTS)?;
+    run(&START.replace(r#"{"Network""#, r#"{"Isolate": true, "Network""#))?;
+    host.add_docker0("172.17.5.1/24", 1450)?;
+
+    let client = host.ns.enter(|| UdpSocket::bind("172.17.5.1:0"))??;
+    client.connect("172.17.5.1:53")?;
+    client.set_read_timeout(Some(TIMEOUT))?;
+    let tables =
+        || anyhow::Ok(host.ns.run("nft", "list tables")?.ok()?.matches("overlayd-separation-").count());
+    let check = || {
+        client.send(QUERY).and_then(|_| client.recv(&mut [0; 512])).context("no DNS response")?;
+        host.ns.nft("flush ruleset")?;
+        ensure!(tables()? == 2, "the flush has removed an isolation table");
+        Ok(())
+    };
+    wait_for("DNS and isolation", TIMEOUT, check)?;
+    wait_until("ls /var/lib/weft/overlay/*snapshot*")?;
+
+    for (action, next) in [("restart", "overlayd"), ("stop", "overlayd-names"), ("start", "overlayd")] {
+        run(&format!("rm /run/held; touch /run/hold; systemctl --no-block {action} overlayd"))?;
+        wait_until("test -e /run/held")?;
+        check().with_context(|| format!("during the {action}"))?;
+
+        run("rm /run/hold")?;
+        wait_until(&format!("systemctl is-active {next} && ! grep -sx weft-handover /proc/*/comm"))?;
+        check().with_context(|| format!("after the {action}"))?;
+    }
+    run("! journalctl | grep 'nftables refuses'")?;
+
+    // Without a successor, the tables become removable.
+    run("echo WEFT_HANDOVER_SEC=1 >>/etc/weft/overlayd.env; systemctl restart overlayd
+        touch /run/hold; systemctl stop overlayd")?;
+    wait_for("the end of the handover", TIMEOUT, || host.ns.nft("delete table inet overlayd-separation-1"))
 }

@@ -39,6 +39,15 @@ pub(crate) struct Catalog {
 impl Catalog {
     /// Loads the saved records, and starts following the local containers. Returns `None` without `-dns`.
     pub(crate) fn start(config: &Config) -> Option<Self> {
+        Self::load(config, true)
+    }
+
+    /// Like [`Self::start`], but saves nothing, because another process may be writing the files.
+    pub(crate) fn start_read_only(config: &Config) -> Option<Self> {
+        Self::load(config, false)
+    }
+
+    fn load(config: &Config, saves: bool) -> Option<Self> {
         let options = config.dns.as_ref()?;
         let table = watch::Sender::<Table>::default();
         let mut tasks = JoinSet::new();
@@ -51,8 +60,10 @@ impl Catalog {
             saved::restore(&path, &table);
         }
         registry.restore(&table);
-        tasks.spawn(registry.run(table.subscribe()).boxed());
-        tasks.spawn(Saver::new(path, table.subscribe()).run().boxed());
+        if saves {
+            tasks.spawn(registry.run(table.subscribe()).boxed());
+            tasks.spawn(Saver::new(path, table.subscribe()).run().boxed());
+        }
 
         let checker = Arc::<LivenessChecker>::default();
         let (checking, checked) = (Arc::clone(&checker), table.clone());
@@ -60,7 +71,9 @@ impl Catalog {
 
         let path = config.persistent_file("addresses.json");
         let assignments = watch::Sender::new(state_file::load(&path).unwrap_or_default());
-        tasks.spawn(state_file::keep_saved(path, assignments.subscribe()).boxed());
+        if saves {
+            tasks.spawn(state_file::keep_saved(path, assignments.subscribe()).boxed());
+        }
 
         let (sender, list) = watch::channel(LocalList::Pending);
         let host = HostFiles::new(config, &options.containers_file, sender, table.clone(), assignments);

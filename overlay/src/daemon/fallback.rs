@@ -21,7 +21,7 @@ use crate::dns::Role;
 use crate::host::claim::is_claimed;
 use crate::host::saved_config::read_config;
 use crate::host::system::file;
-use crate::isolation::Isolation;
+use crate::isolation::{Isolation, owner};
 use crate::leases::load_snapshot;
 use crate::services::{Services, balancer};
 
@@ -39,13 +39,14 @@ pub fn run_fallback_dns(config: &Config) -> LocalBoxFuture<'_, Result<(), Daemon
         let Some(catalog) = &local.catalog else { return Ok(()) };
         let rules = async {
             maintain_rules_until_daemon_starts(config, catalog).await;
+            owner::release();
             pending::<()>().await;
         };
         tokio::select! {
             _ = stop.wait() => {}
             () = rules => {}
         }
-        local.stop().await;
+        local.stop(config, async {}).await;
         Ok(())
     })
 }
@@ -61,7 +62,7 @@ async fn maintain_rules_until_daemon_starts(config: &Config, catalog: &Catalog) 
         return;
     }
 
-    // Isolation comes first, because a flush removes its tables until this process owns them.
+    // Isolation comes first, because after a crash its tables have no owner, and a flush removes them.
     let mut tasks = JoinSet::new();
     start_isolation(config, catalog, &network, &mut tasks).await;
 
@@ -90,7 +91,7 @@ async fn start_isolation(
     network: &NetworkConfig,
     tasks: &mut JoinSet<()>,
 ) {
-    let Some(snapshot) = load_snapshot(config) else { return };
+    let Some(snapshot) = load_snapshot(config) else { return owner::release() };
 
     let isolation = Isolation::start(config, Some(catalog), None, tasks);
 

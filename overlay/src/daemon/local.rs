@@ -4,6 +4,7 @@ use std::os::fd::OwnedFd;
 
 use overlay_api::config::Config;
 
+use super::handover::{hand_over, take_over};
 use crate::catalog::Catalog;
 use crate::discovery::DiscoveryService;
 use crate::dns::{DnsService, Role};
@@ -19,12 +20,13 @@ impl LocalServices {
     /// Starts the services. `files` are the descriptors that systemd has passed.
     pub(super) fn start(config: &Config, role: Role, mut files: Vec<(OwnedFd, String)>) -> Self {
         let catalog = Catalog::start(config);
-        let dns = DnsService::start(config, catalog.as_ref(), role, &mut files);
+        let dns = DnsService::start(config, catalog.as_ref(), role, &mut files, take_over(config));
         let discovery = DiscoveryService::start(config, catalog.as_ref());
         Self { catalog, dns, discovery }
     }
 
-    pub(super) async fn stop(self) {
+    /// Stops the services. DNS keeps answering until the caller's `cleanup` has finished.
+    pub(super) async fn stop(self, config: &Config, cleanup: impl Future<Output = ()>) {
         if let Some(discovery) = self.discovery {
             discovery.stop().await;
         }
@@ -32,7 +34,14 @@ impl LocalServices {
             catalog.stop().await;
         }
 
-        // DNS stops last, because queries wait from now until the next process answers.
+        // The handover process loads the records that the catalog has just saved.
+        if let Some(dns) = &self.dns
+            && hand_over(config, dns).await
+        {
+            dns.stop_reading();
+        }
+
+        cleanup.await;
         if let Some(dns) = self.dns {
             dns.stop().await;
         }

@@ -25,6 +25,7 @@
 
 mod error;
 mod fallback;
+pub(crate) mod handover;
 mod ipv6_stack;
 mod key_clock;
 mod leasing;
@@ -48,7 +49,7 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use overlay_api::config::Config;
 use overlay_api::wire::mesh::node_report::{ENDED, STOPPED};
-use overlay_datapath::kernel::handover;
+use overlay_datapath::kernel::handover::inherited;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
@@ -82,13 +83,13 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
     Box::pin(async move {
         // Take the descriptors from systemd before starting any child process, which would inherit them.
-        let mut files = handover::inherited().unwrap_or_else(|error| {
+        let mut files = inherited().unwrap_or_else(|error| {
             debug!("the file descriptors from the service manager cannot be used: {error}");
             Vec::new()
         });
         let fd_stores = FdStore::inherited(&mut files);
-        let local = LocalServices::start(&config, Role::Daemon, files);
         let mut stop = ShutdownSignals::new().map_err(DaemonError::Signal)?;
+        let local = LocalServices::start(&config, Role::Daemon, files);
         crash_loop::record_start(&config);
         let mut tasks = JoinSet::new();
         let outcome = tokio::select! {
@@ -108,10 +109,9 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
         if let Some(client) = source::open(&config).ok().and_then(|source| source.store()) {
             last_report::record_exit_reason(&client, &config, why).await;
         }
-        local.stop().await;
         // Tasks clean up when they are dropped. Otherwise the kernel would close each port's BPF links during
         // process exit, which takes seconds.
-        let _ = timeout(SHUTDOWN_TIMEOUT, tasks.shutdown()).await;
+        local.stop(&config, async { drop(timeout(SHUTDOWN_TIMEOUT, tasks.shutdown()).await) }).await;
         if outcome.is_ok() {
             info!("Exiting cleanly...");
         }

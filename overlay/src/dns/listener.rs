@@ -4,19 +4,20 @@
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use futures_util::FutureExt as _;
 use overlay_api::dns::message::Transport;
 use overlay_api::wire::mesh::reach::Protocol;
 use overlay_api::wire::problem::Code;
-use socket2::{Domain, Socket, Type};
+use socket2::{Domain, SockRef, Socket, Type};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tracing::info;
 
 use super::server::Server;
 use crate::host::kernel::listeners;
+use crate::host::system::mutex::lock;
 use crate::host::system::service_manager;
 use crate::problem::Problems;
 
@@ -31,6 +32,9 @@ pub(crate) enum Role {
     Fallback,
 }
 
+/// A copy of a listener's current socket, for the next overlayd process.
+pub(super) type SocketCopy = Arc<Mutex<Option<Socket>>>;
+
 /// Manages the UDP or the TCP socket, and the task that serves it.
 #[derive(Debug)]
 pub(super) struct Listener {
@@ -38,6 +42,7 @@ pub(super) struct Listener {
     role: Role,
     /// The socket inherited from the previous overlayd process.
     inherited: Option<Socket>,
+    pub(super) copy: SocketCopy,
     /// Whether systemd's file descriptor store may hold a socket for this transport.
     is_in_fd_store: bool,
     address: Option<SocketAddr>,
@@ -49,12 +54,22 @@ pub(super) struct Listener {
 
 impl Listener {
     /// Creates a listener. If `files`, the descriptors passed by systemd, include its socket, takes that
-    /// socket.
-    pub(super) fn new(transport: Transport, role: Role, files: &mut Vec<(OwnedFd, String)>) -> Self {
+    /// socket. Otherwise it looks among the sockets of the handover process.
+    pub(super) fn new(
+        transport: Transport,
+        role: Role,
+        files: &mut Vec<(OwnedFd, String)>,
+        handed_over: &mut Vec<OwnedFd>,
+    ) -> Self {
         let ours = files.extract_if(.., |(_, name)| name == fd_name(transport));
         let inherited = ours.map(|(file, _)| Socket::from(file)).last();
         let is_in_fd_store = inherited.is_some();
+
+        let has_type =
+            |file: &mut OwnedFd| SockRef::from(&*file).r#type().ok() == Some(socket_type(transport));
+        let inherited = inherited.or(handed_over.extract_if(.., has_type).map(Socket::from).next());
         Self {
+            copy: Arc::new(Mutex::new(inherited.as_ref().and_then(|socket| socket.try_clone().ok()))),
             transport,
             role,
             inherited,
@@ -69,6 +84,7 @@ impl Listener {
     /// Stops serving and releases the port.
     pub(super) fn close(&mut self) {
         self.inherited = None;
+        *lock(&self.copy) = None;
         self.address = None;
         self.failure = None;
         self.task = JoinSet::new();
@@ -114,10 +130,9 @@ impl Listener {
         }
     }
 
-    fn bind(&mut self, address: SocketAddr) -> io::Result<Socket> {
+    fn bind(&self, address: SocketAddr) -> io::Result<Socket> {
         let is_tcp = self.transport == Transport::Tcp;
-        let socket =
-            Socket::new(Domain::for_address(address), if is_tcp { Type::STREAM } else { Type::DGRAM }, None)?;
+        let socket = Socket::new(Domain::for_address(address), socket_type(self.transport), None)?;
         // The container runtime may create the bridge with this address later.
         match address {
             SocketAddr::V4(_) => socket.set_freebind_v4(true)?,
@@ -129,14 +144,16 @@ impl Listener {
         if is_tcp {
             socket.listen(BACKLOG)?;
         }
-        if self.role == Role::Daemon {
-            service_manager::store_fds(fd_name(self.transport), &[socket.as_fd()]);
-            self.is_in_fd_store = true;
-        }
         Ok(socket)
     }
 
     fn serve(&mut self, socket: Socket, server: &Arc<Server>) -> io::Result<()> {
+        if self.role == Role::Daemon && !self.is_in_fd_store {
+            service_manager::store_fds(fd_name(self.transport), &[socket.as_fd()]);
+            self.is_in_fd_store = true;
+        }
+        let copy = socket.try_clone()?;
+
         let server = Arc::clone(server);
         match self.transport {
             Transport::Udp => self.task.spawn(server.serve_udp(socket)?.boxed()),
@@ -145,6 +162,7 @@ impl Listener {
                 self.task.spawn(server.serve_tcp(TcpListener::from_std(socket.into())?).boxed())
             }
         };
+        *lock(&self.copy) = Some(copy);
         Ok(())
     }
 
@@ -184,6 +202,13 @@ fn fd_name(transport: Transport) -> &'static str {
     match transport {
         Transport::Udp => "weft-dns-udp",
         Transport::Tcp => "weft-dns-tcp",
+    }
+}
+
+fn socket_type(transport: Transport) -> Type {
+    match transport {
+        Transport::Udp => Type::DGRAM,
+        Transport::Tcp => Type::STREAM,
     }
 }
 

@@ -7,6 +7,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
@@ -58,7 +59,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size of the receive buffer. It fits any query, even with padding and a signature.
 const QUERY_BYTES: usize = 4096;
 /// How long the UDP thread waits for a datagram before it checks whether it should exit.
-const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The time that the result of a liveness check may take to reach the table.
 const CHECK_MARGIN: Duration = Duration::from_millis(100);
 /// The delay after a socket error, such as too many open files.
@@ -68,6 +69,9 @@ const ERROR_DELAY: Duration = Duration::from_millis(100);
 pub(super) struct Server {
     pub(super) table: watch::Receiver<Table>,
     pub(super) resolvers: watch::Sender<Resolvers>,
+    pub(super) is_reading: AtomicBool,
+    /// Each deferred query and each TCP connection holds a receiver, so that a stop can wait for them.
+    pub(super) pending: watch::Sender<()>,
     checker: Arc<LivenessChecker>,
     searches: Mutex<SearchTracker>,
     networks: LocalNetworks,
@@ -88,6 +92,8 @@ impl Server {
         Self {
             table: catalog.subscribe().1,
             resolvers: watch::Sender::default(),
+            is_reading: AtomicBool::new(true),
+            pending: watch::Sender::default(),
             checker: catalog.checker(),
             searches: Mutex::default(),
             networks: LocalNetworks::default(),
@@ -115,19 +121,23 @@ impl Server {
 
         Ok(async move {
             let mut tasks = JoinSet::new();
-            while let Some((query, from)) = queries.recv().await {
+            while let Some((query, from, pending)) = queries.recv().await {
                 reap_finished(&mut tasks);
                 let server = Arc::clone(&self);
                 let socket = Arc::clone(&socket);
-                tasks.spawn(async move { server.answer_later(&socket, &query, from).await });
+                tasks.spawn(async move {
+                    server.answer_later(&socket, &query, from).await;
+                    drop(pending);
+                });
             }
+            while tasks.join_next().await.is_some() {}
         })
     }
 
-    fn receive(&self, socket: &UdpSocket, deferred: &mpsc::Sender<(Query, SocketAddr)>) {
+    fn receive(&self, socket: &UdpSocket, deferred: &mpsc::Sender<(Query, SocketAddr, watch::Receiver<()>)>) {
         let mut buffer = [0; QUERY_BYTES];
         let progress = Progress::expect("the DNS server");
-        while !deferred.is_closed() {
+        while !deferred.is_closed() && self.is_reading.load(Ordering::Relaxed) {
             progress.advance();
             let (length, from) = match socket.recv_from(&mut buffer) {
                 Ok(received) => received,
@@ -144,7 +154,7 @@ impl Server {
             match Query::parse(&buffer[..length], Transport::Udp) {
                 Ok(query) => match self.answer_at_once(&query, from.ip()) {
                     Some(reply) => send(socket, &reply, from),
-                    None => drop(deferred.blocking_send((query, from))),
+                    None => drop(deferred.blocking_send((query, from, self.pending.subscribe()))),
                 },
                 Err(Some(reply)) => send(socket, &reply, from),
                 Err(None) => {}
@@ -162,7 +172,7 @@ impl Server {
 
     pub(super) async fn serve_tcp(self: Arc<Self>, listener: TcpListener) {
         let mut tasks = JoinSet::new();
-        loop {
+        while self.is_reading.load(Ordering::Relaxed) {
             reap_finished(&mut tasks);
             match listener.accept().await {
                 Ok((stream, from)) => {
@@ -174,9 +184,11 @@ impl Server {
                 }
             }
         }
+        while tasks.join_next().await.is_some() {}
     }
 
     async fn serve_connection(self: Arc<Self>, mut stream: TcpStream, client: IpAddr) {
+        let _pending = self.pending.subscribe();
         if self.admits(client).await != Some(true) {
             return;
         }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -11,47 +12,53 @@ use nix::net::if_::if_nametoindex;
 use overlay_api::config::{Config, DnsOptions};
 use overlay_api::dns::message::Transport;
 use overlay_api::dns::resolvers::Resolvers;
-use overlay_api::wire::dns::PORT;
-use overlay_api::wire::dns::REPLICA_LOOKUPS_FILE;
+use overlay_api::wire::dns::{PORT, REPLICA_LOOKUPS_FILE};
 use overlay_api::wire::problem::Code;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::info;
 use weft_common::watchdog::Progress;
 
-use super::listener::{Listener, Role};
+use super::listener::{Listener, Role, SocketCopy};
 use super::server::Server;
 use super::upstream_check;
 use crate::catalog::Catalog;
 use crate::host::system::file_watch::FileWatch;
+use crate::host::system::mutex::lock;
 use crate::problem::Problems;
 
 /// How often `resolv.conf` is checked, and a port that is in use is tried again.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a stop waits for the answers to the queries that have already been read.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The running DNS server and its background tasks.
 #[derive(Debug)]
 pub(crate) struct DnsService {
+    server: Arc<Server>,
+    sockets: [SocketCopy; 2],
     tasks: JoinSet<()>,
 }
 
 impl DnsService {
-    /// Starts the service, reusing any DNS sockets among `files`, the descriptors passed by systemd. If DNS
-    /// is disabled, tells systemd to close those sockets and returns `None`.
+    /// Starts the service, reusing any DNS sockets among `files`, the descriptors passed by systemd, or those that
+    /// were `handed_over`. If DNS is disabled, tells systemd to close those sockets and returns `None`.
     pub(crate) fn start(
         config: &Config,
         catalog: Option<&Catalog>,
         role: Role,
         files: &mut Vec<(OwnedFd, String)>,
+        mut handed_over: Vec<OwnedFd>,
     ) -> Option<Self> {
-        let mut listeners =
-            [Transport::Udp, Transport::Tcp].map(|transport| Listener::new(transport, role, files));
+        let mut listeners = [Transport::Udp, Transport::Tcp]
+            .map(|transport| Listener::new(transport, role, files, &mut handed_over));
         let Some((options, catalog)) = config.dns.clone().zip(catalog) else {
             listeners.iter_mut().for_each(Listener::close);
             return None;
         };
 
         let server = Arc::new(Server::new(catalog, config.subnet_file.with_file_name(REPLICA_LOOKUPS_FILE)));
+        let sockets = listeners.each_ref().map(|listener| Arc::clone(&listener.copy));
         let settings = HostSettings {
             resolv_conf: FileWatch::new(&options.resolv_conf),
             options,
@@ -62,12 +69,28 @@ impl DnsService {
 
         let mut tasks = JoinSet::new();
         tasks.spawn(settings.follow().boxed());
-        tasks.spawn(async move { upstream_check::run(&server.forwarder, &server.resolvers).await });
-        Some(Self { tasks })
+        let checked = Arc::clone(&server);
+        tasks.spawn(async move { upstream_check::run(&checked.forwarder, &checked.resolvers).await });
+        Some(Self { server, sockets, tasks })
     }
 
-    /// Stops the tasks. systemd keeps the sockets for the next start.
+    /// Returns copies of the open sockets.
+    pub(crate) fn sockets(&self) -> Vec<OwnedFd> {
+        self.sockets
+            .iter()
+            .filter_map(|socket| Some(lock(socket).as_ref()?.try_clone().ok()?.into()))
+            .collect()
+    }
+
+    /// Leaves new queries to another process that has the same sockets. A read that has begun still completes.
+    pub(crate) fn stop_reading(&self) {
+        self.server.is_reading.store(false, Ordering::Relaxed);
+    }
+
+    /// Answers the pending queries, and stops the tasks. systemd keeps the sockets for the next start.
     pub(crate) async fn stop(mut self) {
+        self.stop_reading();
+        timeout(DRAIN_TIMEOUT, self.server.pending.closed()).await.ok();
         self.tasks.shutdown().await;
     }
 }

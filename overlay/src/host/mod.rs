@@ -16,6 +16,7 @@ pub(crate) mod claim;
 mod cloud_route;
 pub(crate) mod cni;
 mod error;
+pub(crate) mod handover;
 pub(crate) mod kernel;
 pub(crate) mod saved_config;
 pub(crate) mod saved_subnet;

@@ -7,6 +7,7 @@ use std::{fs, io};
 use overlay_types::Vni;
 use tracing::info;
 
+use super::owner;
 use crate::host::kernel::nftables::layout::ManagedTable;
 use crate::host::kernel::nftables::table::supports_ownership;
 use crate::host::kernel::nftables::{BRIDGE, INET, ISOLATION};
@@ -33,7 +34,13 @@ pub(super) struct Tables {
 
 impl Tables {
     pub(super) fn open(vni: Vni) -> io::Result<Self> {
-        let open = |family| ManagedTable::open(family, format!("{ISOLATION}{vni}"));
+        let open = |family| {
+            let name = format!("{ISOLATION}{vni}");
+            match owner::socket() {
+                Some(socket) => Ok(ManagedTable::with_lasting_socket(socket, family, name)),
+                None => ManagedTable::open(family, name),
+            }
+        };
         Ok(Self { ports: open(BRIDGE)?, connections: open(INET)?, verified: None })
     }
 

@@ -13,6 +13,7 @@
 //! | `containers` | watches the container lists | |
 //! | `pods`, `watching`, `node_annotation` | watches the API server, and exchanges announcements | |
 //! | `enforcer`, `installed` | writes the tables, and reads them back | |
+//! | `owner` | holds the socket that owns the tables, for the next process | |
 //! | `queue` | reads queued packets, and sets their verdicts | |
 //! | `stale_flows` | deletes the conntrack entries of an address's previous owner | |
 //! | `vacated` | ends the connections to addresses that their containers have left | |
@@ -27,6 +28,7 @@ mod inventory;
 mod labels;
 mod node_annotation;
 mod objects;
+pub(crate) mod owner;
 mod peers;
 mod pending;
 #[cfg(test)]
@@ -76,6 +78,7 @@ use self::queue::Queue;
 use self::stale_flows::StaleFlows;
 use self::watching::ClusterWatcher;
 use crate::catalog::Catalog;
+use crate::host::handover;
 use crate::host::kernel::nftables::means_no_nftables;
 use crate::host::kernel::notifications::TopologyChanges;
 use crate::host::system::cpu_time::measure_cpu_time;
@@ -361,6 +364,9 @@ impl Isolation {
 /// Fails if the kernel rejects the request or netlink is unavailable. A kernel without nftables has no
 /// tables, which is not an error.
 pub fn remove(vni: Vni) -> io::Result<()> {
+    // Usually no handover process runs. If one keeps the tables, their removal reports the error.
+    handover::dismiss(vni).ok();
+
     match Tables::open(vni) {
         Err(error) if means_no_nftables(&error) => Ok(()),
         tables => tables?.remove().and(vacated::table::remove(vni)),

@@ -95,8 +95,10 @@ pub(super) async fn tear_down() -> Result<PartialFailures> {
         leftovers::remove(&netlink, family, &subnet_env, Vni::DEFAULT, false).await?;
         leftovers::remove_filter(family).await?;
     }
+    // This comes first, or the fallback server would inherit the ownership of the tables.
+    let removed = leftovers::remove_separation(Vni::DEFAULT);
     try_stdout(&["systemctl", "start", "overlayd-names"]).await;
-    leftovers::remove_separation(Vni::DEFAULT)?;
+    removed?;
     let failures = docker::release().await?;
     try_stdout(&["systemctl", "stop", "overlayd-filter", "overlayd-names"]).await;
     let _ = fs::remove_dir_all(Path::new(files::SUBNET_ENV).with_file_name(""));

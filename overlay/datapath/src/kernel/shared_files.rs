@@ -5,7 +5,7 @@
 //! runs as the same user or as root.
 
 use std::io::{self, ErrorKind, IoSlice};
-use std::os::fd::{AsFd as _, AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd as _, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::sync::Arc;
@@ -64,11 +64,28 @@ impl Drop for SharedFiles {
     }
 }
 
-fn send_files(client: &UnixStream, files: &[OwnedFd]) -> nix::Result<usize> {
+/// Sends copies of the descriptors to the process at the other end.
+///
+/// # Errors
+/// Fails if that process has closed the connection.
+pub fn send_files(client: &UnixStream, files: &[OwnedFd]) -> nix::Result<usize> {
     let files: Vec<RawFd> = files.iter().map(AsRawFd::as_raw_fd).collect();
     let control = [ControlMessage::ScmRights(&files)];
     // `SCM_RIGHTS` needs at least one byte of data.
     sendmsg::<()>(client.as_raw_fd(), &[IoSlice::new(&[0])], &control, MsgFlags::MSG_NOSIGNAL, None)
+}
+
+/// Receives the descriptors of [`send_files`].
+///
+/// # Errors
+/// Fails if `socket` is not a socket, or its read timeout expires.
+pub fn receive_files(socket: BorrowedFd<'_>) -> io::Result<Vec<OwnedFd>> {
+    sys::receive_files(socket)
+}
+
+/// Converts a descriptor to a socket type that does not implement `From<OwnedFd>`.
+pub fn into_socket<T: FromRawFd>(file: OwnedFd) -> T {
+    sys::from_owned(file)
 }
 
 /// Closes descriptors in the background, so that slow ones do not delay this process or its exit.
@@ -93,7 +110,7 @@ pub fn close_later(mut files: Vec<OwnedFd>) {
 /// # Errors
 /// Returns `PermissionDenied` if the process belongs to another user. Also fails if no process responds
 /// within `timeout`.
-pub(super) fn fetch(name: &str, timeout: Duration) -> io::Result<Vec<OwnedFd>> {
+pub fn fetch(name: &str, timeout: Duration) -> io::Result<Vec<OwnedFd>> {
     let stream = UnixStream::from(connect_nonblocking(name)?);
     if !is_trusted(&stream) {
         return Err(ErrorKind::PermissionDenied.into());
@@ -105,7 +122,10 @@ pub(super) fn fetch(name: &str, timeout: Duration) -> io::Result<Vec<OwnedFd>> {
 
 /// Connects to an abstract socket without blocking, so that a process that does not accept connections cannot
 /// stall the caller.
-fn connect_nonblocking(name: &str) -> nix::Result<OwnedFd> {
+///
+/// # Errors
+/// Fails if no process listens, or its backlog is full.
+pub fn connect_nonblocking(name: &str) -> nix::Result<OwnedFd> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let client = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
     connect(client.as_raw_fd(), &UnixAddr::new_abstract(name.as_bytes())?)?;
@@ -118,7 +138,7 @@ pub fn is_ours(name: &str) -> bool {
 }
 
 /// Returns whether the process at the other end runs as this user or as root.
-fn is_trusted(socket: &impl std::os::fd::AsFd) -> bool {
+pub fn is_trusted(socket: &impl std::os::fd::AsFd) -> bool {
     getsockopt(socket, sockopt::PeerCredentials)
         .is_ok_and(|other| other.uid() == 0 || other.uid() == geteuid().as_raw())
 }

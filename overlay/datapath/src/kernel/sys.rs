@@ -19,7 +19,7 @@ use std::fmt;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd as _, IntoRawFd as _, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd as _, OwnedFd, RawFd};
 use std::ptr;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -114,6 +114,11 @@ pub(super) fn receive_files(socket: BorrowedFd<'_>) -> io::Result<Vec<OwnedFd>> 
         }
     }
     Ok(files)
+}
+
+pub(super) fn from_owned<T: FromRawFd>(file: OwnedFd) -> T {
+    // SAFETY: the descriptor is open, and its only owner gives it up here.
+    unsafe { T::from_raw_fd(file.into_raw_fd()) }
 }
 
 /// Returns the descriptors that the service manager has passed to this process, with their names. Later calls

@@ -4,6 +4,9 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
+
+use netlink_sys::Socket;
 
 use super::expression::{Expression, Field};
 use super::table::{Element, Hook, NetlinkTable, SetKind, TableChange};
@@ -155,11 +158,19 @@ pub(crate) struct ManagedTable {
     /// The layout that was last written. `None` before the first write and after a failure.
     written: Option<Layout>,
     is_owned: bool,
+    /// Whether the socket stays open after this value is dropped, and so can remain the owner.
+    has_lasting_socket: bool,
 }
 
 impl ManagedTable {
     pub(crate) fn open(family: u8, name: String) -> io::Result<Self> {
-        Ok(Self { table: NetlinkTable::open_in_family(family, name)?, written: None, is_owned: false })
+        let table = NetlinkTable::open_in_family(family, name)?;
+        Ok(Self { table, written: None, is_owned: false, has_lasting_socket: false })
+    }
+
+    pub(crate) fn with_lasting_socket(socket: Arc<Socket>, family: u8, name: String) -> Self {
+        let table = NetlinkTable::with_socket(socket, family, name);
+        Self { table, written: None, is_owned: false, has_lasting_socket: true }
     }
 
     /// Sets whether this process [owns](TableChange::CreateOwned) the table. An orphaned table is adopted at
@@ -250,7 +261,10 @@ impl Drop for ManagedTable {
     /// Replaces an owned table with an ordinary one, because `nft` before 1.1 cannot load its own listing of an
     /// orphaned table. If that fails, the orphan remains in force.
     fn drop(&mut self) {
-        if let Some(layout) = self.written.take().filter(|_| self.is_owned) {
+        if !self.is_owned || self.has_lasting_socket {
+            return;
+        }
+        if let Some(layout) = self.written.take() {
             self.is_owned = false;
             self.write(layout).ok();
         }

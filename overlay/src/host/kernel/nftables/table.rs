@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use netlink_sys::Socket;
@@ -116,7 +117,7 @@ pub(crate) struct ListedRule {
 /// A handle to a table, which need not exist. The socket is kept open, because closing it blocks on the
 /// kernel's clean-up.
 pub(crate) struct NetlinkTable {
-    socket: Socket,
+    socket: Arc<Socket>,
     family: u8,
     name: String,
 }
@@ -156,6 +157,18 @@ fn scratch_table(family: u8) -> io::Result<NetlinkTable> {
     NetlinkTable::open_in_family(family, format!("{PROBE_TABLE_PREFIX}trial"))
 }
 
+pub(crate) fn open_socket() -> io::Result<Socket> {
+    let mut socket = Socket::new(PROTOCOL)?;
+    socket.bind_auto()?;
+    // The kernel responds synchronously during the system call, so there is never a need to block.
+    socket.set_non_blocking(true)?;
+    socket.set_cap_ack(true)?;
+    // `SO_SNDBUFFORCE` fails in a user namespace, which may not exceed the host's limit.
+    setsockopt(&socket, sockopt::SndBufForce, &TRANSACTION_BYTES)
+        .or_else(|_| setsockopt(&socket, sockopt::SndBuf, &TRANSACTION_BYTES))?;
+    Ok(socket)
+}
+
 impl NetlinkTable {
     pub(crate) fn open(family: Family, name: String) -> io::Result<Self> {
         Self::open_in_family(super::family_number(family), name)
@@ -163,15 +176,11 @@ impl NetlinkTable {
 
     /// Opens a table in any nftables family, given as an `NFPROTO_*` number.
     pub(crate) fn open_in_family(family: u8, name: String) -> io::Result<Self> {
-        let mut socket = Socket::new(PROTOCOL)?;
-        socket.bind_auto()?;
-        // The kernel responds synchronously during the system call, so there is never a need to block.
-        socket.set_non_blocking(true)?;
-        socket.set_cap_ack(true)?;
-        // `SO_SNDBUFFORCE` fails in a user namespace, which may not exceed the host's limit.
-        setsockopt(&socket, sockopt::SndBufForce, &TRANSACTION_BYTES)
-            .or_else(|_| setsockopt(&socket, sockopt::SndBuf, &TRANSACTION_BYTES))?;
-        Ok(Self { socket, family, name })
+        Ok(Self::with_socket(Arc::new(open_socket()?), family, name))
+    }
+
+    pub(super) fn with_socket(socket: Arc<Socket>, family: u8, name: String) -> Self {
+        Self { socket, family, name }
     }
 
     /// Applies the changes in order, and in one transaction unless they exceed the socket's buffer.
