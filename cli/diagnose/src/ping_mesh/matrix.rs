@@ -84,6 +84,8 @@ pub(super) enum Inconclusive {
     EarlierRelease,
     /// The two attempts had different results.
     Differs,
+    /// The test of the tunnel's port or of the fast path had no result.
+    Unfinished,
 }
 
 /// A set of paths, each given by the [IDs](MeshHost::id) of its sender and receiver.
@@ -491,7 +493,8 @@ fn path(from: &MeshHost, to: &MeshHost, reports: &Reports) -> PathResult {
     };
     let back = find_probe(reports, to, from);
     let side = PathSide::new(from.host.as_ref(), Some(probe));
-    let fault = side.and_then(|side| first_fault(probe, side, PathSide::new(to.host.as_ref(), back)));
+    let other_side = PathSide::new(to.host.as_ref(), back);
+    let fault = side.and_then(|side| first_fault(probe, side, other_side));
     let Probe { sent, received, rtt_us, error, details, .. } = probe;
     let sent = *sent;
     let received = *received;
@@ -508,6 +511,9 @@ fn path(from: &MeshHost, to: &MeshHost, reports: &Reports) -> PathResult {
     match (fault, container_path) {
         (Some(fault), _) if fault.hosts_reach_each_other() => {
             PathResult::ContainersBlocked { sent, received, rtt, fault }
+        }
+        (None, _) if side.zip(other_side).is_some_and(|(side, other)| side.has_unfinished_test(other)) => {
+            PathResult::NotTested { sent, received, reason: Inconclusive::Unfinished }
         }
         (None, _) if received > 0 => PathResult::Reached { sent, received, rtt },
         // overlayd itself does not answer, but containers do.

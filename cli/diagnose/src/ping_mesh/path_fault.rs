@@ -143,6 +143,14 @@ impl<'a> PathSide<'a> {
         self.details.is_port_open.filter(|_| takes_part)
     }
 
+    /// Returns whether a test that both ends support has ended without a result.
+    pub(super) fn has_unfinished_test(&self, other: PathSide<'_>) -> bool {
+        // Keepalives hold even a closed port open.
+        let needs_port = other.host.answers_port_test == Some(true) && !other.host.has_wireguard_keepalives();
+        self.details.is_port_untested && needs_port
+            || self.details.containers.is_some_and(|path| path.longest > 0 && path.is_fast_path_untested)
+    }
+
     /// Returns whether any packet has arrived from the other end.
     fn has_received(&self) -> bool {
         self.details.heard > 0 || self.details.containers.is_some_and(|containers| containers.heard > 0)

@@ -62,6 +62,10 @@ impl PathResult {
                      probing late"
                         .to_owned()
                 }
+                Inconclusive::Unfinished => {
+                    "not tested: the test of the tunnel's port or of the fast path did not finish in time"
+                        .to_owned()
+                }
                 Inconclusive::Differs => format!("not tested: {ATTEMPTS_DIFFER}"),
             },
             Self::NotProbed => {

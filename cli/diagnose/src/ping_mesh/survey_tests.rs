@@ -114,6 +114,28 @@ fn late_host_passes_on_retry_and_busy_host_is_not_tested() {
     assert!(busy.problems()[0].contains("not tested: 192.168.31.2 was too busy"), "{:?}", busy.problems());
 }
 
+#[test]
+fn path_with_an_unfinished_test_is_retried_and_never_passes() {
+    let passing = ContainerPath { longest: 1450, ..ContainerPath::default() };
+    let unfinished = ContainerPath { is_fast_path_untested: true, ..passing };
+    for (is_port_untested, containers, is_complete) in
+        [(false, passing, true), (true, passing, false), (false, unfinished, false)]
+    {
+        let details =
+            PathDetails { is_port_untested, containers: Some(containers), ..PathDetails::default() };
+        let reports = [(1, 2), (2, 1)].map(|(from, to)| {
+            let (subnet, report) = report(from, vec![Probe { details: Some(details), ..probe(to, 3, 3) }]);
+            let host = HostState { mtu: 1450, answers_port_test: Some(true), ..HostState::default() };
+            (subnet, report.map(|report| ProbeReport { host: Some(host), ..report }))
+        });
+
+        let mesh = Mesh::new(&[lease(1), lease(2)], &reports.into());
+        assert_eq!(mesh.is_complete(), is_complete, "{details:?}");
+        assert_eq!(mesh.lossy_pairs().is_empty(), is_complete, "{details:?}");
+        assert!(!mesh.is_broken(), "{details:?}");
+    }
+}
+
 proptest! {
     #[test]
     fn path_fails_only_if_blocked_and_always_if_neither_host_stalls(

@@ -19,6 +19,7 @@ use tracing::debug;
 use super::encryption::{self, Sessions};
 use super::endpoint::ProbeEndpoint;
 use super::examine::Findings;
+use super::fast_path::Attached;
 use super::port_check::{self, Tester};
 use super::prober::{Prober, sample_peers};
 use super::underlay;
@@ -38,6 +39,8 @@ struct PortResults {
     /// Whether this host has answered; `None` if the backend needs no test.
     is_answering: Option<bool>,
     is_open: BTreeMap<IpAddr, bool>,
+    /// The peers that were probed without a result.
+    untested: BTreeSet<IpAddr>,
     /// The peers whose datagrams have not arrived here.
     unheard: BTreeSet<IpAddr>,
 }
@@ -187,6 +190,7 @@ impl Prober {
                 via,
                 heard: heard(probe.subnet.base()),
                 is_port_open: ports.is_open.get(&probe.subnet.base()).copied(),
+                is_port_untested: ports.untested.contains(&probe.subnet.base()),
                 is_open_when_idle: keepalives
                     .and_then(|keepalives| lock(keepalives).is_open(probe.subnet.base())),
                 is_encrypted: after.has_carried(&before, probe.subnet),
@@ -211,9 +215,11 @@ impl Prober {
         end: Instant,
     ) -> BTreeMap<Subnet, ContainerPath> {
         let probing = endpoint.probe_paths(id, self.me.mtu.get(), remotes, time);
-        let (mut paths, has_fast_path) = tokio::join!(probing, self.wait_for_fast_path());
-        if has_fast_path {
-            self.probe_fast_path(endpoint, id, remotes, &mut paths).await;
+        let (mut paths, attached) = tokio::join!(probing, self.wait_for_fast_path(time));
+        match attached {
+            Attached::Yes => self.probe_fast_path(endpoint, id, remotes, &mut paths).await,
+            Attached::NotYet => paths.values_mut().for_each(|path| path.is_fast_path_untested = true),
+            Attached::Never => {}
         }
         self.probe_tcp(self.me.mtu.get().min(endpoint.bridge_mtu()), remotes, &mut paths, time).await;
         endpoint.count_heard(id, remotes, &mut paths, end.into_std()).await;
@@ -255,8 +261,13 @@ impl Prober {
         }
         let is_open = port_check::probe_ports(me, &hosts, end, is_listening).await;
         let is_open = is_open.inspect_err(|error| debug!("port test: {error}")).unwrap_or_default();
-        let mut ports =
-            PortResults { is_answering: Some(listening.is_some()), is_open, unheard: BTreeSet::new() };
+        let untested = hosts.keys().copied().filter(|peer| !is_open.contains_key(peer)).collect();
+        let mut ports = PortResults {
+            is_answering: Some(listening.is_some()),
+            is_open,
+            untested,
+            unheard: BTreeSet::new(),
+        };
         if let Some(mut unheard) = listening {
             let is_tested = |peer: &IpAddr| !is_id_address(self.me.public_ip) && hosts.contains_key(peer);
             let _ = timeout_at(end, unheard.wait_for(|unheard| !unheard.iter().any(is_tested))).await;

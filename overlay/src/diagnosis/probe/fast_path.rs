@@ -15,25 +15,34 @@ use tokio::time::{Instant, sleep};
 use super::endpoint::{Attachment, ProbeEndpoint};
 use super::prober::Prober;
 
-/// How long the fast path may take to attach to a new port.
-const ATTACH_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
+/// Whether the fast path is attached to the probe endpoint's port.
+pub(super) enum Attached {
+    Yes,
+    NotYet,
+    /// The host or the port has no fast path.
+    Never,
+}
+
 impl Prober {
-    /// Waits for the fast path to attach to the probe endpoint's port, and returns whether it did.
-    pub(super) async fn wait_for_fast_path(&self) -> bool {
+    /// Waits up to `time` for the fast path to attach to the probe endpoint's port.
+    pub(super) async fn wait_for_fast_path(&self, time: Duration) -> Attached {
         let port = Attachment::Main.device(&self.me);
-        let deadline = Instant::now() + ATTACH_TIMEOUT;
+        let deadline = Instant::now() + time;
         while let Some(fast_path) = self.status.report().fast_path.filter(|fast_path| fast_path.on) {
             if fast_path.ports.contains(&port) {
-                return true;
+                return Attached::Yes;
             }
-            if fast_path.shaped_ports.contains(&port) || Instant::now() >= deadline {
+            if fast_path.shaped_ports.contains(&port) {
                 break;
+            }
+            if Instant::now() >= deadline {
+                return Attached::NotYet;
             }
             sleep(POLL_INTERVAL).await;
         }
-        false
+        Attached::Never
     }
 
     /// Records in `paths` whether full-size packets return over the fast path. Tests only the remote
@@ -59,6 +68,7 @@ impl Prober {
         }
         for (subnet, path) in paths {
             path.by_fast_path = remotes.get(subnet).and_then(|remote| found.get(remote)).copied();
+            path.is_fast_path_untested = path.longest >= mtu && path.by_fast_path.is_none();
         }
     }
 }

@@ -199,6 +199,9 @@ pub struct PathDetails {
     /// Whether WireGuard has counted packets to and from the peer during the probes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_encrypted: bool,
+    /// Whether the port test ended without a result, for example because a host was late.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_port_untested: bool,
     /// The subnet of the host that relays the packets between two sites.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<Subnet>,
@@ -222,6 +225,9 @@ pub struct ContainerPath {
     /// path or the result is unknown.
     #[serde(rename = "by_shortcut", default, skip_serializing_if = "Option::is_none")]
     pub by_fast_path: Option<bool>,
+    /// Whether this host has a fast path, but its test ended without a result.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_fast_path_untested: bool,
     /// Whether a TCP connection to the peer's probe endpoint has carried several segments. It is `None` if that was
     /// not tested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
