@@ -48,6 +48,8 @@ pub(crate) fn report(from: u8, probes: Vec<Probe>) -> (Subnet, Result<ProbeRepor
         ipv6: Vec::new(),
         ipv6_host: None,
         was_steady: None,
+        lag_ms: None,
+        groups: Vec::new(),
     };
     (subnet(from), Ok(report))
 }

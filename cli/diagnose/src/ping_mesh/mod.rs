@@ -129,6 +129,7 @@ pub fn run(args: &PingMeshArgs, out: &mut dyn Write) -> io::Result<Exit> {
 async fn run_async(args: &PingMeshArgs, out: &mut dyn Write) -> io::Result<Exit> {
     let request = &ProbeRequest {
         containers: true,
+        accepts_groups: true,
         ..ProbeRequest::new(args.count, args.interval_ms, args.timeout_ms)
     };
     if let Err(error) = request.check() {

@@ -119,8 +119,9 @@ impl Collector for ReportCollector {
 
 pub(super) fn parse_report(response: RawResponse) -> Result<ProbeReport, NoResponse> {
     let (json, _) = response?;
-    let report: ProbeReport =
+    let mut report: ProbeReport =
         read_json(&json, "").map_err(|error| NoResponse::UnreadableReport(error.to_string()))?;
+    report.ungroup_probes();
     if report.version == mesh::VERSION { Ok(report) } else { Err(NoResponse::Version(report.version)) }
 }
 

@@ -5,6 +5,9 @@
 //! then probed again. A path is reported as failed only if both attempts fail, and both hosts ran without
 //! stalling during the second. Any other loss is "not tested", because a late or busy host loses probes even
 //! in a healthy network.
+//!
+//! If hosts report that they had to wait for the CPU, later steps get more time, and the pairs that have lost
+//! probes so far repeat their first attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +15,7 @@ use cli_common::section::tally;
 use overlay_api::wire::{
     lease::Lease,
     mesh::{
-        Probe, ProbeReport, ProbeRequest,
+        MAX_DURATION, Probe, ProbeReport, ProbeRequest,
         step::{Step, neighbours, ring},
     },
 };
@@ -33,11 +36,17 @@ const SAMPLE_WIDTH: usize = 2;
 const MAX_SUSPECTS: usize = 8;
 /// The maximum number of pairs in one request. The size matters because every host reads the request.
 const MAX_PAIRS: usize = 2000;
+/// A step's timeout is at least this multiple of the longest lag, because its tests need several round trips.
+const TIMEOUT_PER_LAG: u64 = 16;
+/// The limit of that timeout. A broken path makes each of its steps take this long.
+const MAX_RAISED_TIMEOUT_MS: u64 = 8000;
 
 /// The state of one probe run across all its steps.
 pub(super) struct Survey<'a, Ask> {
     leases: &'a [Lease],
     request: &'a ProbeRequest,
+    /// The timeout of the next step.
+    timeout_ms: u64,
     /// The callback that sends a request and returns the reports of the given hosts.
     send_request: Ask,
     /// Each host's state and its latest probe of each peer.
@@ -53,7 +62,16 @@ pub(super) struct Survey<'a, Ask> {
 impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports, E>> Survey<'a, Ask> {
     pub(super) fn new(leases: &'a [Lease], request: &'a ProbeRequest, send_request: Ask) -> Self {
         let (unresponsive, retried) = Default::default();
-        Self { leases, request, send_request, reports: Reports::new(), unresponsive, retried, sample: None }
+        Self {
+            leases,
+            request,
+            timeout_ms: request.timeout_ms,
+            send_request,
+            reports: Reports::new(),
+            unresponsive,
+            retried,
+            sample: None,
+        }
     }
 
     /// Runs all steps and returns the mesh. `names` derives the hosts' display names from their reports.
@@ -80,11 +98,19 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
             self.sample = Some(pairs_around(&ring, 0..ring.len(), 1, SAMPLE_WIDTH));
             self.probe_suspects(&ring).await?;
         }
+        let max_pairs = MAX_PAIRS.min(STEP_WIDTH * hosts.len().max(1));
+        if self.timeout_ms > self.request.timeout_ms {
+            // This is far cheaper than a second attempt, in which the hosts search for the cause of each loss.
+            for pairs in spread(&self.mesh(&HostNames::new()).lossy_pairs(), max_pairs) {
+                let hosts = hosts_of(&pairs);
+                self.probe(Step::Pairs { pairs, is_second_try: false }, &hosts).await?;
+            }
+        }
+
         let first_attempt = self.mesh(&HostNames::new());
         let mut participation_by_path = BTreeMap::new();
-        let pairs = Vec::from_iter(first_attempt.lossy_pairs());
-        for (session, pairs) in (seed..).zip(pairs.chunks(MAX_PAIRS.min(STEP_WIDTH * hosts.len().max(1)))) {
-            let participation = self.try_again(session, pairs).await?;
+        for (session, pairs) in (seed..).zip(spread(&first_attempt.lossy_pairs(), max_pairs)) {
+            let participation = self.try_again(session, &pairs).await?;
             let paths = pairs.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]);
             participation_by_path
                 .extend(paths.map(|(a, b)| ((a, b), [participation[&a], participation[&b]])));
@@ -164,9 +190,19 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
         Ok(answers)
     }
 
+    /// Raises the timeout for a host with this lag, unless the hosts would reject such a long request.
+    fn slow_down(&mut self, lag_ms: u64) {
+        let timeout_ms = lag_ms.saturating_mul(TIMEOUT_PER_LAG).min(MAX_RAISED_TIMEOUT_MS);
+        let slower = ProbeRequest { timeout_ms, ..self.request.clone() };
+        if slower.duration() <= MAX_DURATION {
+            self.timeout_ms = self.timeout_ms.max(timeout_ms);
+        }
+    }
+
     /// Runs one step and merges its reports. Returns the hosts that have reported.
     async fn probe(&mut self, step: Step, hosts: &BTreeSet<Subnet>) -> Result<BTreeSet<Subnet>, E> {
-        let request = ProbeRequest { step: Some(step.clone()), ..self.request.clone() };
+        let request =
+            ProbeRequest { step: Some(step.clone()), timeout_ms: self.timeout_ms, ..self.request.clone() };
         let ipv4_of: BTreeMap<Subnet, Subnet> =
             self.leases.iter().filter_map(|it| Some((it.name().ipv6()?, it.subnet))).collect();
         let mut reported = BTreeSet::new();
@@ -178,6 +214,7 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
                     continue;
                 }
             };
+            self.slow_down(new.lag_ms.unwrap_or(0));
             if let Step::Pairs { .. } = step {
                 // An older release also probes hosts outside this step. Discard those results.
                 let Some(peers) = step.peers(host, std::iter::empty()) else { continue };
@@ -232,6 +269,12 @@ fn pairs_around(
             neighbours(ring, at, nearest, farthest).flat_map(move |peer| [(ring[at], peer), (peer, ring[at])])
         })
         .collect()
+}
+
+/// Deals the pairs into steps of at most `max_pairs`, so that one step does not get all pairs of a host.
+fn spread(pairs: &Pairs, max_pairs: usize) -> Vec<Vec<(Subnet, Subnet)>> {
+    let steps = pairs.len().div_ceil(max_pairs);
+    (0..steps).map(|step| pairs.iter().copied().skip(step).step_by(steps).collect()).collect()
 }
 
 fn hosts_of(pairs: &[(Subnet, Subnet)]) -> BTreeSet<Subnet> {

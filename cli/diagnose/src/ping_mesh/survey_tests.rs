@@ -20,6 +20,8 @@ struct Simulation {
     gone: BTreeSet<u8>,
     /// Stalls, each given as the number of a request and the host that stalls during it.
     pauses: BTreeSet<(usize, u8)>,
+    /// How long all hosts wait for the CPU. They stall unless a request allows ten times as much.
+    lag_ms: u64,
 }
 
 impl Simulation {
@@ -35,7 +37,9 @@ impl Simulation {
             if matches!(step, Step::Attend { .. }) {
                 stalled.clear();
             }
-            let is_stalling = |host: u8| self.pauses.contains(&(number, host));
+            let is_probing = matches!(step, Step::Ring { .. } | Step::Pairs { .. });
+            let is_hurried = is_probing && request.timeout_ms < 10 * self.lag_ms;
+            let is_stalling = |host: u8| self.pauses.contains(&(number, host)) || is_hurried;
             stalled.extend((1..=self.hosts).filter(|host| is_stalling(*host)));
             let answer = |from: u8| {
                 let others = || (1..=self.hosts).filter(move |to| *to != from);
@@ -66,6 +70,7 @@ impl Simulation {
                     subnet,
                     report.map(|report| ProbeReport {
                         host,
+                        lag_ms: Some(self.lag_ms),
                         was_steady: Some(!stalled.contains(&from)),
                         ..report
                     }),
@@ -91,6 +96,18 @@ fn healthy_mesh_is_probed_once_in_small_steps() {
         (mesh.is_complete(), mesh.reached(), max_peers),
         (true, (9900, 9900), vec![16, 16, 16, 16, 16, 16, 3])
     );
+}
+
+#[test]
+fn busy_hosts_get_more_time_so_that_every_path_is_tested() {
+    let busy = Simulation { hosts: 100, lag_ms: 300, ..Simulation::default() };
+    let (mesh, max_peers) = busy.survey(false, 1);
+    assert_eq!(mesh.reached(), (9900, 9900));
+    assert_eq!(max_peers, [16, 16, 16, 16, 16, 16, 3, 16], "only the first step is repeated");
+
+    let (mesh, _) = Simulation { blocked: [7].into(), ..busy }.survey(false, 1);
+    assert_eq!(mesh.reached(), (9702, 9900));
+    assert_eq!(mesh.paths.values().filter(|path| path.fails()).count(), 198);
 }
 
 #[test]
@@ -146,7 +163,7 @@ proptest! {
         is_sample: bool,
         seed in 0..u64::MAX / 2,
     ) {
-        let world = Simulation { hosts, blocked, gone, pauses };
+        let world = Simulation { hosts, blocked, gone, pauses, lag_ms: 0 };
         let (mesh, _) = world.survey(is_sample, seed);
         for (from, to) in (1..=hosts).flat_map(|from| (1..=hosts).map(move |to| (from, to))) {
             let Some(path) = mesh.path(subnet(from), subnet(to)) else { continue };

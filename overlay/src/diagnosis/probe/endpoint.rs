@@ -20,11 +20,12 @@ use overlay_datapath::kernel::tap::{self, TapError};
 use overlay_datapath::rate_limit::RateLimit;
 use overlay_types::{Family, Subnet};
 use tokio::io::unix::AsyncFd;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, timeout, timeout_at};
 use tracing::debug;
 
-use super::{BURST, Identity, REPLIES_PER_S};
+use super::{BURST, Identity, REPLIES_PER_S, retry_interval};
 use crate::diagnosis::rounds::burst::{BurstTest, TtlChooser};
 use crate::diagnosis::rounds::frames::{EndpointAddress, ReceivedFrame, max_segment_size};
 use crate::diagnosis::rounds::heard::EchoCounts;
@@ -38,12 +39,12 @@ use crate::host::system::mutex::lock;
 
 /// How long duplicate address detection waits for a container to claim the address.
 const DAD_TIMEOUT: Duration = Duration::from_millis(100);
-/// Time between two packets to the same peer.
+/// How often an expired endpoint checks whether a probe still uses it.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// How long a search for the path MTU may exceed its time, as it must on a slow path. The peer's endpoint
 /// stays for a second longer, and sizes would seem lost once it is gone.
 const SEARCH_OVERTIME: Duration = Duration::from_millis(800);
-/// How often to check whether all replies have arrived.
+/// The time between the echoes of a burst, and between two attempts to create the device.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for the reply to the last echo of a burst.
 const LAST_REPLY_TIMEOUT: Duration = Duration::from_millis(300);
@@ -77,6 +78,8 @@ pub(super) struct ProbeEndpoint {
     bridge: Bridge,
     network: Subnet,
     state: Mutex<EndpointState>,
+    /// Wakes the probes after each frame.
+    received: Notify,
 }
 
 #[derive(Default)]
@@ -186,7 +189,14 @@ impl ProbeEndpoint {
         )]
         let tap = AsyncFd::new(tap).map_err(failed)?;
         let state = EndpointState { expires_at: Some(now() + time), ..EndpointState::default() };
-        Ok(Self { tap, address, bridge, network: me.network, state: Mutex::new(state) })
+        Ok(Self {
+            tap,
+            address,
+            bridge,
+            network: me.network,
+            state: Mutex::new(state),
+            received: Notify::new(),
+        })
     }
 
     /// Makes sure that no container has the address.
@@ -220,6 +230,19 @@ impl ProbeEndpoint {
         act(&mut lock(&self.state))
     }
 
+    /// Waits until the received frames make `is_done` true, and returns whether they did before `deadline`.
+    async fn wait_until(&self, deadline: Instant, mut is_done: impl FnMut() -> bool) -> bool {
+        loop {
+            let received = self.received.notified();
+            if is_done() {
+                return true;
+            }
+            if timeout_at(deadline.into(), received).await.is_err() {
+                return is_done();
+            }
+        }
+    }
+
     /// Handles incoming frames until the endpoint has expired and no probe uses it. On a busy host a probe
     /// can take longer than planned.
     async fn serve(self: Arc<Self>) {
@@ -240,7 +263,10 @@ impl ProbeEndpoint {
                 Err(_would_block) => Ok(None),
             });
             match read {
-                Ok(Some(length)) => self.handle(&frame[..length], &mut limit),
+                Ok(Some(length)) => {
+                    self.handle(&frame[..length], &mut limit);
+                    self.received.notify_waiters();
+                }
                 Ok(None) => {}
                 Err(error) => {
                     debug!("probe endpoint: {error}");
@@ -337,12 +363,7 @@ impl ProbeEndpoint {
         let port = 0xc000 | rand::random::<u16>();
         self.send(&self.address.dns_query(self.bridge.mac, server, port, query));
 
-        let reply = async {
-            while self.with_state(|state| state.answered_dns_port != Some(port)) {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        timeout(time, reply).await.is_ok()
+        self.wait_until(now() + time, || self.with_state(|state| state.answered_dns_port == Some(port))).await
     }
 
     /// Sends an echo as a container does.
@@ -377,7 +398,14 @@ impl ProbeEndpoint {
                 self.send_echo(to, id, length);
                 deadline = now() + LAST_REPLY_TIMEOUT;
             }
-            sleep(POLL_INTERVAL).await;
+
+            // Replies that are merely late must not cause the controls, which are many more packets.
+            if self.with_state(|state| state.bursts.get(&id).is_some_and(BurstTest::are_controls_next)) {
+                self.wait_until(deadline, is_complete).await;
+                deadline = now() + LAST_REPLY_TIMEOUT;
+            } else {
+                sleep(POLL_INTERVAL).await;
+            }
         }
         self.with_state(|state| state.bursts.remove(&id)).map(BurstTest::finish).unwrap_or_default()
     }
@@ -414,7 +442,7 @@ impl ProbeEndpoint {
             || self.with_state(|state| state.rounds.get(&id).is_some_and(PathMtuProbe::is_searching));
         let has_time = || now() < deadline || is_searching() && now() < deadline + SEARCH_OVERTIME;
         while !is_complete() && has_time() {
-            let next = now() + INTERVAL;
+            let next = now() + retry_interval(time);
             let due = self.with_state(|state| state.rounds.get_mut(&id).map(|round| round.send(now())));
             for (n, (to, length)) in due.unwrap_or_default().into_iter().enumerate() {
                 if n % BURST == BURST - 1 {
@@ -422,9 +450,7 @@ impl ProbeEndpoint {
                 }
                 send(to, id, length);
             }
-            while now() < next && !is_complete() {
-                sleep(POLL_INTERVAL).await;
-            }
+            self.wait_until(next, is_complete).await;
         }
         let found =
             self.with_state(|state| state.rounds.remove(&id)).map(PathMtuProbe::finish).unwrap_or_default();
@@ -440,18 +466,15 @@ impl ProbeEndpoint {
         paths: &mut BTreeMap<Subnet, ContainerPath>,
         end: Instant,
     ) {
-        loop {
+        let has_heard_all = || {
             self.with_state(|state| {
                 for (subnet, path) in &mut *paths {
                     path.heard = remotes.get(subnet).map_or(0, |remote| state.heard.get(id, *remote));
                 }
             });
-            let is_awaited = |path: &ContainerPath| path.longest > 0 && path.heard == 0;
-            if now() >= end || !paths.values().any(is_awaited) {
-                return;
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+            paths.values().all(|path| path.longest == 0 || path.heard > 0)
+        };
+        self.wait_until(end, has_heard_all).await;
     }
 }
 

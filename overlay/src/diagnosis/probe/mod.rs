@@ -83,7 +83,7 @@ const BURST: usize = 64;
 const MAX_REMEMBERED_IDS: usize = 256;
 /// How long WireGuard may take to agree on keys.
 const HANDSHAKE_DELAY: Duration = Duration::from_millis(300);
-/// If probing takes longer than this, `cli` is notified that a report will follow.
+/// If probing takes longer than this and than half of its time, `cli` is notified that a report will follow.
 const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -116,6 +116,13 @@ impl Identity {
     fn netlink(&self) -> Result<Netlink, NetlinkError> {
         Ok(Netlink::open()?.for_family(self.subnet.family()))
     }
+}
+
+/// Returns the time between two attempts of a test that may take `time`. `cli` gives busy hosts more time, which
+/// must not make them send more packets.
+fn retry_interval(time: Duration) -> Duration {
+    const ATTEMPTS: u32 = 13;
+    (time / ATTEMPTS).clamp(Duration::from_millis(100), Duration::from_secs(1))
 }
 
 /// Answers echoes until the task is aborted. Binds again when the device's address was removed and added.
@@ -279,7 +286,9 @@ async fn handle_request(server: Arc<Server>, id: u64, text: String) {
         return;
     }
     let request = ProbeRequest::parse(&text);
+    let accepts_groups = request.as_ref().is_ok_and(|request| request.accepts_groups);
     let mut was_steady = None;
+    let mut lag_ms = None;
     let others = first.targets().into_iter().map(|target| target.host);
     let step = request.as_ref().ok().and_then(|request| request.step.as_ref());
     let chosen = step.and_then(|step| step.peers(me.subnet, others));
@@ -313,11 +322,14 @@ async fn handle_request(server: Arc<Server>, id: u64, text: String) {
                 let families = probers.iter().map(|prober| probe_all(prober, id, &request, chosen.as_ref()));
                 participation.monitor(join_all(families)).await
             });
-            if let Ok(results) = timeout(SLOW_THRESHOLD, &mut probing).await {
-                results
+            let threshold = SLOW_THRESHOLD.max(request.duration() / 2);
+            let (results, lag) = if let Ok(outcome) = timeout(threshold, &mut probing).await {
+                outcome
             } else {
                 tokio::join!(probing, exchange.started(id, me.subnet)).0
-            }
+            };
+            lag_ms = u64::try_from(lag.as_millis()).ok();
+            results
         }
         Err(error) => {
             log_warn(&error.to_string());
@@ -326,7 +338,7 @@ async fn handle_request(server: Arc<Server>, id: u64, text: String) {
     };
     let mut results = results.into_iter();
     let [(probes, host), (ipv6, ipv6_host)] = std::array::from_fn(|_| results.next().unwrap_or_default());
-    let report = ProbeReport {
+    let mut report = ProbeReport {
         version: VERSION,
         subnet: me.subnet,
         public_ip: me.public_ip,
@@ -336,7 +348,12 @@ async fn handle_request(server: Arc<Server>, id: u64, text: String) {
         ipv6,
         ipv6_host,
         was_steady,
+        lag_ms,
+        groups: Vec::new(),
     };
+    if accepts_groups {
+        report.group_probes();
+    }
     exchange.result(id, me.subnet, serde_json::to_string(&report).unwrap_or_default()).await;
 }
 
@@ -358,7 +375,7 @@ async fn probe_all(
     if !request.containers {
         return (echoes.await, None);
     }
-    let (probes, state) = prober.probe_container_paths(id, request, &targets, echoes).await;
+    let (probes, state) = Box::pin(prober.probe_container_paths(id, request, &targets, echoes)).await;
     (probes, Some(state))
 }
 

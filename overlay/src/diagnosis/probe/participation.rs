@@ -46,9 +46,8 @@ impl Participation {
         let start = Instant::now();
         task.spawn(async move {
             let _held = endpoints;
-            let (outcome, has_stalled) =
-                detect_stall(start, timeout(Duration::from_secs(TTL_S), released)).await;
-            outcome.is_ok() && !has_stalled
+            let (outcome, lag) = measure_lag(start, timeout(Duration::from_secs(TTL_S), released)).await;
+            outcome.is_ok() && !is_stall(lag)
         });
 
         let mut sessions = lock(&self.0);
@@ -58,15 +57,16 @@ impl Participation {
         sessions.push_back(Session { number, release, task, have_probes_stalled: false });
     }
 
-    /// Runs the `probes` of a request. Their task can stall while the session's task keeps running on another thread.
-    pub(super) async fn monitor<T>(&self, probes: impl Future<Output = T>) -> T {
-        let (outcome, has_stalled) = detect_stall(Instant::now(), probes).await;
-        if has_stalled {
+    /// Runs the `probes` of a request, and also returns their lag. Their task can stall while the
+    /// session's task keeps running on another thread.
+    pub(super) async fn monitor<T>(&self, probes: impl Future<Output = T>) -> (T, Duration) {
+        let (outcome, lag) = measure_lag(Instant::now(), probes).await;
+        if is_stall(lag) {
             for session in lock(&self.0).iter_mut() {
                 session.have_probes_stalled = true;
             }
         }
-        outcome
+        (outcome, lag)
     }
 
     /// Closes the session, and returns whether this host took part in all of it without a stall.
@@ -81,23 +81,25 @@ impl Participation {
     }
 }
 
-/// Runs `work`, and also returns whether the current task has stalled since `start`.
-async fn detect_stall<T>(start: Instant, work: impl Future<Output = T>) -> (T, bool) {
+fn is_stall(lag: Duration) -> bool {
+    TICK + lag >= MAX_STALL
+}
+
+/// Runs `work`, and also returns the longest delay of the current task since `start`.
+async fn measure_lag<T>(start: Instant, work: impl Future<Output = T>) -> (T, Duration) {
     let mut work = pin!(work);
     let mut last_tick = start;
-    let mut has_stalled = false;
+    let mut lag = Duration::ZERO;
     loop {
         let result = timeout(TICK, &mut work).await;
 
         // A late tick means that this task was not running, so it may have missed probes.
         let now = Instant::now();
-        if now - last_tick >= MAX_STALL {
-            has_stalled = true;
-        }
+        lag = lag.max((now - last_tick).saturating_sub(TICK));
         last_tick = now;
 
         if let Ok(outcome) = result {
-            return (outcome, has_stalled);
+            return (outcome, lag);
         }
     }
 }

@@ -17,9 +17,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpSocket;
 use tokio::time::{sleep, timeout};
 
-use super::bound_socket;
 use super::examine::REPLY_TIMEOUT;
 use super::prober::Prober;
+use super::{bound_socket, retry_interval};
 use crate::diagnosis::explain::drops::TrafficKind;
 use crate::diagnosis::rounds::frames::max_segment_size;
 
@@ -27,7 +27,6 @@ use crate::diagnosis::rounds::frames::max_segment_size;
 const SEGMENTS: usize = 3;
 /// The kernel repeats a lost SYN only after a second, so further connections start while the first is pending.
 const ATTEMPTS: u32 = 8;
-const ATTEMPT_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Prober {
     /// Records in `paths` whether TCP works. Tests only the paths that have carried datagrams of `mtu` bytes.
@@ -72,7 +71,7 @@ impl Prober {
         let attempts = (0..ATTEMPTS).map(|number| {
             Box::pin(async move {
                 if number > 0 {
-                    sleep(expected + ATTEMPT_INTERVAL * number).await;
+                    sleep(expected + retry_interval(time) * number).await;
                 }
                 self.transfer(remote, mtu).await
             })

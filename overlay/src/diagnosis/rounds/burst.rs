@@ -79,6 +79,11 @@ impl BurstTest {
         open.flat_map(|(remote, _)| ids.iter().map(|id| (*remote, *id))).collect()
     }
 
+    /// Returns whether the echoes so far suffice on a healthy path, and the next round is the first with controls.
+    pub(crate) fn are_controls_next(&self) -> bool {
+        self.rounds == REQUIRED_REPLIES
+    }
+
     /// Records a reply with this ID from `remote`.
     pub(crate) fn received(&mut self, remote: IpAddr, id: u64) {
         if let Some(answers) = self.peers.get_mut(&remote) {

@@ -22,6 +22,7 @@
 mod echo;
 mod firewall_fix;
 mod fix;
+mod group;
 mod host;
 pub mod keepalive;
 pub mod monitor;
@@ -38,6 +39,7 @@ use serde::{Deserialize, Serialize};
 pub use self::echo::{ECHO_BYTES, Echo, MAGIC};
 pub use self::firewall_fix::{Firewall, Packets};
 pub use self::fix::{Fix, UNTIL_BOOT};
+pub use self::group::ProbeGroup;
 pub use self::host::{ContainerPath, Encryption, FIX, Fault, HostState, PathDetails, Unprobed, with_purpose};
 use self::step::Step;
 use crate::wire::lease::{parse_subnet_key, subnet_key};
@@ -76,6 +78,9 @@ pub struct ProbeRequest {
     /// Selects which hosts take part, and how. Without a step, each host probes all others.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step: Option<Step>,
+    /// Whether `cli` can read [`ProbeReport::groups`]. Releases up to 0.5.0 ignore this field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accepts_groups: bool,
 }
 
 /// The reason why a request is rejected.
@@ -96,7 +101,16 @@ pub enum RequestError {
 impl ProbeRequest {
     /// Asks every daemon for echoes to all others.
     pub const fn new(count: u32, interval_ms: u64, timeout_ms: u64) -> Self {
-        Self { version: VERSION, count, interval_ms, timeout_ms, only: None, containers: false, step: None }
+        Self {
+            version: VERSION,
+            count,
+            interval_ms,
+            timeout_ms,
+            only: None,
+            containers: false,
+            step: None,
+            accepts_groups: false,
+        }
     }
 
     /// Asks the daemon that holds `subnet` whether it is alive.
@@ -161,6 +175,12 @@ pub struct ProbeReport {
     /// In response to [`Step::Release`], whether the host has run without stalling since [`Step::Attend`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub was_steady: Option<bool>,
+    /// The longest time for which the probes had to wait for the CPU. Releases up to 0.5.0 do not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lag_ms: Option<u64>,
+    /// Further entries of `probes` and `ipv6`, in a shorter form.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<ProbeGroup>,
 }
 
 /// The result of probing one peer.
@@ -292,6 +312,7 @@ mod tests {
             only: None,
             containers: false,
             step: None,
+            accepts_groups: false,
         };
         assert_eq!(good.check(), Ok(()));
         assert_eq!(ProbeRequest { version: 2, ..good.clone() }.check(), Err(RequestError::Version(2)));
