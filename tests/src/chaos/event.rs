@@ -59,6 +59,21 @@ pub(super) enum Operation {
     Replace(Host),
 }
 
+/// The forwarded packets of the overlay that a faulty firewall drops.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Packets {
+    New,
+    Tcp,
+    Large,
+    Fifth,
+}
+
+impl fmt::Display for Packets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(["new", "tcp", "large", "fifth"][*self as usize])
+    }
+}
+
 /// Something that happens to a process, a host or the network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
@@ -72,6 +87,10 @@ pub(super) enum Fault {
     Partition(Host, Host),
     DropOneWay(Host, Host),
     Unplug(Host),
+    BlockTunnel(Host),
+    Filter(Packets, Host),
+    /// DHCP gives the host at home another address, and later its first one again.
+    ChangeAddress,
     /// All store members stop, except for the one on this host.
     LoseQuorum(Host),
     FillDisk(Host),
@@ -99,6 +118,7 @@ impl Action {
         }
 
         let mut faults = Vec::from(STORE_HOSTS.map(Fault::LoseQuorum));
+        faults.push(Fault::ChangeAddress);
         faults.extend(Project::ALL.map(Fault::CopyDatabase));
         faults.extend(Host::ALL.into_iter().flat_map(Fault::all_on));
 
@@ -131,10 +151,13 @@ impl Fault {
             Self::Reboot,
             Self::CutPower,
             Self::Unplug,
+            Self::BlockTunnel,
             Self::FillDisk,
             Self::FlushFirewall,
         ];
         let mut faults = Vec::from(kinds.map(|kind| kind(host)));
+        let filtered = [Packets::New, Packets::Tcp, Packets::Large, Packets::Fifth];
+        faults.extend(filtered.map(|packets| Self::Filter(packets, host)));
 
         for daemon in Daemon::all_on(host) {
             faults.extend([Self::Kill(daemon, host), Self::Pause(daemon, host)]);
@@ -183,6 +206,9 @@ impl fmt::Display for Action {
                 Fault::Partition(first, second) => write!(f, "partition {first} {second}"),
                 Fault::DropOneWay(from, to) => write!(f, "drop {from} {to}"),
                 Fault::Unplug(host) => write!(f, "unplug {host}"),
+                Fault::BlockTunnel(host) => write!(f, "block-tunnel {host}"),
+                Fault::Filter(packets, host) => write!(f, "filter {packets} {host}"),
+                Fault::ChangeAddress => f.write_str("change-address home"),
                 Fault::LoseQuorum(survivor) => write!(f, "lose-quorum {survivor}"),
                 Fault::FillDisk(host) => write!(f, "fill-disk {host}"),
                 Fault::FlushFirewall(host) => write!(f, "flush-firewall {host}"),

@@ -1,12 +1,13 @@
 //! Injects the faults of the chaos test, and ends them again. Ending a fault removes only its cause, and leaves the
 //! recovery to Weft.
 
+use std::net::Ipv4Addr;
 use std::thread;
 use std::time::Duration;
 
 use anyhow::Result;
 
-use super::event::{Daemon, Fault};
+use super::event::{Daemon, Fault, Packets};
 use super::invariants::{Invariant, LASTING_OUTAGE};
 use super::layout::{Host, Project, SPARE_HOST, STORE_HOSTS};
 use super::run::Run;
@@ -64,6 +65,16 @@ impl Run<'_> {
             Fault::Unplug(host) => {
                 self.drop_frames(fault, &[format!("iifname {host}"), format!("oifname {host}")], duration)
             }
+            Fault::BlockTunnel(host) => {
+                let rules = ["iifname", "oifname"].map(|side| format!("{side} {host} ip protocol udp"));
+                self.drop_frames(fault, &rules, duration)
+            }
+            Fault::Filter(packets, host) => self.filter(packets, host, duration),
+            Fault::ChangeAddress => {
+                hosts.set_home_address(Ipv4Addr::new(192, 168, 1, 14))?;
+                thread::sleep(duration);
+                hosts.set_home_address(Host::Home.address(0))
+            }
             Fault::FillDisk(host) => {
                 hosts.fill_disk(host)?;
                 thread::sleep(duration);
@@ -109,6 +120,21 @@ impl Run<'_> {
         self.hosts.underlay().nft(&format!("table bridge {table} {{\n{}}}\n", chains.concat()))?;
         thread::sleep(duration);
         self.hosts.underlay().nft(&format!("delete table bridge {table}\n"))
+    }
+
+    /// Drops some of the packets that a host forwards from the tunnel, to its containers or as a relay.
+    fn filter(&self, packets: Packets, host: Host, duration: Duration) -> Result<()> {
+        let selector = match packets {
+            Packets::New => "ct state new",
+            Packets::Tcp => "meta l4proto tcp",
+            Packets::Large => "ip length > 1300",
+            Packets::Fifth => "numgen inc mod 5 0",
+        };
+        let chain = format!("type filter hook forward priority 0; iifname flannel-wg {selector} drop;");
+
+        self.hosts.nft(host, &format!("table inet faulty {{ chain forward {{ {chain} }}; }}"))?;
+        thread::sleep(duration);
+        self.hosts.nft(host, "delete table inet faulty").map(drop)
     }
 
     fn crash_repeatedly(&self, project: Project, host: Host) -> Result<()> {

@@ -157,6 +157,15 @@ impl<'f> Hosts<'f> {
         Ok(network.run("nft", arguments)?.ok()?.to_owned())
     }
 
+    pub(super) fn set_home_address(&self, address: Ipv4Addr) -> Result<()> {
+        let server = self.server(Host::Home);
+        let (_, network) = server.running.as_ref().context("home is off")?;
+        network.sh(&format!(
+            "ip -4 address flush dev eth0; ip address add {address}/24 dev eth0
+            ip route replace default via {HOME_GATEWAY}"
+        ))
+    }
+
     /// Creates an image on a host from an archive and Dockerfile instructions.
     pub(super) fn import(
         &self,

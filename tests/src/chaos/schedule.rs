@@ -59,6 +59,9 @@ fn claims(action: Action) -> Vec<Claim> {
             Fault::RestartDocker(host) | Fault::Crash(host) | Fault::FlushFirewall(host) => {
                 vec![Claim::Containers(host)]
             }
+            // A flush or a reboot would end these faults early.
+            Fault::Filter(_, host) => vec![Claim::Containers(host)],
+            Fault::ChangeAddress => vec![Claim::Containers(Host::Home)],
             Fault::CrashLoop(project, host) | Fault::Disconnect(project, host) => {
                 vec![Claim::Containers(host), Claim::Project(project)]
             }
@@ -66,9 +69,11 @@ fn claims(action: Action) -> Vec<Claim> {
             Fault::CopyDatabase(project) => {
                 vec![Claim::Containers(SPARE_HOST), Claim::Containers(DATABASE_HOST), Claim::Project(project)]
             }
-            Fault::Partition(..) | Fault::DropOneWay(..) | Fault::Unplug(_) | Fault::FillDisk(_) => {
-                Vec::new()
-            }
+            Fault::Partition(..)
+            | Fault::DropOneWay(..)
+            | Fault::Unplug(_)
+            | Fault::BlockTunnel(_)
+            | Fault::FillDisk(_) => Vec::new(),
         },
     }
 }
