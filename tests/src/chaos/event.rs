@@ -52,6 +52,8 @@ pub(super) enum Operation {
     DeployBroken(Project),
     RollBack(Project),
     Scale(Project),
+    BackUp(Project),
+    MoveDatabase(Project),
     Restore,
     Renew,
     ReplaceCa,
@@ -113,7 +115,14 @@ impl Action {
         let mut operations =
             vec![Operation::Restore, Operation::Renew, Operation::ReplaceCa, Operation::Replace(Host::Web3)];
         operations.extend(REPLICA_HOSTS.map(Operation::Rejoin));
-        for kind in [Operation::Deploy, Operation::DeployBroken, Operation::RollBack, Operation::Scale] {
+        for kind in [
+            Operation::Deploy,
+            Operation::DeployBroken,
+            Operation::RollBack,
+            Operation::Scale,
+            Operation::BackUp,
+            Operation::MoveDatabase,
+        ] {
             operations.extend(Project::ALL.map(kind));
         }
 
@@ -128,7 +137,10 @@ impl Action {
     /// Whether an operator can expect this action to fail no request.
     pub(super) fn is_planned(self) -> bool {
         match self {
-            Self::Operation(operation) => !matches!(operation, Operation::Replace(_)),
+            Self::Operation(operation) => !matches!(
+                operation,
+                Operation::Replace(_) | Operation::BackUp(_) | Operation::MoveDatabase(_)
+            ),
             Self::Fault(fault) => {
                 matches!(fault, Fault::Restart(..) | Fault::Reboot(_) | Fault::CopyDatabase(_))
             }
@@ -189,6 +201,8 @@ impl fmt::Display for Action {
                 Operation::DeployBroken(project) => write!(f, "deploy-broken {project}"),
                 Operation::RollBack(project) => write!(f, "roll-back {project}"),
                 Operation::Scale(project) => write!(f, "scale {project}"),
+                Operation::BackUp(project) => write!(f, "back-up {project}"),
+                Operation::MoveDatabase(project) => write!(f, "move-database {project}"),
                 Operation::Restore => f.write_str("restore"),
                 Operation::Renew => f.write_str("renew"),
                 Operation::ReplaceCa => f.write_str("replace-ca"),

@@ -53,6 +53,15 @@ impl Task {
                 steps.extend(place(project, &Host::ALL));
                 steps.extend(place(project, &REPLICA_HOSTS));
             }
+            Operation::BackUp(project) => {
+                steps.push_back(Step::Run(format!("cli volume backup {project} {project}.tar --yes")));
+            }
+            Operation::MoveDatabase(project) => {
+                steps.extend([
+                    Step::Run(format!("env DB={SPARE_HOST} cli deploy {project} --yes")),
+                    deploy(project),
+                ]);
+            }
             Operation::Restore => steps.extend([
                 cluster("restore backup.db"),
                 Step::Run("rm -f backup.db".to_owned()),

@@ -58,7 +58,7 @@ services:
     {health_check}
   db:
     image: postgres
-    x-hosts: [{DATABASE_HOST}]
+    x-hosts: ${{DB:-{DATABASE_HOST}}}
     environment: {{NAME: {project}}}
     volumes: [data:/data]
     stop_signal: SIGINT

@@ -39,7 +39,9 @@ fn claims(action: Action) -> Vec<Claim> {
             Operation::Deploy(project)
             | Operation::DeployBroken(project)
             | Operation::RollBack(project)
-            | Operation::Scale(project) => vec![Claim::Project(project)],
+            | Operation::Scale(project)
+            | Operation::BackUp(project)
+            | Operation::MoveDatabase(project) => vec![Claim::Project(project)],
             Operation::Restore | Operation::Renew | Operation::ReplaceCa => vec![Claim::Cluster],
             Operation::Rejoin(host) | Operation::Replace(host) => {
                 [[Claim::Cluster, Claim::Machine(host)], Project::ALL.map(Claim::Project)].concat()
