@@ -40,7 +40,8 @@ fn rotation_keeps_the_newest_backups_and_unrelated_files() {
     assert!(cli(&rotate).stdout.ends_with(" is new enough\n") && names() == kept);
     let health = cli(&["health"]).stdout;
     assert!(
-        health.contains("backups: the newest is ") && health.contains(&format!("{}), no problems", kept[1])),
+        health.contains("backups (without volumes): the newest is ")
+            && health.contains(&format!("{}), no problems", kept[1])),
         "{health}"
     );
 

@@ -67,8 +67,9 @@ fn fails_no_request(site: &Site<'_>, event: impl FnOnce() -> Result<()>) -> Resu
 }
 
 fn one_off(site: &Site<'_>) -> Result<()> {
-    let output = site.ok(&block("docs/guides/daily-work.md#running-a-migration", 0)?.command()?)?;
-    ensure!(output == "migrate of 1\n", "{output}");
+    let migrate = block("docs/guides/daily-work.md#running-a-migration", 0)?.command()?;
+    let output = site.run(&format!("for round in $(seq 10); do {migrate}; done"))?;
+    ensure!(output.ok()? == "migrate of 1\n".repeat(10), "{output}");
     site.expect(
         "echo typed | A=b cli run --rm -e A -w /run/secrets web sh -c 'busybox cat - token; echo $A; exit 9'",
         9,
@@ -82,7 +83,7 @@ fn one_off(site: &Site<'_>) -> Result<()> {
         let address = wait_for("the container", TIMEOUT, || site.on(0, address))?;
         let stranger = site
             .on(0, &format!("! docker run --rm --network weft busybox busybox wget -T 20 {address} 2>&1"))?;
-        ensure!(stranger.contains("refused"), "{stranger}");
+        ensure!(stranger.contains("refused"), "a stranger at {address} has got {stranger:?}");
         site.expect("cli deploy shop --yes", 0, "shop is up to date").map(drop)
     })?;
 

@@ -25,7 +25,7 @@ services:
     restart: unless-stopped
     depends_on: {db: {condition: service_healthy}}
     environment: {PGHOST: db, PGUSER: postgres, PGCONNECT_TIMEOUT: 2}
-    volumes: [./notes:/notes, './notes/conf:/conf:ro', /anonymous, ./file:/file]
+    volumes: [./notes:/notes, './notes/conf:/conf:ro', /anonymous, ./file:/file, /var/log/app:/log]
     healthcheck: {test: test -s /notes/rows, interval: 1s, retries: 60}
     command:
       - sh
@@ -94,6 +94,7 @@ fn data_is_saved_restored_and_moved_as_documented() -> Result<()> {
 
 fn bad_archives(site: &Site<'_>) -> Result<()> {
     let running = site.containers("shop")?;
+    site.expect("cli volume backup shop other.tar", 3, "/var/log/app on web3 is not copied")?;
     for (archive, why) in [
         ("head -c 9000000 shop.tar", "damaged or incomplete"),
         ("head -c -1024 shop.tar", "damaged or incomplete"),

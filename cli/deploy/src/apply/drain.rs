@@ -46,7 +46,7 @@ pub(super) async fn drain(
                 if may_be_cached(session, container, &choices) { CACHE_TIME } else { Duration::ZERO };
             is_needed(container, &choices, min_wait.unwrap_or(cache_time), waited)
         };
-        let Some(Container { name, traffic, .. }) = containers.iter().find(is_needed) else { return Ok(()) };
+        let Some(Container { name, traffic, .. }) = containers.iter().find(is_needed) else { break };
 
         session.screen.progress(&format!(
             "{}: draining {name}, with {}",
@@ -55,6 +55,14 @@ pub(super) async fn drain(
         ));
         sleep(POLL_INTERVAL).await;
     }
+
+    for Container { service, .. } in containers.iter().filter(|container| container.traffic.connections > 0) {
+        session.print_notes(&[format!(
+            "{service} still has connections after its stop_grace_period. Their requests are cut off unless it \
+             finishes them on its stop_signal"
+        )]);
+    }
+    Ok(())
 }
 
 async fn running(host: &Host, ids: &[String]) -> Result<Vec<Container>> {

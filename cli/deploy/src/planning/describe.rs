@@ -122,8 +122,16 @@ fn describe_service(name: &str, steps: &[&Step], plan: &Plan, world: &World) -> 
     if replaced.replicas > 0 {
         let _ = write!(line, " ({})", reason(name, service, plan, world));
         if let Some(exclusive) = service.exclusive {
-            let effect =
-                if service.total_replicas() == 1 { "It is briefly down" } else { "Each stops first" };
+            // Compose recreates the replicas of a host together if they have anonymous volumes.
+            let all = Launch::Recreate(service.total_replicas());
+            let stops_all = steps
+                .iter()
+                .any(|step| matches!(&step.action, Action::Start { launch, .. } if *launch == all));
+            let effect = if service.total_replicas() == 1 || stops_all {
+                "It is briefly down"
+            } else {
+                "Each stops first"
+            };
             let _ = write!(line, ". {effect}, because {}", exclusive.reason());
         } else if steps::is_worker(name, service, world) {
             line += ". It stops first, because it listens on no port";
@@ -177,6 +185,10 @@ pub(crate) fn notes(project: &Project, plan: &Plan, world: &World) -> Vec<String
     notes.extend(project.warnings.iter().cloned());
     notes.extend(project.services.values().flat_map(|draft| draft.files.notes.iter().cloned()));
     notes.extend(new_data(project, plan, world));
+    for (name, service) in &plan.release.services {
+        let leaving = world.replicas(name).filter(|(host, _)| !service.replicas.contains_key(*host));
+        notes.extend(leaving.flat_map(|(host, container)| volumes::omission_notes(host, container)));
+    }
     notes.extend(routes::notes(project, plan, world));
     notes.extend(separate_copies(project, plan));
     notes.extend(anonymous_volumes(plan, world));

@@ -96,6 +96,14 @@ pub(super) fn items_of(key: &str, record: Option<&DataRecord>, host: &str) -> Ve
     volumes.unwrap_or_default().split_whitespace().map(item).collect()
 }
 
+/// Names the directories that a container can write to, but that no backup or move copies.
+pub(crate) fn omission_notes(host: &str, container: &Container) -> Vec<String> {
+    let note = |path| {
+        format!("{path} on {host} is not copied, because it is in a system directory. Keep data in a volume")
+    };
+    container.system_directories.iter().map(note).collect()
+}
+
 /// Fails if the ledger may not know all of the project's data.
 pub(crate) fn require_adopted(world: &World) -> Result<()> {
     let mut by_hand = world.containers().filter(|(_, container)| container.revision == ADOPTED);

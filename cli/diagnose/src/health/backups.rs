@@ -73,7 +73,7 @@ impl Backups {
             };
             format!("the newest is {age} old ({})", short(&newest.location))
         });
-        self.problems.print_section(out, &format!("backups: {heading}"))
+        self.problems.print_section(out, &format!("backups (without volumes): {heading}"))
     }
 }
 
@@ -106,7 +106,7 @@ mod tests {
         };
         assert_eq!(
             render(Some(25), false).unwrap(),
-            "backups: the newest is 25 h old (web1:/a.db), no problems\n"
+            "backups (without volumes): the newest is 25 h old (web1:/a.db), no problems\n"
         );
         assert!(
             render(Some(72), false).unwrap().contains("3 days old (web1:/a.db), 1 problem\n  [backup-old] ")

@@ -77,6 +77,9 @@ fn parse(inspected: &InspectedContainer, processes: &Processes) -> Option<Contai
     let binds = own.iter().filter(|mount| mount.r#type == "bind");
     let anonymous = own.iter().filter(|own| mount(own).is_some_and(|mount| mount.data == Data::Anonymous));
 
+    let system =
+        binds.clone().filter(|bind| bind.is_writable && !holds_data(&bind.source) && !is_copy(&bind.source));
+    let system = system.map(|bind| bind.source.clone()).filter(|path| Path::new(path).is_dir());
     let sockets = processes.sockets(inspected.id.as_str());
 
     Some(Container {
@@ -95,6 +98,7 @@ fn parse(inspected: &InspectedContainer, processes: &Processes) -> Option<Contai
         uptime_ms: uptime.map_or(0, |uptime| uptime.as_millis().try_into().unwrap_or(u64::MAX)),
         mounts: own.iter().copied().filter_map(mount).collect(),
         binds: binds.map(|mount| (mount.destination.clone(), mount.source.clone())).collect(),
+        system_directories: system.collect(),
         anonymous_volumes: anonymous.map(|mount| (mount.destination.clone(), mount.name.clone())).collect(),
         borrows_data: borrowed.into_iter().filter_map(mount).any(|mount| mount.is_writable),
         directory: label("com.docker.compose.project.working_dir").unwrap_or_default().to_owned(),

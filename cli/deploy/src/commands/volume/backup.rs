@@ -104,7 +104,7 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &BackupArgs) -> Result
     if !writers.services().is_empty() {
         writeln!(text, "  stop {} while the hosts copy that data", english_list(writers.services()))?;
     }
-    if !session.confirm(&args.change, &text, &remote_notes(&world))? {
+    if !session.confirm(&args.change, &text, &omissions(&world))? {
         return Ok(Exit::Unchanged);
     }
 
@@ -159,8 +159,9 @@ async fn describe(session: &Session<'_>, world: &World, excluded: &[String]) -> 
     Ok(manifest)
 }
 
-fn remote_notes(world: &World) -> Vec<String> {
-    let mut notes = Vec::new();
+fn omissions(world: &World) -> Vec<String> {
+    let mut notes: Vec<String> =
+        world.containers().flat_map(|(host, container)| volumes::omission_notes(host, container)).collect();
     for mount in world.containers().flat_map(|(_, container)| &container.mounts) {
         if let Data::Remote(name) = &mount.data {
             notes.push(format!("{name} is not saved, because it is on a file server"));
