@@ -209,7 +209,7 @@ fn no_interruption_loses_a_write_or_leaves_a_writer_stopped() -> Result<()> {
     )?;
 
     for (command, line, host) in
-        [(BACKUP, "] stopped", 0), (RESTORE, "verified shop_data", 0), (to_web2, "] stopped", 1)]
+        [(BACKUP, "] stopped", 0), (RESTORE, "has unpacked", 2), (to_web2, "] stopped", 1)]
     {
         interrupt(site, command, line, "kill -STOP $!")?;
         site.cut_power(host)?;
@@ -219,12 +219,12 @@ fn no_interruption_loses_a_write_or_leaves_a_writer_stopped() -> Result<()> {
         wait_for("the host", TIMEOUT, || site.expect("cli deploy shop", 0, "shop is up to date"))?;
     }
 
-    interrupt(site, RESTORE, "] stopped", "kill -9 $!")?;
+    interrupt(site, RESTORE, "swapping", "kill -9 $!")?;
     site.expect(BACKUP, 3, "a restore was interrupted")?;
 
     // From these steps on, the command must be repeated.
     for (command, line) in
-        [(RESTORE, "] stopped"), (RESTORE, "is restored"), (to_web2, "shop-db-1 is removed")]
+        [(RESTORE, "swapping"), (RESTORE, "is restored"), (to_web2, "shop-db-1 is removed")]
     {
         interrupt(site, command, line, "sleep 0.1; kill -9 $!")?;
         site.ok(command)?;

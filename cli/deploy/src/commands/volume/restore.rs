@@ -192,12 +192,14 @@ async fn swap(
     users: &Users,
     world: &World,
 ) -> Result<()> {
+    let running = users.active();
+    with_heartbeats(&session.cluster, running.suspend(session, false)).await?;
+
     session.history.is_restoring = true;
     session.save_history().await?;
+    session.screen.step("swapping the data");
 
     let swapped = async {
-        let running = users.active();
-        running.suspend(session, false).await?;
         running.suspend(session, true).await?;
         data::commit(session, false).await?;
 
