@@ -5,6 +5,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use base64::{Engine as _, prelude::BASE64_STANDARD_NO_PAD as BASE64};
 use rustix::{
+    buffer::spare_capacity,
     fs::{XattrFlags, lgetxattr, llistxattr, lsetxattr},
     io::Errno,
 };
@@ -15,28 +16,23 @@ const PLAIN: &str = "SCHILY.xattr.";
 const ENCODED: &str = "LIBARCHIVE.xattr.";
 /// This label depends on the host's policy, and Docker sets it when it starts a container.
 const SELINUX: &[u8] = b"security.selinux";
+/// The kernel's limit for a value, and for the list of names.
+const MAX_BYTES: usize = 64 << 10;
 
 pub(super) type Records = Vec<(String, Vec<u8>)>;
 
-/// Makes a system call that returns the needed size if its buffer is empty.
-fn fetch(call: impl Fn(&mut [u8]) -> Result<usize, Errno>) -> Result<Vec<u8>, Errno> {
-    let mut buffer = vec![0; call(&mut [])?];
-    if !buffer.is_empty() {
-        let length = call(&mut buffer)?;
-        buffer.truncate(length);
-    }
-    Ok(buffer)
-}
-
 pub(super) fn read(path: &Path) -> Result<Records> {
-    let names = match fetch(|buffer| llistxattr(path, buffer)) {
-        Err(Errno::NOTSUP) => Vec::new(),
-        names => names?,
-    };
+    let mut names = Vec::with_capacity(MAX_BYTES);
+    match llistxattr(path, spare_capacity(&mut names)) {
+        Ok(_) | Err(Errno::NOTSUP) => {}
+        Err(error) => return Err(error.into()),
+    }
 
     let mut records = Records::new();
     for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != SELINUX) {
-        let value = fetch(|buffer| lgetxattr(path, name, buffer))?;
+        let mut value = Vec::with_capacity(MAX_BYTES);
+        lgetxattr(path, name, spare_capacity(&mut value))?;
+
         let escaped = form_urlencoded::byte_serialize(name).collect::<String>().replace('+', "%20");
         if escaped.as_bytes() == name && !value.contains(&b'\n') {
             records.push((format!("{PLAIN}{escaped}"), value));
