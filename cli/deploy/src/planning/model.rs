@@ -112,9 +112,11 @@ impl Model {
     /// Stops the database, and copies its newest data, as a move does.
     pub(super) fn copy_database(&mut self, target: &str) {
         let containers = self.world.hosts.values_mut().flat_map(|host| &mut host.survey.containers);
-        containers
-            .filter(|container| container.service == "db")
-            .for_each(|container| container.state = State::Exited);
+        for container in containers.filter(|container| container.service == "db") {
+            container.state = State::Exited;
+            // Before the first release, only the exit code tells a stopped service from a job.
+            container.exit_code = if self.world.current.is_some() { 0 } else { 143 };
+        }
         self.writes.insert(target.to_owned(), self.all_writes());
         self.create_volume(target, "shop_data");
         self.observe();

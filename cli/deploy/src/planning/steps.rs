@@ -12,7 +12,7 @@ use std::{
 
 use cli_protocol::projects::{
     Container, Hold, Launch, State,
-    release::{Data, Release, Service},
+    release::{ADOPTED, Data, Release, Service},
 };
 
 use super::{
@@ -382,8 +382,14 @@ impl<'a> Planner<'a> {
     /// Starts the current replicas that have stopped, and checks those that an interrupted command has left.
     fn revive(&self, group: &ReplicaGroup<'_>, hold: Hold, layer: &mut Layer) {
         let is_proven = self.is_proven(group);
+        // A database that a move has stopped also exits with 0.
+        let has_kept_running = self
+            .world
+            .current_service(group.name)
+            .is_some_and(|current| !current.is_job && current.revision != ADOPTED);
         for container in &group.current {
-            let may_have_completed = !is_proven && group.service.may_be_job && container.has_completed();
+            let may_have_completed =
+                !is_proven && !has_kept_running && group.service.may_be_job && container.has_completed();
             if matches!(container.state, State::Created | State::Exited) && !may_have_completed {
                 layer.together.push(group.start(Launch::Resume(container.id.clone()), hold));
             } else if !is_proven && !matches!(self.purpose, Purpose::Restore { .. }) {

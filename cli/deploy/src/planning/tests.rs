@@ -280,7 +280,7 @@ fn paused_database_keeps_its_host_and_its_anonymous_volume() {
     let volumes = model.world.hosts["web1"].survey.containers[0].anonymous_volumes.clone();
 
     model.deploy(database("web2", 0), &Options::default());
-    assert_refused(&model, database("web2", 1), "anonymous volume on web1");
+    assert_eq!(moved(&model, database("web2", 1)), ["db:/data"]);
     let resumed = try_plan(&model, database("web1", 1), &Options::default()).unwrap();
     assert_eq!(
         ledger::recorded_volumes("db", &resumed.release.services["db"], "web1", &model.world),
@@ -383,7 +383,7 @@ fn data_counts_even_if_no_long_running_service_mounts_it_writable() {
     let mut model = Model::new();
     model.create_volume("web1", "shop_data");
     model.deploy(reader("web1"), &Options::default());
-    assert_refused(&model, reader("web2"), "its data is on web1");
+    assert_eq!(moved(&model, reader("web2")), ["shop_data"]);
 
     let lent = json!({
         "init": {"image": "app", "volumes": [{"type": "volume", "source": "", "target": "/data"}]},
