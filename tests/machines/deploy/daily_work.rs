@@ -81,8 +81,8 @@ fn one_off(site: &Site<'_>) -> Result<()> {
         site.ok("cli run web.shop busybox httpd -f >/dev/null 2>&1 & echo $! >pid")?;
         let address = "docker exec $(docker ps -qf name=weft-run) hostname -i";
         let address = wait_for("the container", TIMEOUT, || site.on(0, address))?;
-        let stranger = site
-            .on(0, &format!("! docker run --rm --network weft busybox busybox wget -T 20 {address} 2>&1"))?;
+        let stranger =
+            site.on(0, &format!("! docker run --rm --network weft busybox busybox wget {address} 2>&1"))?;
         ensure!(stranger.contains("refused"), "a stranger at {address} has got {stranger:?}");
         site.expect("cli deploy shop --yes", 0, "shop is up to date").map(drop)
     })?;
