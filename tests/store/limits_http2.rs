@@ -222,6 +222,9 @@ fn waiting_locks_leave_streams_of_their_connection_for_other_calls() -> Result<(
     let request = framed(&LockRequest { name: "a".into(), lease: 0 })?;
     (0..16).try_for_each(|_| client.call("/v3lockpb.Lock/Lock", &request).map(drop))?;
     cluster.members[0].process()?.wait_for_log("raise --max-concurrent-streams", TIMEOUT)?;
+
+    // The log comes before the response, and a client may open another stream only when one has ended.
+    client.wait(TIMEOUT, |frame| frame.stream != 0 && frame.flags & h2::END_STREAM != 0)?;
     let stream = client.get("/v2/keys/")?;
     ensure!(client.wait(TIMEOUT, |frame| frame.stream == stream)?.status()? == 200);
     Ok(())
