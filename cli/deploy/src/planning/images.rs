@@ -63,7 +63,13 @@ pub(super) fn choose(
 ) -> Result<ImagePlan, String> {
     let name = &draft.image;
     let (host, state) = world.hosts.iter().find(|(host, _)| hosts.contains(*host)).ok_or("it has no host")?;
-    let current = current.map(|service| &service.image).filter(|pinned| pinned.name == *name);
+    let mut deployed = Vec::from_iter(current);
+    if draft.build.is_some() {
+        // Building the same inputs again for a new service would also replace the services that run them.
+        deployed.extend(world.current.iter().flat_map(|release| release.services.values()));
+    }
+
+    let current = deployed.into_iter().map(|service| &service.image).find(|pinned| pinned.name == *name);
     let plan = |image: Option<&Image>, fetch: Option<Fetch>, was_copied: bool| {
         let fingerprint = image.map_or(UNKNOWN, |image| &image.fingerprint);
         let tag = pinned_tag(project, &draft.shown_image, fingerprint);

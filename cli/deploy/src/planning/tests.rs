@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{
     Options, Plan, World, describe,
-    images::Fetch,
+    images::{Fetch, Fetched},
     ledger,
     model::{Model, image},
     plan, records,
@@ -550,4 +550,19 @@ fn backup_is_restored_only_into_the_projects_own_data() {
         let placed = volumes::destinations(&volumes::items_of(name, None, "lost"), &hosts, &model.world);
         assert_eq!(placed.ok().map(|items| items[0].host.clone()).as_deref(), host, "{name}");
     }
+}
+
+#[test]
+fn new_service_reuses_the_build_that_another_one_runs() {
+    let built = json!({"build": {"context": "/on/the/host"}});
+    let project = resolved_project(json!({"web": built, "worker": built}));
+    let fetched = Fetched { image: image("b", 2), how: Fetch::Build };
+    let options =
+        Options { fetched: [(project.services["web"].image.clone(), fetched)].into(), ..on("web1") };
+    let mut model = Model::new();
+    model.deploy(json!({"web": built}), &options);
+
+    let images = plan(&project, &model.world, &on("web2")).unwrap().images;
+    assert_eq!(images["worker"].fetch, None);
+    assert_eq!(images["worker"].image, Some(image("b", 2)));
 }
