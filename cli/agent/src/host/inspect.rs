@@ -19,7 +19,6 @@ use cli_common::run::{SUBPROCESS_TIMEOUT, output, try_stdout};
 use cli_protocol::cluster::{
     files,
     files::{INSPECTED, SAVED_LEASE, sha256},
-    packages::PackageManager,
     ports, settings,
     wire::{Address, Facts, Firewall, Installed, Tunnel},
 };
@@ -38,10 +37,10 @@ use overlay_types::{Family, Subnet};
 use weft_common::host::hostname;
 
 use super::{
-    aside, dns, docker, prefix,
+    aside, dns, docker, prefix, projects,
     system::{
-        active, environ_value, existing_ancestor, is_deleted, keeps_failing, port_owner, proc_dir,
-        read_trimmed,
+        active, docker_source, environ_value, existing_ancestor, is_deleted, keeps_failing, package_manager,
+        port_owner, proc_dir, read_trimmed,
     },
 };
 
@@ -96,7 +95,8 @@ pub(super) async fn facts() -> Result<Facts> {
         machine_id: read_trimmed("/etc/machine-id"),
         machine: std::env::consts::ARCH.to_owned(),
         system: system_name(&read_trimmed("/etc/os-release")).to_owned(),
-        package_manager: PackageManager::detect(|path| Path::new(path).exists()),
+        package_manager: package_manager(),
+        docker_source: docker_source(),
         read_only_dir: prefix::read_only_dir(),
         noexec_dir: prefix::noexec_dir(),
         systemd: try_stdout(&["systemctl", "--version"]).await.and_then(|text| systemd_version(&text)),
@@ -124,6 +124,7 @@ pub(super) async fn facts() -> Result<Facts> {
             .collect(),
         conflicting_services: active(&CONFLICTING_SERVICES).await,
         docker: docker::inspect().await,
+        lacks_compose: !weft.files.contains_key(files::HOSTS) && !projects::has_compose().await,
         has_other_runtime: has_program("containerd") || has_program("podman") && !dns.has_netavark,
         has_cni_plugins: CNI_PLUGINS.iter().any(|dir| Path::new(dir).join("bridge").exists()),
         addresses,

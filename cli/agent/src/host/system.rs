@@ -9,12 +9,21 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use cli_common::run::{SUBPROCESS_TIMEOUT, output, try_stdout};
+use cli_protocol::cluster::packages::{DockerSource, PackageManager};
 use cli_protocol::cluster::wire::Port;
 use overlay_datapath::kernel::socket_holder::{SocketHolder, of_inode};
 use overlay_types::sockets;
 
 pub(super) fn read_trimmed(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default().trim().to_owned()
+}
+
+pub(super) fn package_manager() -> Option<PackageManager> {
+    PackageManager::detect(|path| Path::new(path).exists())
+}
+
+pub(super) fn docker_source() -> DockerSource {
+    DockerSource::detect(&read_trimmed("/etc/os-release"), |path| Path::new(path).exists())
 }
 
 /// Returns `path` if it exists, and otherwise the directory below which it would be created.

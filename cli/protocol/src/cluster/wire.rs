@@ -9,7 +9,10 @@ use serde::{Deserialize, Serialize};
 use weft_common::flags;
 
 pub use super::service::Service;
-use super::{checked, packages::PackageManager};
+use super::{
+    checked,
+    packages::{DockerSource, PackageManager},
+};
 
 /// The first line that `cli host serve` prints. Output of the login shell may come before it.
 pub const READY: &str = "weft-host 1";
@@ -112,6 +115,8 @@ pub struct Facts {
     pub system: String,
     #[serde(default)]
     pub package_manager: Option<PackageManager>,
+    #[serde(default)]
+    pub docker_source: DockerSource,
     /// A directory that an installation would write to, and that is read-only.
     #[serde(default, deserialize_with = "checked::optional_line")]
     pub read_only_dir: Option<String>,
@@ -172,6 +177,10 @@ pub struct Facts {
     #[serde(rename = "rivals", deserialize_with = "checked::words")]
     pub conflicting_services: Vec<String>,
     pub docker: Option<Docker>,
+    /// Whether this is a new host without a Compose that `cli deploy` can use. The hosts of a cluster are not
+    /// checked, so that a cluster that needs no Compose is warned only once.
+    #[serde(default)]
+    pub lacks_compose: bool,
     /// Whether containerd, or podman with CNI, is installed.
     #[serde(default)]
     pub has_other_runtime: bool,

@@ -16,9 +16,8 @@ use overlay_api::containers::inspect::InspectedContainer;
 use tokio::{process::Command, task::spawn_blocking};
 
 use super::directory::SavedDefinition;
+use crate::host::system::{docker_source, package_manager};
 
-pub(super) const MISSING: &str =
-    "Docker Compose is missing: install it (https://docs.docker.com/compose/install/linux/)";
 /// The first version that understands the tags in the override file.
 const MIN_VERSION: [u32; 3] = [2, 24, 4];
 /// The number of lines of a program's output that an error message has. A failed build needs more than its last one.
@@ -32,6 +31,15 @@ const PROJECT_VARIABLES: [&str; 5] = [
     "COMPOSE_REMOVE_ORPHANS",
 ];
 
+/// Returns the error message for a host without Compose.
+pub(super) fn missing() -> String {
+    format!("Docker Compose is missing. {}", install_advice())
+}
+
+fn install_advice() -> String {
+    format!("Run this there as root: {}", docker_source().compose_advice(package_manager()))
+}
+
 /// The host's Compose.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Compose {
@@ -41,11 +49,15 @@ pub(super) struct Compose {
 
 impl Compose {
     pub(super) async fn find() -> Result<Self> {
-        let program = spawn_blocking(|| Program::find(MIN_VERSION)).await?.context(MISSING)?;
+        let program = spawn_blocking(|| Program::find(MIN_VERSION)).await?.with_context(missing)?;
         let Program { command_line, version, is_usable } = program;
 
         let [major, minor, patch] = MIN_VERSION;
-        ensure!(is_usable, "its Docker Compose is {version}: install {major}.{minor}.{patch} or later");
+        ensure!(
+            is_usable,
+            "its Docker Compose is {version}, but {major}.{minor}.{patch} or later is needed. {}",
+            install_advice()
+        );
         Ok(Self { command_line, is_version_2: version.starts_with("2.") })
     }
 

@@ -101,6 +101,11 @@ struct Agent {
     one_off: Option<Name>,
 }
 
+/// Returns whether this host has a Compose that is recent enough for deployments.
+pub(super) async fn has_compose() -> bool {
+    Compose::find().await.is_ok()
+}
+
 pub(super) async fn serve() -> Result<Exit> {
     let mut agent = Agent::default();
     let served = agent.serve().await;
@@ -177,7 +182,7 @@ impl Agent {
     }
 
     fn compose(&self) -> Result<Compose> {
-        self.compose.context(compose::MISSING)
+        self.compose.with_context(compose::missing)
     }
 
     fn directory(&self) -> Result<&Directory> {

@@ -47,7 +47,7 @@ impl Replicas<'_> {
             Launch::Resume(id) => return self.resume(service, revision, id, hold).await,
         };
 
-        let compose = self.compose.context(compose::MISSING)?;
+        let compose = self.compose.with_context(compose::missing)?;
         let definition = self.directory.definition(service, revision)?;
         let scale = format!("--scale={service}={count}");
 

@@ -150,6 +150,7 @@ pub(crate) fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
             findings.push(Finding::warning("address", &host.name, text));
         }
         findings.extend(runtimes(host, inspected));
+        findings.extend(compose(host, facts));
         for text in dns::warnings(inspected) {
             findings.push(Finding::warning("names", &host.name, text));
         }
@@ -242,9 +243,10 @@ fn runtimes(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
         Some(docker) => docker,
         None if !has_other_runtime && inspected.facts.dns.has_netavark => return Vec::new(),
         None if !has_other_runtime => {
-            let fix = Software::ContainerRuntime.install_advice(*package_manager);
+            let fix = inspected.facts.docker_source.docker_advice(*package_manager);
             return vec![warn(&format!(
-                "there is no Docker or other container runtime: {fix}. Then run `cli cluster up` again to set it up"
+                "there is no Docker or other container runtime. Install Docker and Compose there as root, and \
+                 then run `cli cluster up` again: {fix}"
             ))];
         }
         None if !has_cni_plugins => {
@@ -269,6 +271,18 @@ fn runtimes(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
         }
     });
     blocker.into_iter().chain(dockerd::warnings(docker, subnet_env).iter().map(|text| warn(text))).collect()
+}
+
+/// Warns if `cli deploy` could not use the host's Docker.
+fn compose(host: &Host, facts: &Facts) -> Option<Finding> {
+    if facts.docker.is_none() || !facts.lacks_compose {
+        return None;
+    }
+
+    let fix = facts.docker_source.compose_advice(facts.package_manager);
+    let text =
+        format!("Docker Compose is missing or too old for `cli deploy`. Run this there as root: {fix}");
+    Some(Finding::warning("docker", &host.name, text))
 }
 
 /// Returns a placeholder for the container network, for use before the real one is chosen.
@@ -407,7 +421,10 @@ pub(crate) fn replaceable(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use cli_protocol::cluster::wire::{Address, Docker, Installed, Port};
+    use cli_protocol::cluster::{
+        packages::{DockerSource, PackageManager},
+        wire::{Address, Docker, Installed, Port},
+    };
 
     use super::*;
 
@@ -486,6 +503,25 @@ mod tests {
         }
         assert_eq!(findings.iter().filter(|finding| finding.check == "taken").count(), 2);
         assert_eq!(findings.last().map(|finding| (finding.check, finding.is_problem)), Some(("clock", true)));
+    }
+
+    #[test]
+    fn missing_docker_or_compose_is_one_warning_that_ends_with_the_commands() {
+        let mut machine = inspected("web1", &[]);
+        machine.facts.package_manager = Some(PackageManager::Apt);
+        machine.facts.docker_source = DockerSource::Ubuntu;
+        machine.facts.lacks_compose = true;
+
+        for (docker, commands) in [
+            (machine.facts.docker.clone(), ": apt-get install docker-compose-v2"),
+            (None, "apt-get install docker.io && apt-get install docker-compose-v2"),
+        ] {
+            machine.facts.docker = docker;
+            let findings = hosts(&[(&host("web1", 1), &machine)]);
+            assert_eq!(findings.len(), 1, "{findings:?}");
+            assert!(!findings[0].is_problem);
+            assert!(findings[0].text.ends_with(commands), "{findings:?}");
+        }
     }
 
     #[test]
