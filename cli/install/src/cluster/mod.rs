@@ -66,14 +66,15 @@ async fn run_async(args: &ClusterArgs) -> Result<Exit> {
     }
 
     let screen = Screen::new(hosts.output);
-    let inventory = match selection::inventory_for(&args.command, hosts, &screen) {
+    let inventory = match selection::inventory_for(&args.command, hosts) {
         Ok(inventory) => inventory,
         Err(error) => return Ok(output::wrong_usage(output::with_causes(&error))),
     };
     let snapshot = InventorySnapshot::take(inventory.clone());
 
     let remote = OverSsh::new(Binaries::find(&hosts.binaries)?, &screen)?;
-    let session = Session::new(&remote, &screen, hosts, inventory, CaDirs::for_current_user());
+    let mut session = Session::new(&remote, &screen, hosts, inventory, CaDirs::for_current_user());
+    session.bypassed_inventory = selection::bypassed_inventory(hosts, &session.inventory);
     let result = dispatch(&args.command, &session).await;
     remote.close().await;
 

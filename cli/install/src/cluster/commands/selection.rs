@@ -22,11 +22,7 @@ use serde::Serialize;
 use crate::cluster::args::{ClusterCommand, HostsArgs, SelectionCommand};
 
 /// Returns the inventory that a command reads and updates. The file does not exist yet for a new cluster.
-pub(crate) fn inventory_for(
-    command: &ClusterCommand,
-    args: &HostsArgs,
-    screen: &Screen,
-) -> Result<Inventory> {
+pub(crate) fn inventory_for(command: &ClusterCommand, args: &HostsArgs) -> Result<Inventory> {
     if let Some(path) = &args.list {
         return Ok(Inventory::explicit(path));
     }
@@ -35,15 +31,7 @@ pub(crate) fn inventory_for(
     }
 
     // Without an inventory, the named hosts are the cluster. Only `replace` names a host that is outside it.
-    let elsewhere = Inventory::find(Scope::Everywhere, None);
     if !args.hosts.is_empty() && !matches!(command, ClusterCommand::Replace { .. }) {
-        if let (ClusterCommand::Up(_), Ok(Some(other))) = (command, elsewhere) {
-            screen.print(&format!(
-                "There is no {} here. To add hosts to your current cluster, add --list {}",
-                hosts::LIST,
-                other.path.display()
-            ));
-        }
         return Ok(Inventory::explicit(hosts::LIST));
     }
 
@@ -53,7 +41,7 @@ pub(crate) fn inventory_for(
         }
         _ => "",
     };
-    let Some(inventory) = elsewhere? else {
+    let Some(inventory) = Inventory::find(Scope::Everywhere, None)? else {
         ensure!(purge_hint.is_empty(), "no cluster is selected{purge_hint}");
         return Ok(Inventory::explicit(hosts::LIST));
     };
@@ -73,6 +61,14 @@ pub(crate) fn inventory_for(
         );
     }
     Ok(inventory)
+}
+
+/// Returns the inventory that other commands use in this directory, if this command ignores it because it names hosts.
+pub(crate) fn bypassed_inventory(args: &HostsArgs, used: &Inventory) -> Option<Inventory> {
+    if args.list.is_some() {
+        return None;
+    }
+    Inventory::find(Scope::Everywhere, None).ok().flatten().filter(|current| current != used)
 }
 
 /// The state of an inventory before a command. The command may change every address in it, or delete it.

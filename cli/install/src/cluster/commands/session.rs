@@ -27,6 +27,8 @@ pub(crate) struct Session<'a, R> {
     pub(crate) screen: &'a Screen,
     pub(crate) args: &'a HostsArgs,
     pub(crate) inventory: Inventory,
+    /// The inventory of the operator's current cluster, if the command ignores it because it names hosts.
+    pub(crate) bypassed_inventory: Option<Inventory>,
     pub(crate) authorities: CaDirs,
     /// The hosts that the latest inspection has found, by which a plan names its cluster.
     pub(super) hosts: RefCell<Vec<Host>>,
@@ -49,6 +51,7 @@ impl<'a, R> Session<'a, R> {
             screen,
             args,
             inventory,
+            bypassed_inventory: None,
             authorities,
             hosts: RefCell::default(),
             seed: rand::random(),
@@ -153,9 +156,13 @@ impl<'a, R> Session<'a, R> {
         plan: &str,
         stops_containers: bool,
     ) -> Result<Option<Exit>> {
+        self.print_plan(plan);
+        self.ask(consent, stops_containers)
+    }
+
+    pub(super) fn print_plan(&self, plan: &str) {
         let known = KnownClusters::new(self.authorities.0.as_deref());
         self.screen.print_plan(&self.inventory.describe(&self.hosts.borrow(), &known), plan);
-        self.ask(consent, stops_containers)
     }
 
     /// Asks for confirmation of the plan that has been printed.

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, Result};
 use cli_common::{
     exit::Exit,
-    hosts::{Fingerprints, LeavingHost},
+    hosts::{Fingerprints, LIST, LeavingHost},
     output::with_causes,
 };
 use cli_protocol::cluster::{files, store_wire::StoreChange};
@@ -289,11 +289,25 @@ fn confirm<R: Remote>(
             Err(error) => return Ok(Some(session.abort(&format!(": {}.", with_causes(&error))))),
         }
     }
-    session.confirm(
-        consent,
-        &plan::describe(layout, &plan.network.to_string()),
-        plan::stops_containers(layout),
-    )
+
+    session.print_plan(&plan::describe(layout, &plan.network.to_string()));
+    if layout.status == Status::Missing
+        && let Some(current) = &session.bypassed_inventory
+    {
+        let path = current.path.display();
+        session.screen.print(&format!(
+            "Warning: this plan creates a second cluster, apart from the one that is listed in {path}."
+        ));
+        // Scripts that were written for earlier releases create further clusters in this way.
+        if !consent.yes {
+            return Ok(Some(session.abort(&format!(
+                ". Repeat the command with one of these options:\n  \
+                 to add the hosts to your cluster:  --list {path}\n  \
+                 to create a second cluster:        --list {LIST}"
+            ))));
+        }
+    }
+    session.ask(consent, plan::stops_containers(layout))
 }
 
 async fn restart_store<R: Remote>(cluster: &mut Cluster<'_, R>, authority: Option<&Authority>) -> Result<()> {

@@ -16,7 +16,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::{Args as _, FromArgMatches as _};
 use cli_common::{
     exit::Exit,
-    hosts::{self, Host},
+    hosts::{self, Host, locate::Inventory},
     output::{OutputFormat, with_causes},
     run::Output,
 };
@@ -78,14 +78,24 @@ impl Admin {
 
     /// Starts `cli cluster` with the arguments in `command_line`. `id` must be unique among all commands.
     pub(super) fn start(&self, world: &Rc<RefCell<World>>, id: usize, command_line: &str) -> Command {
+        let is_read_only = command_line.starts_with("check") || command_line.starts_with("backup");
+        let yes = if is_read_only { "" } else { "--yes" };
+        self.start_verbatim(world, id, &format!("{command_line} {yes}"), None)
+    }
+
+    /// Like [`Self::start`], but does not add `--yes`. `selected` is the inventory of another cluster of this admin.
+    pub(super) fn start_verbatim(
+        &self,
+        world: &Rc<RefCell<World>>,
+        id: usize,
+        command_line: &str,
+        selected: Option<Inventory>,
+    ) -> Command {
         let list = self.0.path().join("weft.hosts");
-        let yes =
-            (!command_line.starts_with("check") && !command_line.starts_with("backup")).then_some("--yes");
         let args = ["cluster"]
             .into_iter()
             .chain(command_line.split_whitespace())
-            .chain(["--list", list.to_str().unwrap()])
-            .chain(yes);
+            .chain(["--list", list.to_str().unwrap()]);
         let matches =
             ClusterArgs::augment_args(clap::Command::new("cluster")).try_get_matches_from(args).unwrap();
         let command = ClusterArgs::from_arg_matches(&matches).unwrap().command;
@@ -99,13 +109,12 @@ impl Admin {
         let own_screen = Rc::clone(&screen);
         let own_remote = Rc::clone(&remote);
         let authorities = self.authorities();
-        let inventory = cli_common::hosts::locate::Inventory::explicit(&list);
+        let inventory = Inventory::explicit(&list);
         let run = async move {
-            dispatch(
-                &command,
-                &Session::new(&*own_remote, &own_screen, command.hosts().unwrap(), inventory, authorities),
-            )
-            .await
+            let mut session =
+                Session::new(&*own_remote, &own_screen, command.hosts().unwrap(), inventory, authorities);
+            session.bypassed_inventory = selected;
+            dispatch(&command, &session).await
         };
         Command { run: Box::pin(run), screen, remote }
     }

@@ -22,6 +22,28 @@ pub(super) fn cluster(hosts: &str) -> Simulation {
 }
 
 #[test]
+fn a_second_cluster_is_not_created_by_accident() {
+    let mut sim = Simulation::new(0, 5);
+    for (id, flags, expected_exit, warns) in [
+        (1, "", Unchanged, true),
+        (2, "--yes", Success, true),
+        // The host now has a cluster, so the command creates none.
+        (3, "root@10.91.0.2 --yes", Success, false),
+    ] {
+        sim.log.clear();
+        let selected = hosts::locate::Inventory::explicit("/infra/weft.hosts");
+        let command_line = format!("up root@10.91.0.1 {flags}");
+        let mut command = sim.admins[0].start_verbatim(&sim.world, id, &command_line, Some(selected));
+        let exit = std::iter::repeat_with(|| sim.step(0, &mut command)).flatten().next();
+
+        let output = sim.log.concat();
+        assert_eq!(exit, Some(expected_exit));
+        assert_eq!(output.contains("creates a second cluster"), warns);
+        assert_eq!(output.contains("--list /infra/weft.hosts"), expected_exit == Unchanged);
+    }
+}
+
+#[test]
 fn a_renamed_host_keeps_its_member() {
     let mut sim = cluster("@1 @2");
     let data = sim.world().machines[0].disk.data;
