@@ -209,7 +209,9 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
     let before = started(app)?;
 
     survives(app, "encryption", |app| {
-        let encrypt = block("docs/start/application.md#encrypting-the-network", 0)?.command()?;
+        let [encrypt, _health] = block("docs/start/application.md#encrypting-the-network", 0)?
+            .with(" --restart-docker", "")?
+            .commands()?;
         let done = app.run(&format!("{encrypt} --yes"))?;
         println!("{done}");
         done.ok().map(drop)

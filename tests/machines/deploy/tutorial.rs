@@ -80,6 +80,12 @@ fn example_is_deployed_updated_and_removed_as_documented() -> Result<()> {
     let reach = block("docs/start/application.md#isolating-the-application", 0)?.command()?;
     wait_for("the reason", TIMEOUT, || expect_stdout(&site.run(&reach)?, "refused by the label"))?;
 
+    let isolate = block("docs/start/application.md#isolating-the-application", 1)?.command()?;
+    let [encrypt, health] = block("docs/start/application.md#encrypting-the-network", 0)?.commands()?;
+    site.ok(&format!("{isolate} --yes; {encrypt} --yes"))?;
+    wait_for("a healthy cluster", TIMEOUT, || site.ok(&health))?;
+    wait_for("the page", TIMEOUT, || site.expect(&format!("no_proxy='*' {curl}"), 0, "Welcome to the shop"))?;
+
     let undeploy = block("docs/start/application.md#removing-the-application", 0)?.command()?;
     site.expect(&format!("{undeploy} --yes"), 0, "shop is removed")?;
     ensure!(site.containers("shop")?.is_empty(), "containers are left");
