@@ -264,3 +264,15 @@ fn every_shell_block_is_tested_or_exempt() -> Result<()> {
     ensure!(both.is_empty(), "tests run these, so remove them from the lists in {}: {both:?}", file!());
     Ok(())
 }
+
+/// A plain `cargo build` also compiles the libraries of the tests and benchmarks. `--package weft` would select other
+/// features of tokio than `cargo test`, which would then compile most crates again.
+#[test]
+fn the_first_command_builds_only_the_binaries() -> Result<()> {
+    for page in ["README.md", "docs/start/demo.md"] {
+        let text = read(Path::new(page))?;
+        let first = commands(&text)[0];
+        ensure!(first.starts_with("cargo build --bins &&"), "{page} starts with `{first}`");
+    }
+    Ok(())
+}
