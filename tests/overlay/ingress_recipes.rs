@@ -158,7 +158,7 @@ fn haproxy_follows_the_replicas() -> Result<()> {
 
 #[test]
 fn nginx_follows_the_replicas() -> Result<()> {
-    let config = manual::file("docs/guides/proxies.md#nginx", "nginx")?;
+    let config = manual::file("docs/guides/proxies.md#nginx-without-a-service-address", "nginx")?;
     follows_the_replicas("nginx -c /config", &format!("daemon off;\n{config}"))
 }
 

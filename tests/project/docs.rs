@@ -276,3 +276,16 @@ fn the_first_command_builds_only_the_binaries() -> Result<()> {
     }
     Ok(())
 }
+
+/// A machine test runs the recipe for sites, so the general recipe must not differ from it.
+#[test]
+fn nginx_recipes_reuse_their_connections() -> Result<()> {
+    let general = manual::file("docs/guides/proxies.md#nginx", "nginx")?;
+    let tested = manual::file("docs/guides/sites.md#serving-an-application-from-home", "nginx")?;
+    ensure!(general.replace("web.shop.weft.internal", "web") == tested, "the recipes differ");
+
+    for directive in ["keepalive ", "proxy_http_version 1.1;", r#"proxy_set_header Connection "";"#] {
+        ensure!(tested.contains(directive), "the recipes lack `{directive}`");
+    }
+    Ok(())
+}

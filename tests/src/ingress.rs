@@ -97,7 +97,12 @@ impl<'f> Ingress<'f> {
     /// Fails if Docker fails.
     pub fn import_application(&self, host: usize, project: &str) -> Result<()> {
         let command = format!(r#"CMD ["/bin/sh", "/serve", "{project}"]"#);
-        self.import(host, "web.tar", &format!("my-{project}"), &[&command])
+        let image = match project {
+            // The recipe for an external proxy network names a public image.
+            "wiki" => "nginxinc/nginx-unprivileged".to_owned(),
+            _ => format!("my-{project}"),
+        };
+        self.import(host, "web.tar", &image, &[&command])
     }
 
     /// Writes a file in the operator's directory.

@@ -15,7 +15,7 @@ const AT_HOME: &str = "192.168.1.11";
 /// Builds an application that responds with its client's address.
 const BUILD_IMAGE: &str = r#"mkdir -p /root/image/www/cgi-bin; cd /root/image; tar xf ../busybox.tar
     printf '#!/bin/sh\necho; echo "photos for $REMOTE_ADDR."\n' >www/cgi-bin/index.cgi; chmod +x www/cgi-bin/index.cgi
-    tar c . | docker import --change 'CMD ["/bin/busybox", "httpd", "-f", "-p", "0.0.0.0:8080", "-h", "/www"]' - my-photos"#;
+    tar c . | docker import --change 'CMD ["/bin/busybox", "httpd", "-f", "-p", "0.0.0.0:8080", "-h", "/www"]' - traefik/whoami"#;
 
 /// A service for the guide's project, in the other home.
 const VIEWER: &str = "services:
