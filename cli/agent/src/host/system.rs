@@ -9,8 +9,10 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use cli_common::run::{SUBPROCESS_TIMEOUT, output, try_stdout};
-use cli_protocol::cluster::packages::{DockerSource, PackageManager};
-use cli_protocol::cluster::wire::Port;
+use cli_protocol::cluster::{
+    packages::{DockerSource, PackageManager},
+    wire::Port,
+};
 use overlay_datapath::kernel::socket_holder::{SocketHolder, of_inode};
 use overlay_types::sockets;
 
