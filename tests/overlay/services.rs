@@ -168,7 +168,7 @@ fn address_follows_the_replicas_through_drains_outages_and_a_reboot() -> Result<
     let mut overlay = Overlay::new(&fabric, CONFIG)?;
     let mut a = ServiceHost::new(&overlay, A)?;
     let mut b = ServiceHost::new(&overlay, B)?;
-    let [add, list] = manual::block("docs/guides/services.md#adding-a-project", 0)?.commands()?;
+    let [add, list] = manual::block("docs/guides/compose.md#adding-service-addresses", 0)?.commands()?;
     cli(&fabric, &add)?;
     a.list.write(&List::default().with_services(["web.shop".parse()?]))?;
     let web = a.resolve("web.shop")?;
@@ -215,7 +215,7 @@ fn address_follows_the_replicas_through_drains_outages_and_a_reboot() -> Result<
     overlay.store.start()?;
     wait_for_servers(&b.client.ns, web, &[&a])?;
 
-    for remove in manual::block("docs/guides/services.md#removing-a-service", 0)?.commands::<2>()? {
+    for remove in manual::block("docs/guides/compose.md#removing-service-addresses", 0)?.commands::<2>()? {
         cli(&fabric, &remove)?;
     }
     cli(&fabric, "cli service add blog")?;

@@ -174,14 +174,14 @@ impl<'f> Application<'f> {
     pub fn start_shop(&self) -> Result<()> {
         let convert = match self.balancing {
             Balancing::VirtualIp => {
-                block("docs/reference/compose.md#running-a-project-on-several-hosts-by-hand", 0)?.to_string()
+                block("docs/guides/compose.md#running-a-project-on-several-hosts", 0)?.to_string()
             }
             // Hosts of earlier releases understand this override file too.
             Balancing::Dns => {
                 "cli network compose --file shop/compose.yaml >shop/compose.override.yaml\n".to_owned()
             }
         };
-        let start = block("docs/reference/compose.md#running-a-project-on-several-hosts-by-hand", 1)?
+        let start = block("docs/guides/compose.md#running-a-project-on-several-hosts", 1)?
             .with("web1 web2", "web1 web2 web3")?
             .with("redis web proxy", "proxy")?;
         let third = "ssh root@web3 'cd shop && docker compose up -d --no-deps redis web'";
@@ -236,7 +236,7 @@ impl<'f> Application<'f> {
     /// Fails if a command fails.
     pub fn redeploy(&self) -> Result<()> {
         let swarm = "ssh root@web1 docker service update --quiet --no-resolve-image --force web";
-        let weft = block("docs/reference/compose.md#running-a-project-on-several-hosts-by-hand", 2)?
+        let weft = block("docs/guides/compose.md#running-a-project-on-several-hosts", 2)?
             .with("web1 web2", "web2 web3")?
             .with("break", "exit")?
             .to_string();
