@@ -48,7 +48,7 @@ fn upgrades_and_rollbacks_fail_no_request() -> Result<()> {
     // The old release must cope with the records and containers that the new one leaves behind.
     ingress.deploy("cli deploy shop")?;
     let [roll_back, check] =
-        block("docs/guides/upgrading.md#rolling-back-to-040", 0)?.with("OLD/cli", OLD_CLI)?.commands()?;
+        block("docs/guides/upgrading.md#rolling-back", 0)?.with("OLD/cli", OLD_CLI)?.commands()?;
     switch_release(&ingress, "the rollback", &format!("{roll_back} --yes; {check}"), OLD_CLI)?;
 
     switch_release(&ingress, "the second upgrade", &upgrade, NEW_CLI)?;
