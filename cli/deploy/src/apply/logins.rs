@@ -1,7 +1,10 @@
 //! Reads the operator's `docker login`, for a host whose own credentials have failed.
 
+use std::{env, fs, path::PathBuf};
+
 use cli_protocol::projects::image::{Login, Logins, full_name};
-use docker_credential::{CredentialRetrievalError as Error, DockerCredential, get_credential};
+use docker_credential::{CredentialRetrievalError as Error, DockerCredential, get_credential_from_reader};
+use serde_json::Value;
 
 use crate::session::Session;
 
@@ -11,17 +14,15 @@ const DOCKER_HUB: &str = "https://index.docker.io/v1/";
 /// Returns the credentials for the registries of these images, and for no other.
 pub(super) fn find<'a>(session: &Session<'_>, images: impl IntoIterator<Item = &'a str>) -> Logins {
     let mut logins = Logins::default();
+    let Some(config) = read_config() else { return logins };
     for server in images.into_iter().map(server_of) {
-        let login = match get_credential(&server) {
+        let login = match credential(config.clone(), &server) {
             Ok(DockerCredential::UsernamePassword(user, password)) => Login::Password { user, password },
             Ok(DockerCredential::IdentityToken(token)) => Login::Token(token),
             // A credential helper also fails if it only has no entry.
-            Err(
-                Error::NoCredentialConfigured
-                | Error::ConfigNotFound
-                | Error::ConfigReadError
-                | Error::HelperFailure { .. },
-            ) => continue,
+            Err(Error::NoCredentialConfigured | Error::ConfigReadError | Error::HelperFailure { .. }) => {
+                continue;
+            }
             Err(error) => {
                 session.print_notes(&[format!(
                     "your login to {server} cannot be read ({error}): run `docker login`"
@@ -34,6 +35,20 @@ pub(super) fn find<'a>(session: &Session<'_>, images: impl IntoIterator<Item = &
     logins
 }
 
+fn read_config() -> Option<Value> {
+    let chosen = env::var_os("DOCKER_CONFIG").filter(|path| !path.is_empty()).map(PathBuf::from);
+    let directory = chosen.or_else(|| Some(env::home_dir()?.join(".docker")))?;
+    serde_json::from_slice(&fs::read(directory.join("config.json")).ok()?).ok()
+}
+
+fn credential(mut config: Value, server: &str) -> Result<DockerCredential, Error> {
+    // Docker ignores the passwords in the file once it has a credential store, whereas the library prefers them.
+    if config["credsStore"].as_str().is_some_and(|store| !store.is_empty()) {
+        config["auths"] = Value::Null;
+    }
+    get_credential_from_reader(config.to_string().as_bytes(), server)
+}
+
 fn server_of(image: &str) -> String {
     match full_name(image).split('/').next() {
         Some("docker.io" | "index.docker.io") | None => DOCKER_HUB.to_owned(),
@@ -44,6 +59,16 @@ fn server_of(image: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn credential_store_hides_an_old_password() {
+        let mut config = serde_json::json!({"auths": {"example.com": {"auth": "bWU6b2xk"}}});
+        let old = DockerCredential::UsernamePassword("me".to_owned(), "old".to_owned());
+        assert_eq!(credential(config.clone(), "example.com"), Ok(old));
+
+        config["credsStore"] = "not-installed".into();
+        assert_eq!(credential(config, "example.com"), Err(Error::HelperCommunicationError));
+    }
 
     #[test]
     fn image_names_its_registry_as_in_docker() {
