@@ -1,4 +1,4 @@
-//! The `ingress` benchmark. It counts the failed requests through the Traefiks of `docs/guides/ingress.md` during
+//! The `ingress` benchmark. It counts the failed requests through the Traefiks of `docs/guides/traefik.md` during
 //! a redeployment, restarts of Weft's daemons, and outages of a host.
 
 use anyhow::{Context as _, Result};

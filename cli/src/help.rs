@@ -10,7 +10,7 @@ type Group = (&'static str, &'static [&'static str]);
 
 const FIRST_GROUPS: [Group; 2] = [
     ("clusters", &["cluster", "health", "ping-mesh", "demo"]),
-    ("applications", &["deploy", "ps", "logs", "exec", "volume", "undeploy"]),
+    ("applications", &["deploy", "ingress", "ps", "logs", "exec", "volume", "undeploy"]),
 ];
 
 const OTHER_GROUPS: [Group; 9] = [

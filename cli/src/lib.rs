@@ -5,7 +5,7 @@
 //! | this one | `pki`, `demo`, `overlay config`, `help` and `completions` |
 //! | [`cli_agent`] | the commands that systemd units, container runtimes and `cli cluster` run on a host |
 //! | [`cli_install`] | `cluster` and `kube` |
-//! | [`cli_deploy`] | `deploy`, `undeploy`, `ps`, `logs`, `exec`, `run`, `stop`, `start`, `restart`, `port-forward` and `volume` |
+//! | [`cli_deploy`] | `deploy`, `undeploy`, `ps`, `logs`, `exec`, `run`, `stop`, `start`, `restart`, `port-forward`, `volume` and `ingress` |
 //! | [`cli_diagnose`] | `health`, `ping-mesh`, `containers`, `reach`, `service`, `drain` and `overlay datapath` |
 //! | [`cli_etcdctl`] | the commands of etcdctl, `backup`, `migrate` and `store` |
 //! | [`cli_common`] | none: it contains the code that the others share |

@@ -25,7 +25,7 @@ const PAGES: [(&str, &str); 26] = [
     ("deployment", pages!("guides/deployment.md", "guides/daily-work.md", "reference/deployment.md")),
     ("disk", pages!("troubleshooting/disk.md")),
     ("dns", pages!("concepts/service-discovery.md", "reference/dns.md")),
-    ("ingress", pages!("guides/ingress.md", "guides/proxies.md")),
+    ("ingress", pages!("guides/ingress.md", "reference/https.md", "guides/traefik.md", "guides/proxies.md")),
     ("install", pages!("install/README.md", "install/operations.md", "reference/cluster.md")),
     ("isolation", pages!("guides/isolation.md", "reference/isolation.md")),
     (

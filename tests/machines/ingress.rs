@@ -1,4 +1,4 @@
-//! Follows `docs/guides/ingress.md` on booted machines, with the real Traefik and Prometheus.
+//! Follows `docs/guides/traefik.md` on booted machines, with the real Traefik and Prometheus.
 //! `tests/overlay/ingress_recipes.rs` tests the page's other programs.
 
 use anyhow::{Context as _, Result, ensure};
@@ -71,7 +71,7 @@ fn a_second_project_joins(ingress: &Ingress<'_>) -> Result<()> {
         "blog/compose.yaml",
         &ingress.read(SHOP_FILE)?.replace("shop", "blog").replace("x-hosts: all", ""),
     )?;
-    ingress.deploy(&block("docs/guides/ingress.md#adding-a-second-project", 0)?.command()?)?;
+    ingress.deploy(&block("docs/guides/traefik.md#adding-a-second-project", 0)?.command()?)?;
     ingress.wait_for_replicas("blog.example.com", 1)?;
     let direct = on_web3(ingress, "! docker exec blog-web-1 wget -qO- http://web.shop:8080/ 2>&1")?;
     ensure!(direct.contains("refused"), "{direct}");
@@ -127,10 +127,10 @@ fn ordinary_users_cannot_read_labels(ingress: &Ingress<'_>) -> Result<()> {
 fn certificates_are_installed_and_renewed(ingress: &Ingress<'_>) -> Result<()> {
     let issue = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=shop.example.com \
         -addext subjectAltName=DNS:shop.example.com -keyout privkey.pem -out fullchain.pem";
-    ingress.write("tls.yaml", &manual::file("docs/guides/ingress.md#tls-certificates", "yaml")?)?;
+    ingress.write("tls.yaml", &manual::file("docs/guides/traefik.md#tls-certificates", "yaml")?)?;
     for certificate in ["the first certificate", "the renewed certificate"] {
         ingress.run(issue)?.ok()?;
-        ingress.run_block(&block("docs/guides/ingress.md#tls-certificates", 0)?)?;
+        ingress.run_block(&block("docs/guides/traefik.md#tls-certificates", 0)?)?;
         for address in PROXY_HOSTS.map(|host| HOSTS[host]) {
             let curl = format!(
                 "curl -sS --cacert fullchain.pem --resolve shop.example.com:443:{address} https://shop.example.com/"
@@ -143,7 +143,7 @@ fn certificates_are_installed_and_renewed(ingress: &Ingress<'_>) -> Result<()> {
 
 fn an_update_changes_the_routing_rule(ingress: &mut Ingress<'_>) -> Result<()> {
     let file = ingress.read(SHOP_FILE)?;
-    let new_labels = manual::file("docs/guides/ingress.md#changing-routing-labels", "yaml")?;
+    let new_labels = manual::file("docs/guides/traefik.md#changing-routing-labels", "yaml")?;
     for (old, new) in file.lines().filter(|line| line.contains(".routers.")).zip(new_labels.lines()) {
         ingress.edit(SHOP_FILE, old.trim(), new)?;
     }

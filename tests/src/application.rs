@@ -20,7 +20,7 @@ use crate::manual::block;
 use crate::prepared;
 use crate::wait::{LONG, wait_for};
 
-/// The tutorial's project, with an image in place of its build, so that Swarm and earlier releases can run it too.
+/// The tutorial's project, with its own proxy and without a build, so that Swarm and earlier releases can run it too.
 const PROJECT: &str = r#"name: shop
 services:
   proxy:
@@ -43,8 +43,9 @@ networks:
   front:
   back:
 "#;
-const NGINX: &str = include_str!("../../examples/shop/nginx.conf");
-/// The line of the example's `nginx.conf` that resolves `web` once, when nginx starts.
+/// Each request gets a new connection, so that each one tests the choice of a replica.
+const NGINX: &str = "events {} http { server { listen 80; location / { proxy_pass http://web:8080; } } }";
+/// The directive of [`NGINX`] that resolves `web` once, when nginx starts.
 const RESOLVE_ONCE: &str = "proxy_pass http://web:8080;";
 /// The directives that nginx needs instead if `web` has no stable address.
 const RESOLVE_EVERY_SECOND: &str =

@@ -1,4 +1,4 @@
-//! Sets up `docs/guides/ingress.md` on three booted machines: Traefik on web1 and web2, and a replica of the
+//! Sets up `docs/guides/traefik.md` on three booted machines: Traefik on web1 and web2, and a replica of the
 //! application on every host.
 //!
 //! A replica is an nginx that responds with its project and its address. Like most applications, it keeps
@@ -51,9 +51,11 @@ impl<'f> Ingress<'f> {
         ingress.import(PROXY_HOSTS[0], "traefik.tar", "traefik:v3.7", &[r#"ENTRYPOINT ["/traefik"]"#])?;
         ingress.import_application(WEB3, "shop")?;
         ingress
-            .write("edge/compose.yaml", &manual::file("docs/guides/ingress.md#starting-traefik", "yaml")?)?;
+            .write("edge/compose.yaml", &manual::file("docs/guides/traefik.md#starting-traefik", "yaml")?)?;
         ingress
-            .write(SHOP_FILE, &manual::file("docs/guides/ingress.md#routing-to-the-application", "yaml")?)?;
+            .write(SHOP_FILE, &manual::file("docs/guides/traefik.md#routing-to-the-application", "yaml")?)?;
+        // Each project needs an image of its own, whose pages name it.
+        ingress.edit(SHOP_FILE, "nginxinc/nginx-unprivileged:alpine", "my-shop")?;
         if variant == Variant::Strict {
             ingress.edit("edge/compose.yaml", "dialtimeout=1s", "dialtimeout=10s")?;
             ingress.edit(SHOP_FILE, r#"attempts: "3""#, r#"attempts: "1""#)?;
@@ -68,10 +70,10 @@ impl<'f> Ingress<'f> {
     pub fn start(fabric: &'f Fabric, variant: Variant) -> Result<Self> {
         let ingress = Self::boot(fabric, variant)?;
         ingress.hosts.create_cluster()?;
-        let enable = block("docs/guides/ingress.md#enabling-discovery", 0)?.command()?;
+        let enable = block("docs/guides/traefik.md#enabling-discovery", 0)?.command()?;
         ingress.run(&format!("{enable} --yes"))?.ok()?;
-        ingress.deploy(&block("docs/guides/ingress.md#starting-traefik", 0)?.command()?)?;
-        let [deploy, curl] = block("docs/guides/ingress.md#routing-to-the-application", 0)?
+        ingress.deploy(&block("docs/guides/traefik.md#starting-traefik", 0)?.command()?)?;
+        let [deploy, curl] = block("docs/guides/traefik.md#routing-to-the-application", 0)?
             .with("//web1", &format!("//{}", HOSTS[0]))?
             .commands()?;
         ingress.deploy(&deploy)?;
@@ -189,7 +191,7 @@ impl<'f> Ingress<'f> {
         };
         let before = replicas()?;
         self.import_application(WEB3, "shop")?;
-        self.deploy(&block("docs/guides/ingress.md#updating-the-application", 0)?.command()?)?;
+        self.deploy(&block("docs/guides/traefik.md#updating-the-application", 0)?.command()?)?;
         ensure!(replicas()?.is_disjoint(&before), "a replica was not replaced");
         Ok(())
     }

@@ -12,6 +12,7 @@ pub mod env_file;
 pub mod flannel_plugin;
 pub mod give_keys;
 pub mod host;
+mod ingress;
 pub mod network;
 pub(crate) mod runtime_api;
 pub mod watch_containers;

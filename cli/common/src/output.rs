@@ -33,8 +33,9 @@ pub enum OutputFormat {
 }
 
 /// The output formats of commands that do not take the store options.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum TextOrJson {
+    #[default]
     #[value(alias = "simple")]
     Text,
     Json,

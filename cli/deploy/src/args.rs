@@ -1,5 +1,6 @@
 //! The command lines of `cli deploy` and the other commands for projects.
 
+pub(crate) mod ingress;
 mod volume;
 
 use std::{
@@ -31,7 +32,7 @@ Examples:
 The command shows a plan, asks for confirmation, and replaces one replica of a service at a time. If a replica fails, it restores the \
 previous release. It is safe to rerun. See `cli help deployment`.
 
-Exit codes: 0 done, or nothing to do; 1 a replica has failed, or the deployment is incomplete; 2 usage; 3 nothing was changed")]
+Exit codes: 0 done, or nothing to do; 1 a replica has failed, a domain does not work, or the deployment is incomplete; 2 usage; 3 nothing was changed")]
     Deploy(Box<DeployArgs>),
     /// Remove a project's containers and service addresses, and keep its volumes
     #[command(after_help = CHANGE_CODES)]
@@ -86,10 +87,13 @@ Exit codes: 1 no replica listens on the port, or the local one is taken; 2 usage
     /// List, back up and restore the data of projects
     #[command(subcommand)]
     Volume(VolumeCommand),
+    /// Serve the domains of services over HTTPS
+    #[command(subcommand)]
+    Ingress(ingress::IngressCommand),
 }
 
 /// The options that select the cluster.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct ClusterArgs {
     /// Inventory file [default: weft.hosts in this directory or above it, or else the selected cluster's]
     #[arg(long, value_name = "FILE")]
@@ -97,7 +101,7 @@ pub(crate) struct ClusterArgs {
 }
 
 /// The options of the commands that change a project.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct ChangeArgs {
     /// Leave this host as it is, for example because it is down. Repeatable
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
@@ -112,7 +116,7 @@ pub(crate) struct ChangeArgs {
     pub(crate) cluster: ClusterArgs,
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub struct DeployArgs {
     /// The project's directory [default: the current directory]. With --rollback, the project's name will do
     #[arg(value_name = "DIR", conflicts_with = "file")]
@@ -158,7 +162,7 @@ pub struct DeployArgs {
 
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct Timing {
-    /// How long a new replica without a health check may take to listen on its predecessor's ports
+    /// How long a new replica may take to listen on the ports of x-domains, and without a health check on its predecessor's
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = duration)]
     pub(crate) port_timeout: Duration,
     /// How long a drained replica keeps running even without connections [default: 3s if a client may have cached its address]
@@ -251,7 +255,7 @@ pub(crate) struct ProcessArgs {
     /// Run the command as this user of the container
     #[arg(long, short, value_name = "USER")]
     pub(crate) user: Option<String>,
-    /// Set an environment variable, by default to its value in your shell. The host may log it. Repeatable
+    /// Set an environment variable, by default to its value in your shell. Repeatable
     #[arg(long, short, value_name = "NAME[=VALUE]")]
     pub(crate) env: Vec<String>,
     /// Run the command in this directory

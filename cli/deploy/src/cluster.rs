@@ -196,6 +196,21 @@ impl Cluster {
         self.through_store_host(requests::ChangeRegistry(change)).await
     }
 
+    /// Has the entry hosts copy the routes from the store. All hosts are asked, because one may just have become one.
+    pub(crate) async fn sync_routes(&self) -> Result<()> {
+        let is_entry = |host: &&Host| {
+            self.registry.iter().flat_map(Registry::entry_hosts).any(|name| name == host.name())
+        };
+        let (entry_hosts, others): (Vec<&Host>, Vec<&Host>) = self.docker_hosts().partition(is_entry);
+        let mut results = join_all(others.iter().map(|host| host.request(requests::SyncRoutes))).await;
+
+        // Let's Encrypt merges an account's simultaneous orders of one name, and only one host can complete that order.
+        for host in entry_hosts {
+            results.push(host.request(requests::SyncRoutes).await);
+        }
+        results.into_iter().collect::<Result<()>>().context("cannot update the routes")
+    }
+
     async fn through_store_host<C: Call<Protocol = Request> + Clone>(&self, call: C) -> Result<C::Response> {
         let mut result = Err(anyhow!("no host with a store member responds"));
         for host in self.hosts.iter().filter(|host| host.listed.is_store) {

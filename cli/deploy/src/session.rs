@@ -23,13 +23,14 @@ use overlay_api::{
     services::{
         Registry,
         deployment::{Deployment, Ledger},
+        domains::Routes,
     },
 };
 
 use crate::{
     args::ChangeArgs,
     cluster::{Cluster, Host},
-    planning::{HostState, World, ledger, records, volumes::Item},
+    planning::{HostState, World, domains, ledger, records, volumes::Item},
 };
 
 /// The problems that have ended a command before it changed any container.
@@ -85,7 +86,8 @@ pub(crate) struct Session<'a> {
     pub(crate) screen: &'a Screen,
     pub(crate) project: Name,
     pub(crate) history: History,
-    registry: Registry,
+    /// The registry as it was before this command.
+    pub(crate) registry: Registry,
     /// The store's record, as this command has last read or written it.
     record: RefCell<Deployment>,
     /// The ledger with the facts of all surveys, which may not be saved yet.
@@ -316,6 +318,33 @@ impl<'a> Session<'a> {
         self.write_record(record, Vec::new()).await
     }
 
+    /// Returns whether a service of any project has been stopped, or scaled to zero.
+    pub(crate) fn is_meant_to_be_down(&self, service: &Name) -> bool {
+        let own = self.record.borrow();
+        let is_named = |name: &str| self.service_name(name).is_ok_and(|name| name == *service);
+        let record = own.services.iter().find(|(name, _)| is_named(name)).map(|(_, record)| record);
+        let record = record.or(self.registry.deployed(service.as_str()));
+        record.is_some_and(|record| record.is_stopped || record.replicas.values().all(|count| *count == 0))
+    }
+
+    /// Returns the project's routes in the store.
+    pub(crate) fn routes(&self) -> Routes {
+        self.record.borrow().domains.clone()
+    }
+
+    /// Changes the project's routes, in the store and on the entry hosts. Fails if another project has a domain.
+    pub(crate) async fn set_routes(&self, domains: Routes) -> Result<()> {
+        if domains != self.routes() {
+            let record = Deployment { domains, ..self.record.borrow().clone() };
+            self.write_record(record, Vec::new()).await?;
+        } else if self.registry.entry_hosts().next().is_none() {
+            return Ok(());
+        }
+
+        // A host may have missed an earlier change.
+        self.cluster.sync_routes().await
+    }
+
     /// Writes the ledger to the store, if it has changed.
     pub(crate) async fn save_ledger(&self) -> Result<()> {
         if *self.ledger.borrow() == self.record.borrow().ledger {
@@ -402,7 +431,9 @@ impl<'a> Session<'a> {
         world: &World,
         removed: Vec<Name>,
     ) -> Result<()> {
-        self.write_record(records::deployment(release, world, self.history.generation), removed).await
+        let record = records::deployment(release, world, self.history.generation);
+        self.write_record(Deployment { domains: self.routes(), ..record }, removed).await?;
+        self.set_routes(domains::of_release(&self.project, release, world)?).await
     }
 
     /// Deletes the inputs of builds, and the blocks that the next upload of these `sources` cannot reuse. A host that

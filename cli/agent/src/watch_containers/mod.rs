@@ -9,10 +9,12 @@
 //! | [`engine`] | watches Docker or podman through their event streams |
 //! | [`cni`] | watches the state files of Weft's CNI plugin |
 //! | [`discovery`] | adds the labels that the administrator has chosen to share |
+//! | [`ingress`] | adds the state of an entry host's routes and certificates |
 
 mod cni;
 mod discovery;
 mod engine;
+mod ingress;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,6 +32,7 @@ use nix::time::ClockId;
 use overlay_api::{
     config::DEFAULT_CONTAINER_LIST,
     containers::{Container, List, ListVersion, Name, Runtime, Text, discovery::Metadata, file::Writer},
+    services::domains::Report,
 };
 use tokio::{
     sync::watch,
@@ -114,6 +117,7 @@ async fn run_async(args: &WatchContainersArgs) -> Result<Infallible> {
     let failed = || format!("cannot write the container list to {}", args.list.display());
     let writer = Writer::new(&args.list).with_context(failed)?;
     let (sender, states) = watch::channel(RuntimeStates::default());
+    let (reporter, reports) = watch::channel(None);
     let follow = |index: usize, path: &str| {
         let sender = &sender;
         let path = PathBuf::from(path);
@@ -127,8 +131,9 @@ async fn run_async(args: &WatchContainersArgs) -> Result<Infallible> {
         never = follow(1, &args.docker) => Ok(never),
         never = follow(2, &args.cni_state) => Ok(never),
         never = network::reconcile_while_enabled(Path::new(&args.docker)) => Ok(never),
+        never = ingress::follow(reporter) => Ok(never),
         never = report_progress() => Ok(never),
-        written = write(writer, LabelSharing::new(Path::new(&args.settings)), states) => written.with_context(failed),
+        written = write(writer, LabelSharing::new(Path::new(&args.settings)), states, reports) => written.with_context(failed),
     }
 }
 
@@ -156,6 +161,7 @@ async fn write(
     mut writer: Writer,
     mut sharing: LabelSharing,
     mut states: watch::Receiver<RuntimeStates>,
+    mut reports: watch::Receiver<Option<Report>>,
 ) -> Result<Infallible> {
     let _ = timeout(FIRST_LIST_TIMEOUT, states.wait_for(|states| states.iter().all(Option::is_some))).await;
     let mut left_out = 0;
@@ -163,6 +169,7 @@ async fn write(
     loop {
         let mut list =
             List { has_wide_range: network::has_wide_range(), ..merge(&states.borrow_and_update()) };
+        list.ingress = reports.borrow_and_update().clone().map(Box::new);
         list.version = previous.version;
         if list.version.is_none() || list.containers != previous.containers {
             list.version = new_version();
@@ -180,6 +187,7 @@ async fn write(
         sleep(MIN_WRITE_INTERVAL).await;
         tokio::select! {
             changed = states.changed() => changed?,
+            changed = reports.changed() => changed?,
             () = sharing.changed() => {}
         }
     }

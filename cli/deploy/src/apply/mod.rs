@@ -6,6 +6,7 @@
 //! | `layers`, `uploads`, [`transfer`] | Copy the parts of images and files that a host lacks |
 //! | [`data`], [`suspension`] | Move data, and stop its users meanwhile |
 //! | [`ports`] | Publishes the ports of `x-publish` |
+//! | [`domains`] | Shows and checks the URLs of `x-domains` |
 //! | [`prepare`] | Gives the hosts everything else that the new replicas need, without touching a container |
 //! | [`merges`] | Updates the operator's files inside data |
 //! | [`rollout`] | Starts, checks and removes replicas |
@@ -13,6 +14,7 @@
 //! | `readiness` | Decides whether a replica works, without I/O |
 
 pub(crate) mod data;
+pub(crate) mod domains;
 mod drain;
 pub(crate) mod images;
 mod layers;

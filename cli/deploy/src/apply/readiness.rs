@@ -18,6 +18,8 @@ pub(super) struct Expectation {
     pub(super) listening: BTreeSet<u16>,
     /// The ports that the predecessor has declared.
     pub(super) exposed: BTreeSet<u16>,
+    /// The ports of `x-domains`.
+    pub(super) routed: BTreeSet<u16>,
     pub(super) port_timeout: Duration,
     pub(super) may_restart: bool,
     pub(super) is_job: bool,
@@ -58,7 +60,19 @@ pub(super) fn judge(container: &Container, expected: &Expectation, waited: Durat
         return pending("it to complete");
     }
 
+    let closed = &expected.routed - &container.listening;
     match container.health {
+        Health::Healthy | Health::Unchecked if !closed.is_empty() => {
+            if waited < expected.port_timeout {
+                return Verdict::Pending(format!("port {} of its x-domains", english_list(closed)));
+            }
+            Verdict::Failed(format!(
+                "does not listen on port {} of its x-domains after {} s. Correct the port, let it listen on 0.0.0.0 \
+                 instead of localhost, or raise --port-timeout",
+                english_list(closed),
+                expected.port_timeout.as_secs()
+            ))
+        }
         Health::Healthy => Verdict::Ready,
         Health::Starting => pending("its health check"),
         Health::Unhealthy => {

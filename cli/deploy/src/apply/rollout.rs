@@ -269,11 +269,22 @@ impl<'a> Rollout<'a> {
             .world
             .replicas(name)
             .any(|(_, container)| container.is_ready() && container.revision != service.revision);
-        let listening = model.map(|model| model.listening.clone()).unwrap_or_default();
+        let mut listening = model.map(|model| model.listening.clone()).unwrap_or_default();
+
+        // In a shared namespace, another container may listen on the ports.
+        let is_joined = self.release.services.values().any(|other| other.joins.contains(name));
+        let mut routed = BTreeSet::new();
+        if !service.domains.is_empty() && !is_joined {
+            routed.extend(service.domains.values());
+            for former in model.iter().flat_map(|model| model.domains.values()) {
+                listening.remove(former);
+            }
+        }
 
         Expectation {
             may_be_job: service.may_be_job && !was_serving && listening.is_empty(),
             listening,
+            routed,
             exposed: model.map(|model| model.exposed.clone()).unwrap_or_default(),
             port_timeout: self.timing.port_timeout,
             may_restart: !is_new || !was_serving,

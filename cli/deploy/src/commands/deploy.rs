@@ -8,18 +8,19 @@
 //! 4. The replicas are replaced. If one fails, the current release of the history is restored, as far as
 //!    that is safe for the data.
 //! 5. The history and the store record the release.
+//! 6. The entry hosts get the routes, and each URL is checked.
 
 use std::{collections::BTreeSet, path::Path};
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use cli_common::{exit::Exit, section::english_list};
 use cli_protocol::projects::{Config, Resolved, requests};
 use cli_ssh::{screen::Screen, ssh::Ssh};
-use overlay_api::containers::Name;
+use overlay_api::{containers::Name, services::domains::INGRESS};
 
 use super::release::{Settings, finish_without_steps, roll_out};
 use crate::{
-    apply::{data, images, merges::Merges, ports, prepare, suspension::with_heartbeats},
+    apply::{data, domains, images, merges::Merges, ports, prepare, suspension::with_heartbeats},
     args::DeployArgs,
     cluster::{Cluster, Host},
     planning,
@@ -43,14 +44,28 @@ pub(super) async fn run(ssh: &Ssh, screen: &Screen, args: &DeployArgs) -> Result
 
     if args.rollback {
         let name = rollback_project(&cluster, args).await?;
-        return roll_back(lock(cluster, screen, name, args).await?, args).await;
+        let mut session = lock(cluster, screen, name, args).await?;
+        let exit = roll_back(&mut session, args).await?;
+        return Ok(announce(&session, exit).await);
     }
 
     screen.progress("reading the project");
     let special_networks =
         cluster.docker_hosts().filter_map(Host::docker).flat_map(|docker| docker.special_networks.clone());
     let source = Source::read(resolver(&cluster)?, args, &special_networks.collect()).await?;
-    deploy(lock(cluster, screen, source.name.clone(), args).await?, &source, args).await
+    let mut session = lock(cluster, screen, source.name.clone(), args).await?;
+    let exit = deploy(&mut session, &source, args).await?;
+    Ok(announce(&session, exit).await)
+}
+
+/// Prints the URLs of a release that runs. One that does not work makes the command fail.
+async fn announce(session: &Session<'_>, exit: Exit) -> Exit {
+    if exit != Exit::Success {
+        return exit;
+    }
+
+    let hosts = session.registry.entry_hosts().cloned().collect();
+    domains::announce(session, &hosts, &session.routes()).await
 }
 
 async fn lock<'a>(
@@ -59,6 +74,7 @@ async fn lock<'a>(
     project: Name,
     args: &DeployArgs,
 ) -> Result<Session<'a>> {
+    ensure!(project.as_str() != INGRESS, "the project {INGRESS} is changed only with `cli ingress up`");
     let mut session = Session::lock(cluster, screen, project).await?;
     if session.history.is_restoring && !args.accept_data.is_empty() {
         // An unfinished history is saved even if no container changes.
@@ -71,7 +87,7 @@ async fn lock<'a>(
 
 /// Returns the host whose Compose resolves the project. It is always the same one, because the output of Compose
 /// varies with its version, and a changed definition replaces the containers. Store hosts are the most trusted.
-fn resolver(cluster: &Cluster) -> Result<&Host> {
+pub(super) fn resolver(cluster: &Cluster) -> Result<&Host> {
     let problem = |host: &Host| host.docker().and_then(|docker| docker.compose_problem.clone());
     let best = cluster.docker_hosts().min_by_key(|host| (problem(host).is_some(), !host.listed.is_store));
     let best = best.context("no host of the cluster has Docker: install it, and run `cli cluster up`")?;
@@ -97,12 +113,16 @@ async fn rollback_project(cluster: &Cluster, args: &DeployArgs) -> Result<Name> 
     project::name(resolver(cluster)?, args).await
 }
 
-async fn deploy(mut session: Session<'_>, source: &Source, args: &DeployArgs) -> Result<Exit, Refusal> {
+pub(super) async fn deploy(
+    session: &mut Session<'_>,
+    source: &Source,
+    args: &DeployArgs,
+) -> Result<Exit, Refusal> {
     let mut options = Options {
         hosts: args.host.iter().map(|name| session.cluster.resolve(name)).collect::<Result<_>>()?,
         pulls: args.pull,
-        recreate: short_names(&session, &args.recreate),
-        accept_data: short_names(&session, &args.accept_data),
+        recreate: short_names(session, &args.recreate),
+        accept_data: short_names(session, &args.accept_data),
         ..Options::default()
     };
 
@@ -113,12 +133,12 @@ async fn deploy(mut session: Session<'_>, source: &Source, args: &DeployArgs) ->
     if !args.service.is_empty() {
         let deployed =
             world.containers().map(|(_, container)| &container.service).chain(world.record.services.keys());
-        project.select(short_names(&session, &args.service), !args.no_deps, &deployed.cloned().collect())?;
+        project.select(short_names(session, &args.service), !args.no_deps, &deployed.cloned().collect())?;
     }
     let project = &project;
     data.extend(adoption::old_paths(project, &world));
 
-    let (world, own_images) = tokio::join!(survey(&session, project, &data), images::find_own(project));
+    let (world, own_images) = tokio::join!(survey(session, project, &data), images::find_own(project));
     let mut world = World { own_images, ..world? };
     if let Some(host) = options.hosts.iter().find(|host| !world.has_host(host)) {
         return Err(anyhow!("{host} has no Docker: install it, and run `cli cluster up`").into());
@@ -131,20 +151,20 @@ async fn deploy(mut session: Session<'_>, source: &Source, args: &DeployArgs) ->
 
     let mut plan = planning::plan(project, &world, &options).map_err(Refusal)?;
     let mut merges = Merges::new(&plan.release, Some(project), &world)?;
-    if !confirm(&session, &plan, &merges, &world, Some(project), args).await? {
+    if !confirm(session, &plan, &merges, &world, Some(project), args).await? {
         return Ok(Exit::Unchanged);
     }
 
     if !plan.stages.is_empty() {
         let prepared = async {
             // The hosts may also have changed while the prompt was waiting.
-            options.fetched = images::fetch_missing(&session, project, &plan, &world, args.pull).await?;
-            world = World { own_images: world.own_images.clone(), ..survey(&session, project, &data).await? };
+            options.fetched = images::fetch_missing(session, project, &plan, &world, args.pull).await?;
+            world = World { own_images: world.own_images.clone(), ..survey(session, project, &data).await? };
             plan = planning::plan(project, &world, &options).map_err(Refusal)?;
             merges = Merges::new(&plan.release, Some(project), &world)?;
             session.print_notes(&describe::notes(project, &plan, &world));
-            prepare::prepare(&session, project, &plan, &world, &options.fetched).await?;
-            Ok::<_, Refusal>(merges.prepare(&session).await?)
+            prepare::prepare(session, project, &plan, &world, &options.fetched).await?;
+            Ok::<_, Refusal>(merges.prepare(session).await?)
         };
         let prepared = prepared.await;
         session.end_builds(&sources).await;
@@ -152,29 +172,29 @@ async fn deploy(mut session: Session<'_>, source: &Source, args: &DeployArgs) ->
     }
 
     if plan.stages.is_empty() {
-        merges.prepare(&session).await?;
-        return Ok(finish_without_steps(&mut session, plan.release, &merges, &world).await);
+        merges.prepare(session).await?;
+        return Ok(finish_without_steps(session, plan.release, &merges, &world).await);
     }
 
     if session.history.current.is_none()
         && let Some(adopted) = records::adopted(&world, &plan.release, &project.disabled)
     {
-        prepare::save_adopted(&session, &adopted, &world).await?;
+        prepare::save_adopted(session, &adopted, &world).await?;
         session.history.current = Some(adopted);
     }
 
-    let mut settings = settings(&session, args);
+    let mut settings = settings(session, args);
     if !plan.moves.is_empty() {
-        settings.moved = data::copy_moved(&mut session, &plan, &world).await?;
+        settings.moved = data::copy_moved(session, &plan, &world).await?;
         options.accept_data.extend(plan.moves.iter().flat_map(|moving| moving.services.clone()));
-        world = World { own_images: world.own_images, ..survey(&session, project, &data).await? };
+        world = World { own_images: world.own_images, ..survey(session, project, &data).await? };
         plan = planning::plan(project, &world, &options).map_err(Refusal)?;
         merges = Merges::new(&plan.release, Some(project), &world)?;
     }
-    with_heartbeats(&session.cluster, prepare::seed_data(&session, project, &plan, &world)).await?;
+    with_heartbeats(&session.cluster, prepare::seed_data(session, project, &plan, &world)).await?;
 
     session.history.is_unfinished = true;
-    let exit = roll_out(&mut session, plan, &merges, &world, &settings).await?;
+    let exit = roll_out(session, plan, &merges, &world, &settings).await?;
 
     let services = session.history.current.as_ref().map(|release| &release.services);
     let keeps_running =
@@ -229,7 +249,8 @@ async fn confirm(
         None => describe::rollback_notes(plan, world),
     };
     notes.extend(preview.notes);
-    let ports = ports::preview(session, &plan.release).await?;
+    let mut ports = ports::preview(session, &plan.release).await?;
+    ports += &domains::preview(session, &plan.release, world, &mut notes).await?;
     if plan.stages.is_empty() && preview.lines.is_empty() && ports.is_empty() {
         session.print_notes(&notes);
         return Ok(true);
@@ -240,7 +261,7 @@ async fn confirm(
     Ok(session.confirm(&args.change, &text, &notes)?)
 }
 
-async fn roll_back(mut session: Session<'_>, args: &DeployArgs) -> Result<Exit, Refusal> {
+async fn roll_back(session: &mut Session<'_>, args: &DeployArgs) -> Result<Exit, Refusal> {
     let Some(target) = session.history.rollback_target() else {
         let project = &session.project;
         return Err(
@@ -249,15 +270,15 @@ async fn roll_back(mut session: Session<'_>, args: &DeployArgs) -> Result<Exit, 
     };
 
     let world = session.survey(&BTreeSet::new(), &BTreeSet::new()).await?;
-    let plan = planning::plan_rollback(target, &world, &short_names(&session, &args.accept_data))
-        .map_err(Refusal)?;
+    let plan =
+        planning::plan_rollback(target, &world, &short_names(session, &args.accept_data)).map_err(Refusal)?;
     let merges = Merges::new(&plan.release, None, &world)?;
-    if !confirm(&session, &plan, &merges, &world, None, args).await? {
+    if !confirm(session, &plan, &merges, &world, None, args).await? {
         return Ok(Exit::Unchanged);
     }
     if plan.stages.is_empty() {
-        return Ok(finish_without_steps(&mut session, plan.release, &merges, &world).await);
+        return Ok(finish_without_steps(session, plan.release, &merges, &world).await);
     }
-    let settings = settings(&session, args);
-    roll_out(&mut session, plan, &merges, &world, &settings).await
+    let settings = settings(session, args);
+    roll_out(session, plan, &merges, &world, &settings).await
 }

@@ -2,8 +2,9 @@
 
 use std::{env, process::ExitCode};
 
-use anyhow::Result;
-use cli_common::output::print_stderr;
+use anyhow::{Result, bail};
+use cli_common::output::{print_stderr, shell_word};
+use cli_protocol::projects::{PROTOCOL, Secret, requests};
 use cli_ssh::ssh::Ssh;
 
 use super::replicas;
@@ -47,16 +48,25 @@ pub(super) async fn attach(
     };
     let variables: Vec<String> = args.env.iter().filter_map(with_value).collect();
 
-    let mut words = Vec::new();
-    if host.uses_sudo {
-        words.push("sudo");
-    }
-    words.extend(program);
+    let mut words = program.to_vec();
     words.extend(args.user.iter().flat_map(|user| ["--user", user]));
     words.extend(args.workdir.iter().flat_map(|directory| ["--workdir", directory]));
     words.extend(variables.iter().flat_map(|variable| ["--env", variable]));
     words.extend(["--", target]);
     words.extend(command.iter().map(String::as_str));
+
+    // sudo logs its command line, and the variables may be secrets.
+    let script;
+    if !variables.is_empty() && host.facts.protocol >= PROTOCOL {
+        let quoted: Vec<_> = words.iter().map(|word| shell_word(word)).collect();
+        script = host.request(requests::SaveScript(Secret(format!("exec {}", quoted.join(" "))))).await?;
+        words = vec!["sh", &script];
+    } else if !variables.is_empty() && host.uses_sudo {
+        bail!("sudo on {} would log the values of --env: run `cli cluster upgrade`", host.name());
+    }
+    if host.uses_sudo {
+        words.insert(0, "sudo");
+    }
 
     let status = ssh.attach(&host.listed.ssh, &words, args.has_terminal()).await?;
     Ok(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX).into())

@@ -3,6 +3,7 @@
 mod deploy;
 mod exec;
 mod forward;
+mod ingress;
 mod lifecycle;
 mod logs;
 mod one_off;
@@ -20,7 +21,7 @@ use cli_common::runtime::with_runtime;
 use cli_ssh::ssh::Ssh;
 
 use crate::{
-    args::{Command, VolumeCommand},
+    args::{Command, VolumeCommand, ingress::IngressCommand},
     session::with_screen,
 };
 
@@ -55,6 +56,10 @@ async fn run_async(command: &Command) -> Result<ExitCode> {
             with_screen(&args.change, async |screen| volume::restore::run(ssh, screen, args).await).await
         }
         Command::Volume(VolumeCommand::List(args)) => volume::list::run(ssh, args).await.map(ExitCode::from),
+        Command::Ingress(IngressCommand::Up(args)) => {
+            with_screen(&args.change, async |screen| Box::pin(ingress::up(ssh, screen, args)).await).await
+        }
+        Command::Ingress(IngressCommand::Root(args)) => ingress::root(ssh, args).await.map(ExitCode::from),
         Command::Ps(args) => ps::run(ssh, args).await.map(ExitCode::from),
         Command::Logs(args) => logs::run(ssh, args).await.map(ExitCode::from),
         Command::PortForward(args) => forward::run(ssh, args).await.map(ExitCode::from),

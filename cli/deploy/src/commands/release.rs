@@ -1,6 +1,6 @@
 //! Rolls a planned release out, and records it. `cli deploy`, `start` and `restart` share this.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, slice};
 
 use anyhow::Result;
 use cli_common::{
@@ -9,13 +9,13 @@ use cli_common::{
     section::{count, english_list},
 };
 use cli_protocol::projects::{State, release::Release};
-use overlay_api::containers::Health;
+use overlay_api::{containers::Health, services::domains::Routes};
 
 use super::restore::restore;
 use crate::{
     apply::{merges::Merges, ports, rollout::Rollout, suspension::Users},
     args::Timing,
-    planning::{Plan, World, records, restore::Failed},
+    planning::{Plan, World, domains, records, restore::Failed, steps},
     session::{Refusal, Session},
 };
 
@@ -39,6 +39,10 @@ pub(super) async fn roll_out(
     if let Some(current) = &mut session.history.current {
         records::learn_ports(current, world);
     }
+    let routes = domains::of_release(&session.project, &plan.release, world)?;
+    if !routes.is_empty() {
+        session.set_routes(domains::overlap(&session.routes(), &routes)).await?;
+    }
     session.add_addresses(&plan.release, world).await?;
     session.save_history().await?;
     ports::take_over(session, &plan.release, world).await?;
@@ -49,7 +53,9 @@ pub(super) async fn roll_out(
     let result = async {
         retire(session, &settings.moved, &plan.release).await?;
         let applied = merges.apply(session).await?;
-        rollout.run(&plan.stages).await.inspect_err(|_| session.print_notes(&applied.lasting))
+        run_stages(session, &mut rollout, &plan, &routes)
+            .await
+            .inspect_err(|_| session.print_notes(&applied.lasting))
     };
     let result = result.await;
     let Rollout { mut touched, completed, .. } = rollout;
@@ -87,6 +93,24 @@ pub(super) async fn roll_out(
     })
 }
 
+async fn run_stages<'a>(
+    session: &Session<'_>,
+    rollout: &mut Rollout<'a>,
+    plan: &'a Plan,
+    routes: &Routes,
+) -> Result<()> {
+    let handed_over = domains::hand_over(&session.routes(), routes);
+    if handed_over == session.routes() {
+        return rollout.run(&plan.stages).await;
+    }
+
+    let last_start = plan.stages.iter().rposition(|stage| !steps::starts(slice::from_ref(stage)).is_empty());
+    let (starting, removing) = plan.stages.split_at(last_start.map_or(0, |index| index + 1));
+    rollout.run(starting).await?;
+    session.set_routes(handed_over).await?;
+    rollout.run(removing).await
+}
+
 /// Makes sure that the former writers of moved data have not run since the copy, and will not run again by themselves.
 async fn retire(session: &Session<'_>, moved: &Users, release: &Release) -> Result<()> {
     if moved.services().is_empty() {
@@ -113,8 +137,10 @@ pub(super) async fn finish_without_steps(
 ) -> Exit {
     let changes_ports =
         ports::changes(session, &release).is_ok_and(|changes| changes.iter().any(|ports| !ports.is_empty()));
+    let changes_routes =
+        domains::of_release(&session.project, &release, world).is_ok_and(|routes| routes != session.routes());
     let outcome = match merges.apply(session).await {
-        Ok(applied) if applied.has_changes || changes_ports => "is deployed",
+        Ok(applied) if applied.has_changes || changes_ports || changes_routes => "is deployed",
         Ok(_) => "is up to date",
         Err(error) => {
             session.screen.fail(&with_causes(&error));
@@ -130,13 +156,14 @@ pub(super) async fn finish_without_steps(
         claim_all(session, &release, world).await?;
         if !is_current
             || changes_ports
+            || changes_routes
             || session.history.is_unfinished
             || session.is_store_outdated(&release, world)
         {
             session.add_addresses(&release, world).await?;
-            record(session, release, world).await?;
+            return record(session, release, world).await;
         }
-        anyhow::Ok(())
+        session.set_routes(session.routes()).await
     };
     match recorded.await {
         Ok(()) => report(session, world, outcome),

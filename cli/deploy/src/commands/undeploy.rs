@@ -6,9 +6,10 @@ use anyhow::Result;
 use cli_common::{exit::Exit, output::with_causes};
 use cli_protocol::projects::release::History;
 use cli_ssh::{screen::Screen, ssh::Ssh};
+use overlay_api::services::domains::INGRESS;
 
 use crate::{
-    apply::rollout::Rollout,
+    apply::{domains, rollout::Rollout},
     args::{Timing, UndeployArgs},
     cluster::Cluster,
     planning::{Plan, World, describe, steps, steps::Purpose},
@@ -29,19 +30,27 @@ pub(super) async fn run(ssh: &Ssh, screen: &Screen, args: &UndeployArgs) -> Resu
     if plan.stages.is_empty()
         && !has_definitions
         && !session.has_addresses()
+        && session.routes().is_empty()
         && session.history.current.is_none()
     {
         screen.print(&format!("nothing to do: no project is called {project}. `cli ps` lists the projects"));
         return Ok(Exit::Success);
     }
 
-    let text = describe::describe(&plan, &world, None)
-        + "  remove the service addresses, files and secrets, and keep the volumes\n";
-    let notes: Vec<String> = world
+    let mut notes: Vec<String> = world
         .skipped
         .iter()
         .map(|host| format!("the containers on {host} stay until you repeat the command"))
         .collect();
+    if project.as_str() == INGRESS {
+        notes.push(
+            "all domains stop working, and the key of the ACME account or the internal CA is deleted"
+                .to_owned(),
+        );
+    }
+    let text = domains::preview(&session, &plan.release, &world, &mut notes).await?
+        + &describe::describe(&plan, &world, None)
+        + "  remove the service addresses, files and secrets, and keep the volumes\n";
     if !session.confirm(&args.change, &text, &notes)? {
         return Ok(Exit::Unchanged);
     }

@@ -11,6 +11,7 @@
 //! | [`steps`] | Which containers start and stop, and in which order |
 //! | `layer` | Which of those steps run together |
 //! | `routes` | Whether old and new replicas would confuse Traefik |
+//! | [`domains`] | Where each domain leads during and after a deployment |
 //! | [`restore`] | What a failed deployment undoes |
 //! | [`describe`] | How the plan reads |
 //! | [`records`] | What the history and the store say afterwards |
@@ -18,6 +19,7 @@
 pub(crate) mod adoption;
 mod data;
 pub(crate) mod describe;
+pub(crate) mod domains;
 mod existing;
 mod groups;
 pub(crate) mod images;

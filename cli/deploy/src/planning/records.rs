@@ -11,7 +11,7 @@ use overlay_api::services::deployment::{DeployedService, Deployment};
 
 use super::World;
 
-/// Returns the store's record for a release that now runs.
+/// Returns the store's record for a release that now runs, without its domains.
 pub(crate) fn deployment(release: &Release, world: &World, generation: u64) -> Deployment {
     let mut services = BTreeMap::new();
 
@@ -45,7 +45,7 @@ pub(crate) fn deployment(release: &Release, world: &World, generation: u64) -> D
         }
         services.insert(name.clone(), record);
     }
-    Deployment { generation, services, ledger: world.ledger.clone() }
+    Deployment { generation, services, ledger: world.ledger.clone(), ..Deployment::default() }
 }
 
 /// Describes the containers that were started by hand as a release, so that a deployment can return to them. `new`
@@ -79,6 +79,7 @@ pub(crate) fn adopted(world: &World, new: &Release, untouched: &BTreeSet<String>
                 }),
                 is_single: false,
                 published: BTreeSet::new(),
+                domains: BTreeMap::new(),
                 ..successor
             }
         });

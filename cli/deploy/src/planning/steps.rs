@@ -83,7 +83,9 @@ pub(crate) fn compute(release: &Release, world: &World, purpose: Purpose<'_>) ->
         let mut stages: BTreeMap<_, Stage> = BTreeMap::new();
         for (host, container) in orphans {
             let layer = layers.iter().position(|layer| layer.contains(&container.service.as_str()));
-            stages.entry(Reverse(layer)).or_default().push(remove(host, container, false));
+            // A renamed service may still be answering requests for its domains.
+            let drains = world.current_service(&container.service).is_some_and(|old| !old.domains.is_empty());
+            stages.entry(Reverse(layer)).or_default().push(remove(host, container, drains));
         }
         stages.into_values()
     };

@@ -6,7 +6,7 @@
 //! | `references` | Finds the files and variables that Compose needs for that | Yes |
 //! | `paths` | Translates between this machine's paths and those that Compose sees | Yes |
 //! | [`document`] | Reads the resolved project, and splits it into one definition for each service | Yes |
-//! | `settings` | Reads what the planner must know of a service | Yes |
+//! | `settings`, `domains` | Read what the planner must know of a service | Yes |
 //! | `source` | Reads what the project means, with the modules above | |
 //! | `existing` | Describes what the hosts have of the project | Yes |
 //! | `layout` | Decides which paths are data | |
@@ -16,6 +16,7 @@
 mod build;
 mod copies;
 pub(crate) mod document;
+mod domains;
 mod existing;
 mod files;
 mod layout;
@@ -260,8 +261,10 @@ fn draft(copies: Copies<'_>, layout: &Layout, name: &str) -> Result<Draft> {
     }
 
     let followed = files.followed.values().cloned().collect();
+    let service = Service { followed, ..settings::service(document, &own, name)? };
+    domains::admit_proxy(&mut own["services"][name], &service.domains)?;
     Ok(Draft {
-        service: Service { followed, ..settings::service(document, &own, name)? },
+        service,
         wishes,
         image,
         shown_image,

@@ -12,7 +12,7 @@ use cli_protocol::projects::{
 use overlay_api::{containers::NETWORK, services::ports::PortMapping};
 use serde_json::Value;
 
-use super::document::joined_services;
+use super::{document::joined_services, domains};
 
 /// The maximum number of a service's replicas on one host.
 const MAX_REPLICAS: u64 = 250;
@@ -114,7 +114,7 @@ pub(super) fn service(document: &Value, own: &Value, name: &str) -> Result<Servi
 
     let policy = restart_policy(settings);
     let keeps_running = policy != "no" && !policy.starts_with("on-failure")
-        || ["ports", "expose", "x-publish"].iter().any(|key| settings.get(key).is_some())
+        || ["ports", "expose", "x-publish", "x-domains"].iter().any(|key| settings.get(key).is_some())
         || settings["healthcheck"].get("test").is_some();
     let mut others = fields(&document["services"]).map(|(_, other)| other);
 
@@ -131,6 +131,7 @@ pub(super) fn service(document: &Value, own: &Value, name: &str) -> Result<Servi
         copies,
         host_ports: host_ports.collect(),
         published: published(settings)?,
+        domains: domains::read(settings)?,
         starts_first: update["order"] == "start-first",
         parallelism: update["parallelism"].as_u64().map(|count| u32::try_from(count).unwrap_or(u32::MAX)),
         container_name: settings["container_name"].as_str().map(str::to_owned),
@@ -145,6 +146,11 @@ pub(super) fn service(document: &Value, own: &Value, name: &str) -> Result<Servi
     ensure!(
         service.published.is_empty() || service.is_in_overlay && !service.is_job,
         "its x-publish needs a service that keeps running in the overlay: use `ports` instead"
+    );
+    ensure!(
+        service.domains.is_empty() || service.is_in_overlay && !service.is_job,
+        "its x-domains needs a service that keeps running in the overlay. If it joins the network of another \
+         service, move the key there"
     );
     Ok(service)
 }

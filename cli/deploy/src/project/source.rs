@@ -5,6 +5,7 @@ mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fs,
     path::PathBuf,
 };
 
@@ -51,6 +52,18 @@ impl Source {
         special_networks: &BTreeSet<String>,
     ) -> Result<Self> {
         Box::pin(Self::read_in(&Shell::current()?, compose, args, special_networks)).await
+    }
+
+    /// Reads a project that Weft has generated, whatever the operator's directory and variables are.
+    pub(crate) async fn generated(
+        compose: &impl Compose,
+        args: &DeployArgs,
+        document: &Value,
+    ) -> Result<Self> {
+        let directory = tempfile::tempdir()?;
+        fs::write(directory.path().join("compose.yaml"), document.to_string())?;
+        let shell = Shell { directory: directory.path().to_owned(), variables: BTreeMap::new() };
+        Box::pin(Self::read_in(&shell, compose, args, &BTreeSet::new())).await
     }
 
     async fn read_in(

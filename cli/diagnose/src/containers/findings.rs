@@ -15,7 +15,7 @@ use overlay_api::{
 use serde::Serialize;
 
 use super::{
-    capacity, discovery, ineffective,
+    capacity, discovery, domains, ineffective,
     inventory::{Entry, Host, Inventory, is_attached_to},
     replicas,
     shadowed::shadowed,
@@ -57,6 +57,7 @@ impl Findings {
         problems.add_each(outside.map(|(text, host)| (host.name.clone(), Code::ContainerOutside, text)));
         replicas::check_availability(inventory, &mut problems);
         replicas::check_duplicates(&inventory.registry, &entries, &mut problems);
+        domains::check(inventory, &mut problems);
         ineffective::check(inventory, &entries, &mut problems);
         discovery::check_prefixes(inventory, &mut problems);
         let differing_labels = discovery::check_labels(&entries, &mut problems);

@@ -8,6 +8,7 @@
 //! - [`replicas`] finds services that lack replicas, or have unintended ones.
 //! - [`shadowed`] finds DNS names that resolve to the wrong container.
 //! - [`discovery`] finds conflicts between the labels that proxies read.
+//! - [`domains`] finds missing routes and certificates.
 //! - [`ineffective`] finds labels and options that have no effect.
 //! - [`forget`] selects the services that `--forget` removes.
 //! - [`show`] prints the result.
@@ -16,6 +17,7 @@
 
 mod capacity;
 mod discovery;
+mod domains;
 pub mod drain;
 pub(crate) mod findings;
 #[cfg(test)]

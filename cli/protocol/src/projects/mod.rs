@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | [`requests`] | Defines the requests and their responses | Yes |
 //! | [`release`] | Describes what a deployment has put on the hosts | Yes |
+//! | [`ingress`] | Describes the settings and the state of the entry hosts | Yes |
 //! | [`mounts`] | Decides which mounts hold data | Yes |
 //! | [`listing`] | Merges the operator's changes into files that containers can write to | Yes |
 //! | [`image`] | Identifies and exports images | |
@@ -17,6 +18,7 @@ mod files;
 pub mod hash;
 pub mod ignore;
 pub mod image;
+pub mod ingress;
 pub mod listing;
 pub mod mounts;
 pub mod paths;
@@ -28,6 +30,7 @@ pub mod tree;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt,
     net::IpAddr,
     time::Duration,
 };
@@ -85,6 +88,9 @@ pub struct Facts {
     /// The path of the host's `cli`.
     #[serde(default)]
     pub program: String,
+    /// The addresses of all interfaces.
+    #[serde(default)]
+    pub addresses: BTreeSet<IpAddr>,
     /// The public keys of the host's CA and store member. It is empty if the host belongs to no cluster.
     pub keys: Vec<KeyHash>,
     /// `None` if Docker is not installed.
@@ -326,6 +332,16 @@ pub struct LogLine {
     /// The time in nanoseconds since 1970, by the host's clock.
     pub time_ns: i64,
     pub text: String,
+}
+
+/// A text that `Debug` does not show.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Secret(pub String);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("<secret>")
+    }
 }
 
 /// Returns the directory of a project on a host.

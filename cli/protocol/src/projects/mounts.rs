@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::{is_copy, release::Data};
+use super::{ingress, is_copy, release::Data};
 
 /// The paths of a host that containers mount to work with the host, and not to store data.
 const SYSTEM_PATHS: [&str; 17] = [
@@ -60,6 +60,7 @@ pub fn holds_data(path: &str) -> bool {
         || path.starts_with("/var/lib/docker/volumes/") && path.iter().count() > 5;
 
     !is_copy(path)
+        && !path.starts_with(ingress::DIRECTORY)
         && (!is_system || is_application)
         && path.extension().is_none_or(|extension| extension != "sock")
 }

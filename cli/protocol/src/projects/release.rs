@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_api::{
     containers::Name,
-    services::{deployment::Ledger, ports::PortMapping},
+    services::{deployment::Ledger, domains::Domain, ports::PortMapping},
 };
 use serde::{Deserialize, Serialize};
 
@@ -62,6 +62,8 @@ pub struct Service {
     pub host_ports: BTreeSet<String>,
     /// The ports of `x-publish`, which are open on every host.
     pub published: BTreeSet<PortMapping>,
+    /// The domains of `x-domains`, each with its port.
+    pub domains: BTreeMap<Domain, u16>,
     pub container_name: Option<String>,
     /// The reason why an old replica must stop before its successor starts, if there is one.
     pub exclusive: Option<Exclusive>,
@@ -197,7 +199,7 @@ impl Service {
 }
 
 impl Release {
-    /// Returns whether both releases run the same revisions on the same hosts, with the same published ports.
+    /// Returns whether both releases run the same revisions on the same hosts, with the same ports and domains.
     pub fn is_equivalent(&self, other: &Self) -> bool {
         self.summary().eq(other.summary())
     }
@@ -206,12 +208,10 @@ impl Release {
         self.services.values().flat_map(|service| &service.followed)
     }
 
-    fn summary(
-        &self,
-    ) -> impl Iterator<Item = (&String, &String, &BTreeMap<String, u32>, &BTreeSet<PortMapping>)> {
-        self.services
-            .iter()
-            .map(|(name, service)| (name, &service.revision, &service.replicas, &service.published))
+    fn summary(&self) -> impl Iterator<Item = impl PartialEq> {
+        self.services.iter().map(|(name, service)| {
+            (name, &service.revision, &service.replicas, &service.published, &service.domains)
+        })
     }
 
     /// Groups the services so that each comes in a later group than those that it depends on.

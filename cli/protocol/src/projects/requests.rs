@@ -6,13 +6,14 @@ use std::{
     time::Duration,
 };
 
-use overlay_api::containers::Name;
+use overlay_api::{containers::Name, services::domains::Domain};
 
 use super::{
     ClusterState, Container, Definition, Facts, Hold, Launch, LogLine, Measurement, Parcel, Provenance,
-    RegistryChange, Resolved,
+    RegistryChange, Resolved, Secret,
     blocks::Block,
     image::{Image, Logins},
+    ingress::{self, AcmeServer, Authority},
     listing::{Listing, Summary},
     release::History,
 };
@@ -41,6 +42,22 @@ requests! {
     Heartbeat -> ();
     /// Removes the container of this name and its anonymous volumes when the connection ends.
     RemoveAtEnd { name: Name } -> ();
+    /// Keeps a text in a private file until the connection ends, and returns its path.
+    SaveScript(Secret) -> String;
+    /// Reads the settings of `cli ingress`, if this is an entry host.
+    ReadIngress -> Option<ingress::Settings>;
+    /// Registers an ACME account, or without a server creates an internal CA.
+    CreateAuthority {
+        server: Option<AcmeServer>,
+        /// The key ID and the HMAC key of an external account binding.
+        binding: Option<(String, Secret)>,
+    } -> Authority;
+    /// Makes this an entry host. Returns the path of the proxy's configuration in its container.
+    ConfigureIngress(ingress::Settings) -> String;
+    /// Copies the routes from the store, and waits briefly for new certificates. Only an entry host does anything.
+    SyncRoutes -> ();
+    /// Checks the certificates of domains. With `probes`, it also sends a request through the proxy.
+    CheckDomains { domains: Vec<Domain>, probes: bool } -> BTreeMap<Domain, ingress::Status>;
     /// Excludes other deployments of the project until the connection ends. All of the following requests
     /// apply to this project.
     Lock {

@@ -119,6 +119,9 @@ pub struct List {
     /// Whether a container in any state has the [`OWN_DNS`] label.
     #[serde(default, skip_serializing_if = "is_default")]
     pub has_own_dns: bool,
+    /// The state of the routes and certificates, if this is an entry host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ingress: Option<Box<crate::services::domains::Report>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::containers::discovery::Summary;
 use crate::containers::{Container, List, ListVersion, MAX_SERVICES, Name, Runtime, Text};
+use crate::services::domains::Report;
 use crate::wire::lease::LeaseName;
 
 /// Values by their keys below [`dir`].
@@ -76,6 +77,8 @@ struct HostRecord {
     restarting: BTreeMap<Name, u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     discovery: Option<Box<Summary>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    ingress: Option<Box<Report>>,
 }
 
 /// Returns the records that the host with this subnet lease should publish.
@@ -121,6 +124,7 @@ pub fn for_host(lease: &LeaseName, hostname: &str, list: Option<&List>) -> Recor
         restarting: list.map(|list| list.restarting.clone()).unwrap_or_default(),
         answered: list.map(|list| list.answered.clone()).unwrap_or_default(),
         discovery: list.and_then(summary),
+        ingress: list.and_then(|list| list.ingress.clone()),
     };
     records.insert(lease.to_string(), json(&host));
     records
@@ -180,6 +184,7 @@ pub fn host(key: &str, value: &str) -> Option<(LeaseName, HostContainers)> {
         answered,
         restarting,
         discovery,
+        ingress,
     } = serde_json::from_str(value).ok()?;
     let list = has_list.then_some(List {
         version,
@@ -189,6 +194,7 @@ pub fn host(key: &str, value: &str) -> Option<(LeaseName, HostContainers)> {
         services,
         restarting,
         discovery,
+        ingress,
         answered,
         ..List::default()
     });

@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::domains::Routes;
+
 /// The state in which the last completed deployment has left a project.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -15,6 +17,8 @@ pub struct Deployment {
     pub services: BTreeMap<String, DeployedService>,
     #[serde(skip_serializing_if = "Ledger::is_unused")]
     pub ledger: Ledger,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub domains: Routes,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,12 +8,14 @@
 //! | [`ports`], `stored_ports` | published ports | yes |
 //! | [`single`] | the active instance of a single-instance service | yes |
 //! | [`deployment`] | the replicas that `cli deploy` wants | yes |
+//! | [`domains`] | the routes of `x-domains` | yes |
 //! | [`availability`] | the replicas that each service lacks | yes |
 //! | [`hosts`] | the facts that each host contributes | yes |
 //! | [`store`] | reads and changes the records in the store | no |
 
 pub mod availability;
 pub mod deployment;
+pub mod domains;
 pub mod hosts;
 pub mod pool;
 pub mod ports;

@@ -117,6 +117,11 @@ codes! {
     ServiceDown Error "A Compose service should run, but all of its replicas are crashing, unhealthy or missing." => "Find the cause with `cli ps` and `cli logs`, and start or fix its containers. `cli undeploy` removes a project that should no longer run.",
     ServiceDegraded Error "Some replicas of a Compose service are crashing, unhealthy or missing." => "Find the cause with `cli ps` and `cli logs`, and start or fix its containers. After you have removed a host, run `cli deploy` again.",
     ServiceDuplicate Error "A service that writes to a volume runs on several hosts, so its clients see different data." => "Remove the extra container. If the replicas are intended, run `cli service add SERVICE --no-single`.",
+    DomainCertificate Error "An entry host has no valid certificate for a domain, or its renewal is overdue."
+        => "Fix the cause in the message, which is usually the domain's DNS record or a closed port 80. To retry at \
+        once, run `cli restart issuer.weft-ingress`.",
+    DomainRoute Error "A service has `x-domains`, but the cluster has no entry host, or one has missed a change."
+        => "Run `cli ingress up`.",
     ContainerOutside Error "Some containers are not attached to the overlay, so other hosts cannot reach them." => "Attach the containers to the `weft` network. See `cli help compose`.",
     #[serde(rename = "separation")]
     Isolation Error "A host fails to enforce some or all of the `weft.allow` labels or NetworkPolicies." => "Fix the cause shown in the message, such as a missing `-network-policy` flag. See `cli help isolation`.",

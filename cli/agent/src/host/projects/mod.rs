@@ -18,6 +18,7 @@
 //! | `replicas` | Starts and removes containers |
 //! | `volumes`, `suspension` | Copy and replace data, and stop its users meanwhile |
 //! | `drains` | Keeps traffic away from containers |
+//! | `domains` | Updates and checks the routes of an entry host |
 //! | `registry` | Reads and changes the service registry |
 
 mod adoption;
@@ -27,6 +28,7 @@ mod builds;
 mod compose;
 mod containers;
 mod directory;
+mod domains;
 mod drains;
 mod facts;
 #[cfg(test)]
@@ -68,6 +70,7 @@ use cli_protocol::{
 };
 use overlay_api::containers::Name;
 use serde_json::Value;
+use tempfile::NamedTempFile;
 use tokio::io::AsyncBufReadExt as _;
 
 use self::{
@@ -82,7 +85,10 @@ use self::{
     volumes::{Spool, staging},
 };
 use super::{Input, greet, respond};
-use crate::runtime_api::docker::{Docker, SOCKET};
+use crate::{
+    ingress,
+    runtime_api::docker::{Docker, SOCKET},
+};
 
 #[derive(Default)]
 struct Agent {
@@ -99,6 +105,8 @@ struct Agent {
     guard: Option<Guard>,
     /// The container of `cli run`.
     one_off: Option<Name>,
+    /// The command line of `cli exec` or `cli run`.
+    script: Option<NamedTempFile>,
 }
 
 /// Returns whether this host has a Compose that is recent enough for deployments.
@@ -224,6 +232,16 @@ impl Agent {
                 self.one_off = Some(call.name.clone());
                 call.respond(())
             }
+            Request::SaveScript(call) => {
+                let file = self.script.insert(NamedTempFile::with_prefix_in("weft-command-", "/run")?);
+                file.write_all(call.0.0.as_bytes())?;
+                call.respond(file.path().display().to_string())
+            }
+            Request::ReadIngress(call) => call.respond(ingress::Files::of_host().settings()?),
+            Request::CreateAuthority(call) => call.respond(domains::create_authority(&call).await?),
+            Request::ConfigureIngress(call) => call.respond(domains::configure(&call.0).await?),
+            Request::SyncRoutes(call) => call.respond(domains::sync(self.docker()?).await?),
+            Request::CheckDomains(call) => call.respond(domains::check(self.docker()?, &call).await?),
             Request::Unlock(call) => {
                 self.project = None;
                 call.respond(())

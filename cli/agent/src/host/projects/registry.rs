@@ -86,6 +86,7 @@ pub(super) async fn change(change: RegistryChange) -> Result<()> {
         }
         RegistryChange::Record { project, deployment, removed } => {
             let record = |registry: &mut Registry| {
+                registry.check_claim(&project, &deployment.domains)?;
                 record(registry, &project, &deployment, &removed);
                 Ok(())
             };
@@ -151,7 +152,7 @@ fn publish(registry: &mut Registry, snapshot: &Snapshot, closed: &Ports, opened:
 }
 
 fn record(registry: &mut Registry, project: &Name, deployment: &Deployment, removed: &[Name]) {
-    if deployment.services.is_empty() && deployment.ledger.data.is_empty() {
+    if deployment.services.is_empty() && deployment.ledger.data.is_empty() && deployment.domains.is_empty() {
         registry.deployments.remove(project);
     } else {
         registry.deployments.insert(project.clone(), deployment.clone());

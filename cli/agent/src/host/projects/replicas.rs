@@ -10,6 +10,7 @@ use cli_common::json::{fields, items};
 use cli_protocol::projects::{Container, Definition, Hold, Launch, REVISION_LABEL, State, requests::Start};
 use futures_util::future::join_all;
 use overlay_api::containers::{NETWORK, engine::FullId};
+use overlay_api::services::domains::INGRESS;
 use serde_json::{Value, json};
 
 use super::{
@@ -19,6 +20,7 @@ use super::{
     compose::{self, Compose},
     containers,
     directory::{Directory, SavedDefinition},
+    domains,
     drains::Drains,
     images,
     owned::Owned,
@@ -236,6 +238,9 @@ impl Replicas<'_> {
         let project = self.directory.project();
         let containers = containers::list(self.docker, Some(project)).await?;
         adoption::clean(self.docker, project, &containers).await?;
+        if containers.is_empty() && project.as_str() == INGRESS {
+            domains::retire().await?;
+        }
         if containers.is_empty() {
             let filter = containers::project_filter(Some(project));
             self.docker.post(&format!("networks/prune?{filter}"), None).await?;

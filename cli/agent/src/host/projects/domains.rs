@@ -1,0 +1,124 @@
+//! Answers the requests about routes and certificates, with the [entry host's files](crate::ingress).
+
+use std::{collections::BTreeMap, fs::File, path::Path, time::Duration};
+
+use anyhow::{Context as _, Result};
+use cli_common::hosts::NETWORK_PREFIX;
+use cli_protocol::projects::{
+    Container,
+    ingress::{Authority, ISSUER, Settings, Status},
+    requests::{CheckDomains, CreateAuthority},
+};
+use futures_util::future::join_all;
+use nix::fcntl::Flock;
+use overlay_api::services::{
+    domains::{Domain, INGRESS},
+    store,
+};
+use time::OffsetDateTime;
+use tokio::time::{sleep, timeout};
+
+use super::{containers, registry};
+use crate::{
+    host::try_lock,
+    ingress::{Files, authority, https},
+    runtime_api::docker::Docker,
+};
+
+const LOCK_FILE: &str = "/run/weft-routes.lock";
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long the next entry host waits for the orders of this one.
+const ORDER_WAIT: Duration = Duration::from_secs(30);
+
+/// Excludes the deployments of other projects, which write the same files.
+async fn lock() -> Result<Flock<File>> {
+    try_lock(Path::new(LOCK_FILE), LOCK_TIMEOUT).await?.context("another command is changing the routes")
+}
+
+async fn running(docker: &Docker<'_>) -> Result<Vec<Container>> {
+    let all = containers::list(docker, Some(&INGRESS.parse()?)).await?;
+    Ok(all.into_iter().filter(Container::is_running).collect())
+}
+
+pub(super) async fn create_authority(call: &CreateAuthority) -> Result<Authority> {
+    match &call.server {
+        Some(server) => authority::register(server, call.binding.as_ref()).await,
+        None => authority::create_internal(OffsetDateTime::now_utc()),
+    }
+}
+
+pub(super) async fn configure(settings: &Settings) -> Result<String> {
+    let _lock = lock().await?;
+    Files::of_host().configure(settings)
+}
+
+pub(super) async fn retire() -> Result<()> {
+    let _lock = lock().await?;
+    Files::of_host().retire().context("cannot delete the proxy's keys")
+}
+
+pub(super) async fn sync(docker: &Docker<'_>) -> Result<()> {
+    // The store is read under the lock, so that the last command writes the newest routes.
+    let lock = lock().await?;
+    let files = Files::of_host();
+    let Some(settings) = files.settings()? else { return Ok(()) };
+    let routes =
+        registry::with_timeout(store::read(&registry::connect().await?, NETWORK_PREFIX)).await?.routes();
+    files.set_routes(&settings.authority, &routes)?;
+    if !files.is_issuer_outdated() {
+        return Ok(());
+    }
+
+    let Some(issuer) = running(docker).await?.into_iter().find(|container| container.service == ISSUER)
+    else {
+        return Ok(files.mark_issuer_current()?);
+    };
+    docker.post(&format!("containers/{}/restart", issuer.id), None).await?;
+    files.mark_issuer_current()?;
+    drop(lock);
+
+    let ordered = async {
+        while files
+            .check(routes.keys(), OffsetDateTime::now_utc())?
+            .values()
+            .any(|status| *status == Status::Pending)
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    };
+    timeout(ORDER_WAIT, ordered).await.unwrap_or(Ok(()))
+}
+
+pub(super) async fn check(docker: &Docker<'_>, call: &CheckDomains) -> Result<BTreeMap<Domain, Status>> {
+    let (files, now) = (Files::of_host(), OffsetDateTime::now_utc());
+    let mut statuses = files.check(&call.domains, now)?;
+    // The next `cli health` must not report an older state than this.
+    files.touch(now.into())?;
+
+    let running = running(docker).await?;
+    let has_issuer = running.iter().any(|container| container.service == ISSUER);
+    let proxy = running
+        .iter()
+        .filter(|container| container.service != ISSUER)
+        .find_map(|proxy| proxy.traffic.addresses.first());
+    let is_down =
+        || Status::Failed(format!("is not served, because a container is down: see `cli ps {INGRESS}`"));
+
+    let complete = async |(domain, status): (&Domain, &mut Status)| {
+        if *status == Status::Pending && !has_issuer {
+            *status = is_down();
+        }
+        if !call.probes || !status.works() {
+            return;
+        }
+
+        let Some(proxy) = proxy else { return *status = is_down() };
+        if let Err(why) = https::probe(*proxy, domain).await {
+            *status = Status::Failed(format!("does not reach a replica ({why}): see `cli logs {INGRESS}`"));
+        }
+    };
+    join_all(statuses.iter_mut().map(complete)).await;
+    Ok(statuses)
+}

@@ -1,0 +1,195 @@
+//! Generates the configurations of an entry host's two Caddy containers. This module performs no I/O.
+//!
+//! A reload of Caddy closes connections, so the proxy's configuration names no domain. For each request, it looks up
+//! the route in a directory, and it loads certificates on demand from the storage that it shares with the issuer.
+//! The issuer has the list of domains, and serves no client.
+
+use cli_protocol::projects::{hash, ingress::Authority};
+use overlay_api::{
+    dns::ZONE,
+    services::domains::{Domain, Routes, Target},
+};
+use serde_json::{Value, json};
+
+/// The proxy asks itself at this address whether it may use a domain's certificate.
+const PERMISSION_ADDRESS: &str = "127.0.0.1:2020";
+
+/// Returns the subdirectory of `/config` with an authority's keys. A running proxy keeps its own during a change.
+pub(super) fn key_directory(authority: &Authority) -> String {
+    hash::of_json(&json!(authority))
+}
+
+/// Returns the subdirectory of `/data` with a CA's certificates. A new account does not have to order them again.
+pub(super) fn storage_directory(authority: &Authority) -> String {
+    match authority {
+        Authority::Acme { server, .. } => hash::of_json(&json!(server.url)),
+        Authority::Internal { root, .. } => hash::of_json(&json!(root)),
+    }
+}
+
+/// Returns the name of a domain's directory, such as `com.example.shop.......`. Caddy converts a host name to lower
+/// case only label by label. The last label is always empty, so that no subdomain matches.
+pub(super) fn route_directory(domain: &Domain) -> String {
+    let mut labels: Vec<&str> = domain.as_str().rsplit('.').collect();
+    labels.resize(Domain::MAX_LABELS + 1, "");
+    labels.join(".")
+}
+
+/// Returns the name of the only file in that directory. Its two targets differ only during a deployment.
+pub(super) fn route_file(targets: &[Target]) -> Option<String> {
+    Some(format!("{},{}", targets.first()?, targets.last()?))
+}
+
+pub(super) fn issuer(authority: &Authority, routes: &Routes) -> Value {
+    let mut config = common(authority);
+    config["apps"]["tls"]["certificates"]["automate"] = json!(Vec::from_iter(routes.keys()));
+    config["logging"]["logs"]["errors"] = json!({
+        "level": "ERROR",
+        "encoder": {"format": "json"},
+        "writer": {
+            "output": "file",
+            "filename": format!("/data/{}/errors.log", storage_directory(authority)),
+            "roll_size_mb": 2,
+            "roll_keep": 1,
+        },
+    });
+    config
+}
+
+pub(super) fn proxy(authority: &Authority) -> Value {
+    let mut config = common(authority);
+    let automation = &mut config["apps"]["tls"]["automation"];
+    automation["policies"][0]["on_demand"] = true.into();
+    automation["on_demand"]["permission"] =
+        json!({"module": "http", "endpoint": format!("http://{PERMISSION_ADDRESS}/")});
+
+    let redirect = json!({
+        "handler": "static_response",
+        "status_code": 308,
+        "headers": {"Location": ["https://{http.request.host}{http.request.uri}"]},
+    });
+    let mut https = server(":443", &[if_routed(&forward())]);
+    https["tls_connection_policies"] = json!([{}]);
+    https["protocols"] = json!(["h1", "h2"]);
+
+    config["apps"]["http"] = json!({
+        "grace_period": "8s",
+        "servers": {
+            "http": server(":80", &[answer_challenge(), if_routed(&redirect)]),
+            "https": https,
+            "permission": server(PERMISSION_ADDRESS, &permit_certificate(authority)),
+        },
+    });
+    config
+}
+
+fn common(authority: &Authority) -> Value {
+    let [key, root] = ["key", "root"].map(|name| format!("/config/{}/{name}.pem", key_directory(authority)));
+    let mut config = json!({
+        "admin": {"disabled": true, "config": {"persist": false}},
+        "storage": {"module": "file_system", "root": format!("/data/{}", storage_directory(authority))},
+    });
+
+    let issuer = if let Some(server) = authority.server() {
+        json!({
+            "module": "acme",
+            "ca": server.url,
+            // Retries would otherwise go to Let's Encrypt's staging server, which does not know the account.
+            "test_ca": server.url,
+            "account_key": format!("{{file.{key}}}"),
+            "trusted_roots_pem_files": if server.roots.is_some() { vec![root] } else { vec![] },
+            "challenges": {"tls-alpn": {"disabled": true}},
+        })
+    } else {
+        // The two containers would otherwise overwrite each other's intermediate certificate.
+        let pair = json!({"certificate": root, "private_key": key});
+        config["apps"]["pki"]["certificate_authorities"]["local"] =
+            json!({"install_trust": false, "root": pair, "intermediate": pair});
+        json!({"module": "internal", "sign_with_root": true})
+    };
+    config["apps"]["tls"]["automation"] =
+        json!({"renew_interval": "1m", "policies": [{"issuers": [issuer]}]});
+    config
+}
+
+fn server(address: &str, routes: &[Value]) -> Value {
+    let routes = [routes, &[json!({"handle": [respond(404)]})]].concat();
+    json!({"listen": [address], "protocols": ["h1"], "automatic_https": {"disable": true}, "routes": routes})
+}
+
+fn respond(status: u16) -> Value {
+    json!({"handler": "static_response", "status_code": status})
+}
+
+fn route(matcher: &Value, handler: &Value) -> Value {
+    json!({"match": [matcher], "handle": [handler]})
+}
+
+/// Returns a handler that runs another one for the requests that match.
+fn only_if(matcher: &Value, handler: &Value) -> Value {
+    json!({"handler": "subroute", "routes": [route(matcher, handler)]})
+}
+
+/// Returns a route for the requests whose host has a [`route_file`].
+fn if_routed(handler: &Value) -> Value {
+    let is_host_name = json!({"vars_regexp": {"{http.request.host}": {"pattern": r"^[\w-]+(\.[\w-]+)*$"}}});
+    let labels: Vec<String> =
+        (0..=Domain::MAX_LABELS).map(|index| format!("{{http.request.host.labels.{index}}}")).collect();
+
+    // The first attempt misses a file that is being renamed.
+    let pattern = format!("/{}/*", labels.join("."));
+    let has_file = json!({"file": {"root": "/config/routes", "try_files": [pattern, pattern]}});
+    route(&is_host_name, &only_if(&has_file, handler))
+}
+
+/// Answers the HTTP-01 challenges of all entry hosts (RFC 8555, section 8.3). Caddy's `distributed: false` does the
+/// same, but only for the account with which it was started.
+fn answer_challenge() -> Value {
+    route(
+        &json!({"path_regexp": {"name": "token", "pattern": r"^/\.well-known/acme-challenge/([\w-]+)$"}}),
+        &json!({"handler": "static_response", "body": "{http.regexp.token.1}.{file./config/thumbprint}"}),
+    )
+}
+
+/// Permits only the certificates that the issuer has obtained. Every client could otherwise cause another failed order.
+fn permit_certificate(authority: &Authority) -> [Value; 2] {
+    let set_host =
+        json!({"handler": "headers", "request": {"set": {"Host": ["{http.request.uri.query.domain}"]}}});
+    let is_stored = json!({"file": {
+        "root": format!("/data/{}/certificates", storage_directory(authority)),
+        "try_files": ["/*/{http.request.host}/{http.request.host}.json"],
+    }});
+    [json!({"handle": [set_host]}), if_routed(&only_if(&is_stored, &respond(200)))]
+}
+
+fn forward() -> Value {
+    let parse_targets = json!({"vars_regexp": {"{http.matchers.file.relative}": {
+        "name": "target",
+        "pattern": r"/([^/]+):(\d+),([^/]+):(\d+)$",
+    }}});
+
+    // Behind a service address, a busy connection would stay with a drained replica.
+    let replicas = [(1, 2), (3, 4)].map(|(service, port)| {
+        json!({
+            "source": "a",
+            "name": format!("tasks.{{http.regexp.target.{service}}}.{ZONE}."),
+            "port": format!("{{http.regexp.target.{port}}}"),
+            "refresh": "1s",
+        })
+    });
+    let reverse_proxy = json!({
+        "handler": "reverse_proxy",
+        "dynamic_upstreams": {"source": "multi", "sources": replicas},
+        // Only failed connections are retried, because a request that crashes a replica must not reach all others.
+        "load_balancing": {"try_duration": "15s", "try_interval": "100ms", "retry_match": [{"expression": "false"}]},
+        "transport": {
+            "protocol": "http",
+            "dial_timeout": "2s",
+            // A request fails if the server closes its idle connection first, which gunicorn does after 2 s.
+            "keep_alive": {"idle_timeout": "1s", "probe_interval": "15s", "max_idle_conns_per_host": 256},
+        },
+        // Caddy replaces the X-Forwarded headers of a client, but not these.
+        "headers": {"request": {"set": {"X-Real-Ip": ["{http.request.remote.host}"]}, "delete": ["Forwarded"]}},
+    });
+    only_if(&parse_targets, &reverse_proxy)
+}

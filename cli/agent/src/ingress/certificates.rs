@@ -1,0 +1,117 @@
+//! Judges the certificates in Caddy's storage, and finds the CA's reasons in the issuer's log.
+
+use std::{
+    cell::LazyCell,
+    collections::BTreeMap,
+    fs,
+    path::Path,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use anyhow::{Context as _, Result};
+use cli_protocol::projects::ingress::Status;
+use overlay_api::services::domains::{Domain, Report, checksum};
+use pki::inspect::{self, Item};
+use serde::Deserialize;
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+
+use super::files::{Files, list, modified};
+
+/// Caddy renews a certificate when a third of its lifetime remains, or earlier. For one of 90 days, this share
+/// allows three days of failures.
+const OVERDUE_SHARE: f64 = 0.3;
+/// The errors of an order that a restart has cancelled, or that another host has completed. The next attempt decides.
+const TRANSIENT_ERRORS: [&str; 3] = ["context canceled", "error:orderNotReady", "error:conflict"];
+const MAX_REASON_LEN: usize = 500;
+
+#[derive(Deserialize)]
+struct LogLine {
+    ts: f64,
+    error: String,
+}
+
+impl Files {
+    /// Returns the state of these domains' certificates.
+    pub(crate) fn check<'a>(
+        &self,
+        domains: impl IntoIterator<Item = &'a Domain>,
+        now: OffsetDateTime,
+    ) -> Result<BTreeMap<Domain, Status>> {
+        let settings = self.settings()?.context("it has no settings for the proxy: run `cli ingress up`")?;
+        let storage = self.storage(&settings.authority);
+        let issuers = list(&storage.join("certificates"))?;
+        let errors = LazyCell::new(|| last_errors(&storage.join("errors.log")));
+
+        let mut statuses = BTreeMap::new();
+        for domain in domains {
+            // Caddy writes the metadata last.
+            let mut files = issuers.iter().map(|issuer| issuer.join(format!("{domain}/{domain}.crt")));
+            let file = files.find(|file| file.with_extension("json").exists());
+
+            let since = file.as_deref().and_then(modified).max(self.issuer_configured_at());
+            let reason = || {
+                let (time, text) = errors.get(domain.as_str())?;
+                if Some(*time) < since { None } else { Some(text.as_str()) }
+            };
+            statuses.insert(domain.clone(), judge(file.and_then(|file| validity(&file, now)), reason, now));
+        }
+        Ok(statuses)
+    }
+
+    /// Returns the report for `cli health`, or `None` unless this is a configured entry host.
+    pub(crate) fn report(&self, now: OffsetDateTime) -> Option<Report> {
+        let (settings, routes) = (self.settings().ok()??, self.routes().ok()??);
+        let statuses = self.check(routes.keys(), now).ok()?.into_iter();
+        let problems =
+            statuses.filter_map(|(domain, status)| Some((domain, status.problem()?.to_owned().into())));
+
+        let is_complete = settings.previous.is_none() && !self.is_issuer_outdated();
+        Some(Report {
+            routes: if is_complete { Some(checksum(&routes)) } else { None },
+            problems: problems.take(Report::MAX_PROBLEMS).collect(),
+        })
+    }
+}
+
+fn judge<'a>(
+    validity: Option<[OffsetDateTime; 2]>,
+    reason: impl Fn() -> Option<&'a str>,
+    now: OffsetDateTime,
+) -> Status {
+    let Some([start, end]) = validity.filter(|[_, end]| *end > now) else {
+        return reason()
+            .map_or(Status::Pending, |why| Status::Failed(format!("has no valid certificate: {why}")));
+    };
+    if end - now >= (end - start) * OVERDUE_SHARE {
+        return Status::Ready;
+    }
+
+    let why = reason().unwrap_or("see `cli logs weft-ingress`");
+    Status::Overdue(format!("has a certificate that expires on {}, and was not renewed: {why}", end.date()))
+}
+
+fn validity(file: &Path, now: OffsetDateTime) -> Option<[OffsetDateTime; 2]> {
+    let chain = inspect::parse("", &fs::read(file).ok()?, now).ok()?;
+    let Item::Certificate(leaf) = chain.first()? else { return None };
+    let parse = |text| OffsetDateTime::parse(text, &Rfc3339).ok();
+    Some([parse(&leaf.not_before)?, parse(&leaf.not_after)?])
+}
+
+/// Returns the last error of each domain, from messages such as `[example.com] Obtain: REASON`.
+fn last_errors(log: &Path) -> BTreeMap<String, (SystemTime, String)> {
+    let parse = |line: &[u8]| {
+        let LogLine { ts, error } = serde_json::from_slice(line).ok()?;
+        let (domain, reason) = error.split_once('[')?.1.split_once("] ")?;
+
+        if TRANSIENT_ERRORS.iter().any(|text| reason.contains(text)) {
+            return None;
+        }
+        let reason = reason.split_once("urn:ietf:params:acme:error:").map_or(reason, |(_, problem)| problem);
+        let time = UNIX_EPOCH.checked_add(Duration::try_from_secs_f64(ts).ok()?)?;
+        Some((domain.to_owned(), (time, reason.chars().take(MAX_REASON_LEN).collect())))
+    };
+
+    let mut errors = BTreeMap::new();
+    errors.extend(fs::read(log).unwrap_or_default().split(|byte| *byte == b'\n').filter_map(parse));
+    errors
+}

@@ -1,0 +1,188 @@
+//! Caddy's directory on an entry host.
+//!
+//! | Path | Contents |
+//! |---|---|
+//! | `config/settings.json` | The settings. Only an entry host has this file |
+//! | `config/HASH/` | An authority's keys, and the proxy's configuration for it |
+//! | `config/thumbprint` | The thumbprint of the ACME account's key |
+//! | `config/issuer.json` | The issuer's configuration |
+//! | `config/routes/`, `config/routes.json` | The routes for the proxy, and for the health report |
+//! | `data/HASH/` | Caddy's storage for one CA, and the issuer's `errors.log` |
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, DirBuilder, File},
+    io::{self, ErrorKind},
+    os::unix::fs::DirBuilderExt as _,
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
+
+use anyhow::{Context as _, Result};
+use cli_protocol::projects::{
+    hash,
+    ingress::{Authority, CONFIG, DATA, DIRECTORY, ISSUER_FILE, Settings},
+};
+use overlay_api::services::domains::Routes;
+use serde::de::DeserializeOwned;
+use weft_common::file::{Writers, replace};
+
+use super::caddy;
+
+const SETTINGS: &str = "settings.json";
+const ROUTES: &str = "routes.json";
+/// This file exists while the issuer may run with an outdated configuration.
+const RESTART_MARKER: &str = "restart-issuer";
+
+pub(crate) struct Files {
+    config: PathBuf,
+    data: PathBuf,
+}
+
+impl Files {
+    pub(crate) fn of_host() -> Self {
+        Self::at(Path::new(DIRECTORY))
+    }
+
+    pub(super) fn at(directory: &Path) -> Self {
+        Self { config: directory.join(CONFIG), data: directory.join(DATA) }
+    }
+
+    pub(crate) fn settings(&self) -> Result<Option<Settings>> {
+        self.read(SETTINGS)
+    }
+
+    pub(super) fn routes(&self) -> Result<Option<Routes>> {
+        self.read(ROUTES)
+    }
+
+    pub(super) fn storage(&self, authority: &Authority) -> PathBuf {
+        self.data.join(caddy::storage_directory(authority))
+    }
+
+    /// Returns the time at which the issuer's list of domains has last changed.
+    pub(super) fn issuer_configured_at(&self) -> Option<SystemTime> {
+        modified(&self.config.join(ISSUER_FILE))
+    }
+
+    /// Returns a time that changes with the settings, with the routes, and at [`Self::touch`].
+    pub(crate) fn stamp(&self) -> Option<SystemTime> {
+        modified(&self.config)
+    }
+
+    pub(crate) fn touch(&self, now: SystemTime) -> io::Result<()> {
+        File::open(&self.config)?.set_modified(now)
+    }
+
+    /// Saves the settings, and returns the path of the proxy's configuration in its container.
+    pub(crate) fn configure(&self, settings: &Settings) -> Result<String> {
+        let authority = &settings.authority;
+        let (key, root, thumbprint) = match authority {
+            Authority::Acme { server, key, thumbprint } => {
+                (key, server.roots.as_deref(), thumbprint.as_str())
+            }
+            Authority::Internal { root, key } => (key, Some(root.as_str()), ""),
+        };
+        let keys = caddy::key_directory(authority);
+        for directory in [self.config.join(&keys), self.config.join("routes"), self.storage(authority)] {
+            DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        }
+
+        // The path is part of the proxy's command, so a deployment replaces the proxy if its configuration changes.
+        let proxy = caddy::proxy(authority);
+        let proxy_file = format!("{keys}/proxy-{}.json", hash::of_json(&proxy));
+        self.write(&proxy_file, &proxy.to_string())?;
+        self.write(&format!("{keys}/key.pem"), &key.0)?;
+        self.write(&format!("{keys}/root.pem"), root.unwrap_or_default())?;
+
+        self.write(SETTINGS, &serde_json::to_string(settings)?)?;
+        self.write("thumbprint", thumbprint)?;
+        Ok(format!("/{CONFIG}/{proxy_file}"))
+    }
+
+    /// Replaces the routes. The proxy sees either the old or the new route of each domain.
+    pub(crate) fn set_routes(&self, authority: &Authority, routes: &Routes) -> Result<()> {
+        let all = self.config.join("routes");
+        let mut unused: BTreeSet<PathBuf> = list(&all)?.into_iter().collect();
+        for (domain, targets) in routes {
+            let Some(name) = caddy::route_file(targets) else { continue };
+            let directory = all.join(caddy::route_directory(domain));
+            unused.remove(&directory);
+            set_only_file(&directory, &name).with_context(|| format!("cannot save the route of {domain}"))?;
+        }
+        unused.iter().try_for_each(fs::remove_dir_all)?;
+        File::open(&all)?.sync_all()?;
+
+        let issuer = caddy::issuer(authority, routes).to_string();
+        if !self.has(ISSUER_FILE, &issuer) {
+            self.write(RESTART_MARKER, "")?;
+            self.write(ISSUER_FILE, &issuer)?;
+        }
+        self.write(ROUTES, &serde_json::to_string(routes)?)
+    }
+
+    pub(crate) fn is_issuer_outdated(&self) -> bool {
+        self.config.join(RESTART_MARKER).exists()
+    }
+
+    pub(crate) fn mark_issuer_current(&self) -> io::Result<()> {
+        fs::remove_file(self.config.join(RESTART_MARKER))
+    }
+
+    /// Deletes the settings and the shared keys. The certificates stay, because CAs limit how often they issue them.
+    pub(crate) fn retire(&self) -> io::Result<()> {
+        // Caddy keeps a copy of the account's key.
+        let accounts = list(&self.data)?.into_iter().map(|storage| storage.join("acme"));
+        accounts.chain([self.config.clone()]).filter(|path| path.exists()).try_for_each(fs::remove_dir_all)
+    }
+
+    fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
+        let path = self.config.join(name);
+        if !path.exists() {
+            return Ok(None);
+        }
+
+        // serde's message is omitted, because it may quote a key.
+        let value = fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        value
+            .with_context(|| format!("{} is unreadable: delete it, and run `cli ingress up`", path.display()))
+    }
+
+    fn has(&self, name: &str, text: &str) -> bool {
+        fs::read_to_string(self.config.join(name)).is_ok_and(|old| old == text)
+    }
+
+    fn write(&self, name: &str, text: &str) -> Result<()> {
+        if self.has(name, text) {
+            return Ok(());
+        }
+
+        let path = self.config.join(name);
+        replace(&path, text.as_bytes(), Writers::One, 0o600, File::sync_all)
+            .and_then(|_| File::open(path.parent().unwrap_or(&path))?.sync_all())
+            .with_context(|| path.display().to_string())
+    }
+}
+
+fn set_only_file(directory: &Path, name: &str) -> io::Result<()> {
+    let wanted = directory.join(name);
+    fs::create_dir_all(directory)?;
+    match list(directory)?.first() {
+        Some(old) if *old == wanted => return Ok(()),
+        Some(old) => fs::rename(old, wanted)?,
+        None => fs::write(wanted, "")?,
+    }
+    File::open(directory)?.sync_all()
+}
+
+/// Lists a directory. A missing one is empty.
+pub(super) fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        entries => entries?.map(|entry| Ok(entry?.path())).collect(),
+    }
+}
+
+pub(super) fn modified(path: &Path) -> Option<SystemTime> {
+    fs::metadata(path).ok()?.modified().ok()
+}

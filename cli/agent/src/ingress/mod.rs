@@ -1,0 +1,20 @@
+//! An entry host's part of `cli ingress`. `docs/adr/0017-https-with-caddy.md` explains the design.
+//!
+//! | Module | Responsibility | Free of I/O |
+//! |---|---|---|
+//! | `caddy` | Generates Caddy's configuration | Yes |
+//! | `files` | Keeps that configuration and the routes on the disk | |
+//! | `certificates` | Finds the certificates that are missing or overdue, and the reasons | |
+//! | [`authority`] | Registers the ACME account, or creates the internal CA | |
+//! | [`https`] | Sends requests to the CA and to the proxy | |
+
+pub(crate) mod authority;
+mod caddy;
+mod certificates;
+mod files;
+pub(crate) mod https;
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests;
+
+pub(crate) use self::files::Files;

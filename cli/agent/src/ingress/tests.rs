@@ -1,0 +1,78 @@
+use std::fs;
+
+use cli_protocol::projects::ingress::{Settings, Status};
+use overlay_api::services::domains::{Domain, Routes, Target, checksum};
+use rcgen::{CertificateParams, KeyPair};
+use serde_json::json;
+use tempfile::TempDir;
+use time::{Duration, OffsetDateTime};
+
+use super::{Files, authority::create_internal, files::list};
+
+fn domain() -> Domain {
+    "shop.example.com".parse().unwrap()
+}
+
+fn routes(port: u16) -> Routes {
+    [(domain(), vec![Target { service: "web.shop".parse().unwrap(), port }])].into()
+}
+
+fn entry_host(now: OffsetDateTime) -> (TempDir, Files, Settings) {
+    let directory = tempfile::tempdir().unwrap();
+    let files = Files::at(directory.path());
+    let settings = Settings { generation: 1, authority: create_internal(now).unwrap(), previous: None };
+    files.configure(&settings).unwrap();
+    files.set_routes(&settings.authority, &routes(80)).unwrap();
+    files.mark_issuer_current().unwrap();
+    (directory, files, settings)
+}
+
+#[test]
+fn only_a_change_of_the_domains_restarts_the_issuer() {
+    let now = OffsetDateTime::now_utc();
+    let (directory, files, settings) = entry_host(now);
+    let route = directory.path().join("config/routes/com.example.shop.......");
+
+    files.set_routes(&settings.authority, &routes(81)).unwrap();
+    assert_eq!(list(&route).unwrap(), [route.join("web.shop:81,web.shop:81")]);
+    assert_eq!(files.report(now).unwrap().routes, Some(checksum(&routes(81))));
+    assert!(!files.is_issuer_outdated());
+
+    files.set_routes(&settings.authority, &Routes::new()).unwrap();
+    assert!(!route.exists());
+    assert!(files.is_issuer_outdated());
+    assert_eq!(files.report(now).unwrap().routes, None);
+}
+
+#[test]
+fn certificate_is_reported_with_the_last_reason_from_its_order_to_its_expiry() {
+    let now = OffsetDateTime::now_utc();
+    let (_directory, files, settings) = entry_host(now);
+    let storage = files.storage(&settings.authority);
+    let status =
+        |day| files.check([&domain()], now + Duration::days(day)).unwrap().remove(&domain()).unwrap();
+    let log = |day| {
+        let error = "[shop.example.com] Renew: HTTP 429 urn:ietf:params:acme:error:rateLimited - too many";
+        let line = json!({"ts": (now + Duration::days(day)).unix_timestamp(), "error": error});
+        fs::write(storage.join("errors.log"), format!("{line}\n{{\"ts\":")).unwrap();
+    };
+    let failed = Status::Failed("has no valid certificate: rateLimited - too many".to_owned());
+
+    log(-1);
+    assert_eq!(status(0), Status::Pending);
+    log(1);
+    assert_eq!(status(1), failed);
+
+    let mut leaf = CertificateParams::default();
+    (leaf.not_before, leaf.not_after) = (now, now + Duration::days(90));
+    let file = storage.join("certificates/local/shop.example.com/shop.example.com.crt");
+    fs::create_dir_all(file.parent().unwrap()).unwrap();
+    fs::write(&file, leaf.self_signed(&KeyPair::generate().unwrap()).unwrap().pem()).unwrap();
+    fs::write(file.with_extension("json"), "{}").unwrap();
+
+    assert_eq!(status(62), Status::Ready);
+    assert!(
+        matches!(status(64), Status::Overdue(text) if text.ends_with("not renewed: rateLimited - too many"))
+    );
+    assert_eq!(status(91), failed);
+}

@@ -1,0 +1,191 @@
+//! Shows the changes of a project's domains, and waits until the URLs work.
+
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Result, ensure};
+use cli_common::{
+    exit::Exit,
+    output::{to_line, with_causes},
+    section::{count, english_list, grouped},
+};
+use cli_protocol::projects::{ingress::Status, release::Release, requests};
+use futures_util::future::join_all;
+use overlay_api::services::domains::{Domain, Routes, Target};
+use tokio::{
+    net::lookup_host,
+    time::{sleep, timeout},
+};
+
+use crate::{
+    cluster::Host,
+    planning::{World, domains},
+    session::Session,
+};
+
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the CA may take to issue or refuse the next certificate. Caddy's first retries are up to 2 minutes apart.
+const ORDER_TIMEOUT: Duration = Duration::from_secs(150);
+/// The number of domains that a host checks at once.
+const BATCH: usize = 50;
+
+/// Checks that the release can have its domains. Returns their lines of the plan, and adds its notes.
+pub(crate) async fn preview(
+    session: &Session<'_>,
+    release: &Release,
+    world: &World,
+    notes: &mut Vec<String>,
+) -> Result<String> {
+    let (current, wanted) = (session.routes(), domains::of_release(&session.project, release, world)?);
+    session.registry.check_claim(&session.project, &wanted)?;
+
+    let mut lines = String::new();
+    for domain in current.keys().filter(|domain| !wanted.contains_key(domain)) {
+        writeln!(lines, "  stop serving https://{domain}")?;
+    }
+    for (domain, targets) in &wanted {
+        let shown = english_list(targets);
+        ensure!(
+            targets.len() == 1,
+            "{domain} would lead to {shown}: give it to one service, and deploy both"
+        );
+        if current.get(domain) != Some(targets) {
+            writeln!(lines, "  serve https://{domain} from {shown}")?;
+        }
+    }
+
+    let hosts = session.registry.entry_hosts().cloned().collect();
+    notes.extend(dns_notes(session, &hosts, wanted.keys()).await);
+    Ok(lines)
+}
+
+/// Warns of the domains that do not lead to these hosts.
+pub(crate) async fn dns_notes(
+    session: &Session<'_>,
+    hosts: &BTreeSet<String>,
+    domains: impl Iterator<Item = &Domain>,
+) -> Vec<String> {
+    if hosts.is_empty() {
+        return domains
+            .map(|domain| format!("no host serves {domain} until you run `cli ingress up HOST`"))
+            .collect();
+    }
+
+    let mut known: BTreeSet<IpAddr> = BTreeSet::new();
+    for listed in session.cluster.listed.iter().filter(|host| hosts.contains(&host.name)) {
+        known.extend([listed.address, listed.reached_at()].map(IpAddr::from));
+        known.extend(session.cluster.host(&listed.name).iter().flat_map(|host| &host.facts.addresses));
+        // In a cloud, only the SSH destination may show the public address.
+        known.extend(listed.ssh.split(['@', ':']).flat_map(str::parse::<IpAddr>));
+    }
+
+    let hosts = english_list(hosts);
+    let check = async |domain: &Domain| {
+        let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup_host((domain.as_str(), 443))).await else {
+            return Some(format!("{domain} does not resolve on this machine: point it to {hosts}"));
+        };
+        let others = &found.map(|address| address.ip()).collect::<BTreeSet<_>>() - &known;
+        if others.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "{domain} points to {}, which must forward ports 80 and 443 to {hosts}. Otherwise correct its DNS records",
+            english_list(others)
+        ))
+    };
+    join_all(domains.map(check)).await.into_iter().flatten().collect()
+}
+
+/// Prints each URL that works on all entry hosts, and the reasons for the others.
+pub(crate) async fn announce(session: &Session<'_>, hosts: &BTreeSet<String>, routes: &Routes) -> Exit {
+    let is_stopped = |target: &Target| session.is_meant_to_be_down(&target.service);
+    let served = routes.iter().filter(|(_, targets)| !targets.iter().all(is_stopped));
+    let domains: Vec<Domain> = served.map(|(domain, _)| domain.clone()).collect();
+
+    let hosts: Vec<&Host> = hosts.iter().flat_map(|name| session.cluster.host(name)).collect();
+    if hosts.is_empty() && !domains.is_empty() {
+        let shown = english_list(domains);
+        session.screen.fail(&format!("no entry host is known to serve {shown}: run `cli ingress up HOST`"));
+        return Exit::Failure;
+    }
+
+    let working = wait(session, &hosts, &domains, true).await;
+    let names = english_list(hosts.iter().map(|host| host.name()));
+    for domain in &working {
+        session.screen.step(&format!("https://{domain} is served by {names}"));
+    }
+    if working.len() == domains.len() {
+        return Exit::Success;
+    }
+
+    session.screen.fail(
+        "not every domain works. Caddy keeps ordering missing certificates, at growing intervals: to retry at once, \
+         run `cli restart issuer.weft-ingress`",
+    );
+    Exit::Failure
+}
+
+/// Waits for the domains' certificates, and prints their problems. Returns the domains that work on all these hosts.
+pub(crate) async fn wait<'d>(
+    session: &Session<'_>,
+    hosts: &[&Host],
+    domains: &'d [Domain],
+    probes: bool,
+) -> Vec<&'d Domain> {
+    let answers = join_all(hosts.iter().map(|host| wait_on_host(session, host, domains, probes))).await;
+
+    let mut working = Vec::new();
+    for domain in domains {
+        let statuses = || answers.iter().map(|statuses| statuses.get(domain).unwrap_or(&Status::Pending));
+        let problems =
+            statuses().zip(hosts).filter_map(|(status, host)| Some((status.problem()?, host.name())));
+        let problems: BTreeMap<&str, Vec<&str>> = grouped(problems);
+        for (problem, hosts) in problems {
+            session.screen.print(&format!("{}: {domain} {}", english_list(hosts), to_line(problem)));
+        }
+
+        if statuses().all(Status::works) {
+            working.push(domain);
+        }
+    }
+    working
+}
+
+async fn wait_on_host(
+    session: &Session<'_>,
+    host: &Host,
+    domains: &[Domain],
+    probes: bool,
+) -> BTreeMap<Domain, Status> {
+    let mut settled = BTreeMap::new();
+    let mut progressed = Instant::now();
+    while settled.len() < domains.len() && progressed.elapsed() < ORDER_TIMEOUT {
+        let pending: Vec<Domain> =
+            domains.iter().filter(|domain| !settled.contains_key(*domain)).cloned().collect();
+        session.screen.progress(&format!("{}: waiting for {}", host.name(), count(pending.len(), "domain")));
+
+        for batch in pending.chunks(BATCH) {
+            let checked = host.request(requests::CheckDomains { domains: batch.to_vec(), probes }).await;
+            let mut statuses = checked.unwrap_or_else(|error| {
+                let failed = Status::Failed(format!("cannot be checked: {}", with_causes(&error)));
+                batch.iter().map(|domain| (domain.clone(), failed.clone())).collect()
+            });
+            statuses.retain(|_, status| *status != Status::Pending);
+            settled.append(&mut statuses);
+        }
+
+        if pending.iter().any(|domain| settled.contains_key(domain)) {
+            progressed = Instant::now();
+        } else {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+    settled
+}

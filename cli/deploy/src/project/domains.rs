@@ -1,0 +1,94 @@
+//! Reads `x-domains`, and admits the proxy to those ports. This module performs no I/O.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    num::NonZeroU16,
+};
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_api::{
+    containers::{ALLOW, allow},
+    services::domains::{Domain, PROXY},
+};
+use serde_json::Value;
+
+/// The maximum number of a service's domains.
+const MAX_DOMAINS: usize = 100;
+const FORMAT: &str = "write a domain and the container's port, such as shop.example.com:8080";
+
+/// Returns the port of each domain. An empty string names none, so that a variable can switch a domain off.
+pub(super) fn read(service: &Value) -> Result<BTreeMap<Domain, u16>> {
+    ensure!(service.get("x-domain").is_none(), "it has x-domain, which Weft does not read: write x-domains");
+    let entries: Vec<Value> = match &service["x-domains"] {
+        Value::Null => Vec::new(),
+        Value::Array(entries) => entries.clone(),
+        Value::String(list) => list.split(',').map(|entry| entry.trim().into()).collect(),
+        other => vec![other.clone()],
+    };
+    ensure!(entries.len() <= MAX_DOMAINS, "its x-domains has more than {MAX_DOMAINS} entries");
+
+    let mut domains = BTreeMap::new();
+    for entry in entries.iter().filter(|entry| **entry != "") {
+        let (domain, port) = parse(entry).with_context(|| format!("its x-domains has {entry}"))?;
+        ensure!(!domains.contains_key(&domain), "its x-domains has {domain} twice: remove one");
+        domains.insert(domain, port);
+    }
+    Ok(domains)
+}
+
+fn parse(entry: &Value) -> Result<(Domain, u16)> {
+    let (domain, port) = entry.as_str().and_then(|text| text.split_once(':')).context(FORMAT)?;
+    let port: NonZeroU16 = port.parse().ok().context(FORMAT)?;
+    Ok((domain.parse()?, port.get()))
+}
+
+/// Extends a service's label. It names only the ports, so a further domain does not replace the replicas.
+pub(super) fn admit_proxy(service: &mut Value, domains: &BTreeMap<Domain, u16>) -> Result<()> {
+    if domains.is_empty() {
+        return Ok(());
+    }
+
+    let label = &mut service["labels"][ALLOW];
+    let own = label.as_str().filter(|text| !text.trim().is_empty()).map(str::to_owned);
+    let added = BTreeSet::from_iter(domains.values()).into_iter().map(|port| format!("{PROXY}:{port}"));
+    let text = own.into_iter().chain(added).collect::<Vec<_>>().join(", ");
+
+    allow::parse(&text.clone().into())
+        .with_context(|| format!("its label {ALLOW} cannot admit the proxy"))?;
+    *label = text.into();
+    Ok(())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn proxy_is_admitted_once_to_each_port() {
+        for domains in [json!("a.test:80, B.test:81,c.test:80"), json!(["b.test:81", "", "a.test:80"])] {
+            let mut service = json!({"x-domains": domains, "labels": {ALLOW: "@_default"}});
+            let domains = read(&service).unwrap();
+            admit_proxy(&mut service, &domains).unwrap();
+            assert_eq!(service["labels"][ALLOW], "@_default, proxy.weft-ingress:80, proxy.weft-ingress:81");
+        }
+    }
+
+    #[test]
+    fn invalid_entry_is_refused_with_its_fix() {
+        for (domains, fix) in [
+            (json!("a.test"), FORMAT),
+            (json!("a.test:0"), FORMAT),
+            (json!("https://a.test:80"), FORMAT),
+            (json!("a.test:80/api"), FORMAT),
+            (json!([{"a.test": 80}]), FORMAT),
+            (json!("*.a.test:80"), "list each name"),
+            (json!("a.test:80, A.test.:81"), "twice: remove one"),
+        ] {
+            let error = format!("{:#}", read(&json!({"x-domains": domains})).unwrap_err());
+            assert!(error.ends_with(fix), "{error}");
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The settings of `cli ingress`, which every entry host keeps. This module performs no I/O.
+
+use serde::{Deserialize, Serialize};
+
+use super::Secret;
+
+/// The directory with Caddy's files on an entry host. They never move, so they do not count as a project's data.
+pub const DIRECTORY: &str = "/srv/weft/weft-ingress/caddy";
+/// The subdirectory with the settings, keys and routes. The containers see it as `/config`, and cannot write to it.
+pub const CONFIG: &str = "config";
+/// The subdirectory with the certificates, which the containers see as `/data`.
+pub const DATA: &str = "data";
+/// The service that obtains and renews the certificates.
+pub const ISSUER: &str = "issuer";
+/// That service's configuration file, in [`CONFIG`].
+pub const ISSUER_FILE: &str = "issuer.json";
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    /// The copy with the highest generation counts, because a host may have missed a change.
+    pub generation: u64,
+    pub authority: Authority,
+    /// The authority that the proxies may still use, while a change is unfinished.
+    pub previous: Option<Authority>,
+}
+
+/// The source of the certificates, with the key that all entry hosts share.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Authority {
+    Acme { server: AcmeServer, key: Secret, thumbprint: String },
+    Internal { root: String, key: Secret },
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AcmeServer {
+    /// The URL of the ACME directory.
+    pub url: String,
+    /// The PEM certificates that verify the server, in place of the system's.
+    pub roots: Option<String>,
+    pub email: Option<String>,
+}
+
+impl Authority {
+    pub fn server(&self) -> Option<&AcmeServer> {
+        match self {
+            Self::Acme { server, .. } => Some(server),
+            Self::Internal { .. } => None,
+        }
+    }
+}
+
+/// The state of a domain on one entry host. Each text completes a sentence about the domain.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Status {
+    Ready,
+    /// The order has neither succeeded nor failed.
+    Pending,
+    /// The certificate is still valid, but should have been renewed.
+    Overdue(String),
+    Failed(String),
+}
+
+impl Status {
+    pub fn problem(&self) -> Option<&str> {
+        match self {
+            Self::Ready => None,
+            Self::Pending => Some("has no valid certificate yet: see `cli logs issuer.weft-ingress`"),
+            Self::Overdue(text) | Self::Failed(text) => Some(text),
+        }
+    }
+
+    pub fn works(&self) -> bool {
+        matches!(self, Self::Ready | Self::Overdue(_))
+    }
+}

@@ -1,0 +1,188 @@
+//! The domains of deployed services, and what the entry hosts report about them. This module performs no I/O.
+
+use std::{collections::BTreeMap, fmt, str::FromStr};
+
+use serde::{Deserialize, Serialize};
+
+use super::Registry;
+use crate::containers::{Label, Name};
+
+/// The project that `cli ingress up` deploys.
+pub const INGRESS: &str = "weft-ingress";
+/// The service that terminates TLS, and forwards the requests.
+pub const PROXY: &str = "proxy.weft-ingress";
+
+/// A host name in lower case. It is safe in a file name and in Caddy's configuration.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Domain(String);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidDomain {
+    #[error("wildcards are not supported, so list each name")]
+    Wildcard,
+    #[error("it is an address instead of a domain")]
+    Address,
+    #[error("a domain may have at most {} labels and {} characters", Domain::MAX_LABELS, Domain::MAX_LEN)]
+    TooLong,
+    #[error(
+        "each label needs 1 to 63 letters, digits or inner hyphens. Write other characters in Punycode (xn--)"
+    )]
+    Label,
+}
+
+/// A port of a service such as `web.shop`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Target {
+    pub service: Name,
+    pub port: u16,
+}
+
+/// The targets of each domain. During a deployment, a new domain has none yet, and a changed one has two.
+pub type Routes = BTreeMap<Domain, Vec<Target>>;
+
+/// The state of an entry host, which is part of its list of containers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    /// The [`checksum`] of the host's routes, or `None` while its configuration is incomplete.
+    pub routes: Option<u32>,
+    /// The reasons why certificates are missing or overdue, for at most [`Self::MAX_PROBLEMS`] domains.
+    pub problems: BTreeMap<Domain, Label>,
+}
+
+impl Report {
+    pub const MAX_PROBLEMS: usize = 10;
+}
+
+impl Domain {
+    pub const MAX_LABELS: usize = 9;
+    /// Caddy adds prefixes and suffixes to form file names, which may have 255 bytes.
+    const MAX_LEN: usize = 230;
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl FromStr for Domain {
+    type Err = InvalidDomain;
+
+    fn from_str(text: &str) -> Result<Self, InvalidDomain> {
+        let text = text.strip_suffix('.').unwrap_or(text);
+        let labels: Vec<&str> = text.split('.').collect();
+        let is_valid = |label: &&str| {
+            (1..=63).contains(&label.len())
+                && label.trim_matches('-') == *label
+                && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+        };
+
+        if text.contains('*') {
+            Err(InvalidDomain::Wildcard)
+        } else if !labels.iter().all(is_valid) {
+            Err(InvalidDomain::Label)
+        } else if text.len() > Self::MAX_LEN || labels.len() > Self::MAX_LABELS {
+            Err(InvalidDomain::TooLong)
+        } else if labels.last().is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit())) {
+            Err(InvalidDomain::Address)
+        } else {
+            Ok(Self(text.to_ascii_lowercase()))
+        }
+    }
+}
+
+impl TryFrom<String> for Domain {
+    type Error = InvalidDomain;
+
+    fn try_from(text: String) -> Result<Self, InvalidDomain> {
+        text.parse()
+    }
+}
+
+impl fmt::Display for Domain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.service, self.port)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{domain} belongs to the project {owner}: remove it from that project's x-domains, and deploy that first"
+)]
+pub struct Conflict {
+    domain: Domain,
+    owner: Name,
+}
+
+impl Registry {
+    /// Returns the routes that every entry host should have.
+    pub fn routes(&self) -> Routes {
+        let all = self.deployments.values().flat_map(|deployment| deployment.domains.clone());
+        all.filter(|(_, targets)| !targets.is_empty()).collect()
+    }
+
+    /// Returns the names of the hosts that should run the proxy.
+    pub fn entry_hosts(&self) -> impl Iterator<Item = &String> {
+        self.deployed(PROXY).into_iter().flat_map(|proxy| proxy.replicas.keys())
+    }
+
+    /// Fails if `project` would take one of these domains from another project.
+    pub fn check_claim(&self, project: &Name, wanted: &Routes) -> Result<(), Conflict> {
+        let has = |name: &Name, domain| {
+            self.deployments.get(name).is_some_and(|record| record.domains.contains_key(domain))
+        };
+        for domain in wanted.keys().filter(|domain| !has(project, domain)) {
+            if let Some(owner) = self.deployments.keys().find(|other| has(other, domain)) {
+                return Err(Conflict { domain: domain.clone(), owner: owner.clone() });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns a checksum that is the same in every release.
+pub fn checksum(routes: &Routes) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    for (domain, targets) in routes {
+        for target in targets {
+            hasher.update(format!("{domain} {target}\n").as_bytes());
+        }
+    }
+    hasher.finalize()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn domain_has_one_spelling_and_no_syntax_of_caddy_or_paths() {
+        assert_eq!("Shop.Example.com.".parse::<Domain>().unwrap().as_str(), "shop.example.com");
+        for text in ["", "..", "a/b", "{env.KEY}", "a b", "a\n", "-a.com", "bücher.de", "[a].com", "a_b.com"]
+        {
+            assert_eq!(text.parse::<Domain>(), Err(InvalidDomain::Label), "{text}");
+        }
+        assert_eq!("*.example.com".parse::<Domain>(), Err(InvalidDomain::Wildcard));
+        assert_eq!("192.0.2.1".parse::<Domain>(), Err(InvalidDomain::Address));
+        assert_eq!("a.".repeat(10).parse::<Domain>(), Err(InvalidDomain::TooLong));
+    }
+
+    #[test]
+    fn claimed_domain_has_an_owner_before_it_has_a_route() {
+        let [shop, blog] = ["shop", "blog"].map(|name| name.parse::<Name>().unwrap());
+        let claim = Routes::from([("example.com".parse().unwrap(), Vec::new())]);
+        let mut registry = Registry::default();
+        registry.deployments.entry(shop.clone()).or_default().domains = claim.clone();
+
+        assert_eq!(registry.routes(), Routes::new());
+        assert_eq!(registry.check_claim(&shop, &claim), Ok(()));
+        assert_eq!(registry.check_claim(&blog, &claim).unwrap_err().owner, shop);
+    }
+}
