@@ -1,7 +1,12 @@
 //! The part that the commands which change a project share: they lock it, inspect it, confirm a plan, and record
 //! the result.
 
-use std::{cell::RefCell, collections::BTreeSet, fs, process::ExitCode};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    fs,
+    process::ExitCode,
+};
 
 use anyhow::{Result, anyhow, ensure};
 use cli_common::{
@@ -94,6 +99,8 @@ pub(crate) struct Session<'a> {
     ledger: RefCell<Ledger>,
     /// See [`World::arrived`].
     pub(crate) arrived: Vec<Item>,
+    /// Whether the operator has confirmed a plan, which covers the rest of the command.
+    is_confirmed: Cell<bool>,
     printed_notes: RefCell<BTreeSet<String>>,
 }
 
@@ -137,6 +144,7 @@ impl<'a> Session<'a> {
             record: record.into(),
             ledger,
             arrived: Vec::new(),
+            is_confirmed: Cell::default(),
             printed_notes: RefCell::default(),
         })
     }
@@ -245,18 +253,20 @@ impl<'a> Session<'a> {
 
     /// Shows a plan and asks for confirmation. Returns whether the command may go on.
     pub(crate) fn confirm(&self, args: &ChangeArgs, plan: &str, notes: &[String]) -> Result<bool> {
+        if self.is_confirmed.get() {
+            self.print_notes(notes);
+            return Ok(true);
+        }
+
         let cluster =
             self.cluster.inventory.describe(&self.cluster.listed, &KnownClusters::for_current_user());
         self.screen.print(&format!("project {}", self.project));
         self.screen.print_plan(&cluster, plan);
         self.print_notes(notes);
-        if args.yes {
-            return Ok(true);
-        }
 
-        let answer = self.screen.confirm()?;
+        let answer = if args.yes { Some(true) } else { self.screen.confirm()? };
         match answer {
-            Some(true) => {}
+            Some(true) => self.is_confirmed.set(true),
             Some(false) => self.screen.print("Nothing was changed."),
             None => self
                 .screen

@@ -22,7 +22,7 @@ use super::deploy::{deploy, resolver};
 use crate::{
     apply::domains,
     args::{
-        ChangeArgs, DeployArgs,
+        DeployArgs,
         ingress::{Ca, LETS_ENCRYPT, RootArgs, UpArgs},
     },
     cluster::{Cluster, Host, all},
@@ -125,8 +125,7 @@ async fn apply(
         }
     }
 
-    let change = ChangeArgs { yes: true, ..ChangeArgs::default() };
-    let deploy_args = DeployArgs { pull: args.pull, timing: args.timing, change, ..DeployArgs::default() };
+    let deploy_args = DeployArgs { pull: args.pull, timing: args.timing, ..DeployArgs::default() };
     let source =
         Source::generated(resolver(&session.cluster)?, &deploy_args, &project(hosts, image, &proxy_file))
             .await?;
