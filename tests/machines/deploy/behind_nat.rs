@@ -128,5 +128,24 @@ fn a_server_and_two_homes_run_one_application() -> Result<()> {
     )?;
     site.ok(&format!("sed -i s/{AT_HOME}/192.168.1.14/ ~/.ssh/config"))?;
     site.expect("cli cluster up root@home1 --yes", 0, "home1 has the address 192.168.1.14")?;
-    wait_for_page(site, 80)
+    wait_for_page(site, 80)?;
+    https_reaches_a_home(site)
+}
+
+fn https_reaches_a_home(site: &Site<'_>) -> Result<()> {
+    let ingress = "cli ingress up server --ca internal --yes";
+    site.import_caddy(0)?;
+    site.expect(ingress, 3, "has port 80/tcp")?;
+
+    site.write(
+        "photos/compose.yaml",
+        "services: {web: {image: traefik/whoami, init: true, x-domains: 'photos.lan:8080'}}",
+    )?;
+    site.expect("cli deploy photos --yes", 1, "run `cli ingress up HOST`")?;
+    site.expect(ingress, 0, "https://photos.lan is served by server")?;
+
+    let curl = format!(
+        "curl --noproxy '*' -fsS --cacert root.pem --resolve photos.lan:443:{SERVER} https://photos.lan/"
+    );
+    site.expect(&format!("cli ingress root >root.pem; {curl}"), 0, "photos for").map(drop)
 }

@@ -8,6 +8,7 @@ mod daily_work;
 mod data;
 mod dockerignore;
 mod handovers;
+mod https;
 mod image_stores;
 mod operator;
 mod projects;
@@ -82,6 +83,10 @@ impl<'f> Site<'f> {
             "nginx",
             &[r#"CMD ["/usr/sbin/nginx", "-g", "daemon off;"]"#],
         )
+    }
+
+    fn import_caddy(&self, host: usize) -> Result<()> {
+        self.import(host, "caddy/image.tar", "caddy:2.11", &["ENV PATH=/bin"])
     }
 
     /// Runs a script on a host, and returns its output.

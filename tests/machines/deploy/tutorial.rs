@@ -5,11 +5,10 @@ use anyhow::{Result, ensure};
 use weft_tests::command::expect_stdout;
 use weft_tests::compose_hosts::ComposeHosts;
 use weft_tests::fabric::{Fabric, HOSTS};
-use weft_tests::http_load::{self, Request};
 use weft_tests::manual::block;
 use weft_tests::wait::{TIMEOUT, wait_for};
 
-use super::Site;
+use super::{Site, https::client::Client};
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples");
 
@@ -18,7 +17,7 @@ fn example_is_deployed_updated_and_removed_as_documented() -> Result<()> {
     let fabric = Fabric::new(&HOSTS)?;
     let site = &Site(ComposeHosts::new(&fabric)?);
     // These images stand in for the public ones. Only web1 has them.
-    site.import_nginx(0)?;
+    site.import_caddy(0)?;
     site.import(
         0,
         "debian-application/image.tar",
@@ -27,22 +26,22 @@ fn example_is_deployed_updated_and_removed_as_documented() -> Result<()> {
     )?;
     site.ok(&format!("cp -r {EXAMPLES} ."))?;
 
-    let [up, deploy, curl] = block("docs/start/application.md#deploying-the-example", 0)?.commands()?;
-    let [readme_deploy, readme_curl] = block("README.md#three-hosts", 1)?.commands()?;
-    ensure!([&readme_deploy, &readme_curl] == [&deploy, &curl], "the README and the tutorial differ");
+    let [up, ingress, deploy, curl] =
+        block("docs/start/application.md#deploying-the-example", 0)?.commands()?;
+    let readme: [String; 3] = block("README.md#three-hosts", 1)?.commands()?;
+    ensure!(readme.each_ref() == [&ingress, &deploy, &curl], "the README and the tutorial differ");
     site.ok(&format!("{up} --yes"))?;
     fabric.outside.nft(
         "add table ip cloud; add chain ip cloud out { type filter hook output priority 0; }; add rule ip \
          cloud out tcp dport 2379 reject",
     )?;
+    site.ok(&format!("{ingress} --yes"))?;
     site.expect(&deploy, 3, "redis: start 1 replica on web1, as a single instance")?;
     ensure!(site.containers("shop")?.is_empty(), "a plan without confirmation has changed something");
-    site.expect(
-        &format!("{deploy} --yes"),
-        0,
-        "shop is deployed, with 7 replicas running on web1, web2 and web3",
-    )?;
-    site.expect(&format!("no_proxy='*' {curl}"), 0, "Welcome to the shop! This is visit 1,")?;
+    let deployed =
+        site.expect(&format!("{deploy} --yes"), 0, "https://shop.example.com is served by web1 and web2")?;
+    let page = site.expect(&format!("no_proxy='*' {curl}"), 0, "Welcome to the shop! This is visit")?;
+    println!("{}{}", deployed.stdout, page.stdout);
     let images = site
         .ok("for host in web1 web2 web3; do ssh root@$host docker inspect -f {{.Image}} shop-web-1; done \
              | sort -u")?;
@@ -53,16 +52,10 @@ fn example_is_deployed_updated_and_removed_as_documented() -> Result<()> {
     site.expect(&logs, 0, "url:/")?;
     site.expect(&exec, 0, "Welcome to the shop")?;
 
-    let unchanged = [site.containers("shop-proxy")?, site.containers("shop-redis")?];
+    let unchanged = [site.containers("weft-ingress")?, site.containers("shop-redis")?];
     site.expect("cd examples/shop && cli deploy", 0, "shop is up to date")?;
-    let requests = HOSTS.map(|host| Request {
-        server: (host, 80).into(),
-        host: "shop",
-        timeout: TIMEOUT,
-        expected: "This is visit",
-        foreign: "another project",
-    });
-    let outcome = http_load::during(&fabric.outside, &requests[..1], || {
+    site.ok("cli ingress root >root.pem")?;
+    Client::new(site, "root.pem")?.fails_no_request(&[0], "This is visit", || {
         let [edit, deploy] = block("docs/start/application.md#updating-the-application", 0)?.commands()?;
         site.expect(&format!("{edit}\n{deploy} --yes"), 0, "web: replace 3 replicas on web1, web2 and web3")?;
         site.expect(&format!("no_proxy='*' {curl}"), 0, "Hello again")?;
@@ -71,9 +64,8 @@ fn example_is_deployed_updated_and_removed_as_documented() -> Result<()> {
         site.ok(&format!("{rollback} --yes"))?;
         site.expect(&format!("no_proxy='*' {curl}"), 0, "Welcome to the shop").map(drop)
     })?;
-    ensure!(outcome.failed == 0, "{outcome:?}");
     ensure!(
-        [site.containers("shop-proxy")?, site.containers("shop-redis")?] == unchanged,
+        [site.containers("weft-ingress")?, site.containers("shop-redis")?] == unchanged,
         "an unchanged service was touched"
     );
 
@@ -89,6 +81,7 @@ fn example_is_deployed_updated_and_removed_as_documented() -> Result<()> {
     let undeploy = block("docs/start/application.md#removing-the-application", 0)?.command()?;
     site.expect(&format!("{undeploy} --yes"), 0, "shop is removed")?;
     ensure!(site.containers("shop")?.is_empty(), "containers are left");
+    site.ok("cli undeploy weft-ingress --yes")?;
     site.expect("cli service list", 0, "no service has a stable address")?;
     let left = site.on(
         0,

@@ -1,0 +1,57 @@
+//! An HTTP server that responds with its `NAME` and the request. It keeps connections alive, and does not handle SIGTERM, so
+//! a proxy loses every request that it sends to a stopping replica. It listens on `PORT`, by default 80, and on port 9000.
+
+use std::{
+    env,
+    io::{self, BufRead as _, BufReader, Read as _, Write as _},
+    net::{TcpListener, TcpStream},
+    thread,
+    time::Duration,
+};
+
+fn main() -> io::Result<()> {
+    thread::spawn(|| listen("9000"));
+    listen(&env::var("PORT").unwrap_or_else(|_| "80".to_owned()))
+}
+
+fn listen(port: &str) -> io::Result<()> {
+    for stream in TcpListener::bind(format!("0.0.0.0:{port}"))?.incoming() {
+        thread::spawn(|| serve(&stream?));
+    }
+    Ok(())
+}
+
+fn serve(mut stream: &TcpStream) -> io::Result<()> {
+    let name = env::var("NAME").unwrap_or_default();
+    let mut reader = BufReader::new(stream);
+    loop {
+        let mut request = String::new();
+        while !request.ends_with("\r\n\r\n") {
+            if reader.read_line(&mut request)? == 0 {
+                return Ok(());
+            }
+        }
+        let length = request.lines().find_map(|line| line.strip_prefix("Content-Length: ")?.parse().ok());
+        (&mut reader).take(length.unwrap_or(0)).read_to_string(&mut request)?;
+
+        if request.contains("Upgrade: websocket") {
+            stream.write_all(
+                b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n",
+            )?;
+            return io::copy(&mut reader, &mut stream).map(drop);
+        }
+        if request.starts_with("GET /stream") {
+            // The response never ends.
+            stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n6\r\nfirst\n\r\n")?;
+            continue;
+        }
+
+        // The delay keeps requests in flight at all times.
+        thread::sleep(Duration::from_millis(100));
+        let body =
+            if request.starts_with("HEAD") { String::new() } else { format!("I am {name}.\n{request}") };
+        stream.write_all(
+            format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes(),
+        )?;
+    }
+}

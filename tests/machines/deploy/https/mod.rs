@@ -1,0 +1,250 @@
+//! Follows `docs/guides/ingress.md` with the real Caddy and Pebble.
+
+pub(super) mod client;
+mod pebble;
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use weft_tests::fabric::{Fabric, HOSTS, ROUTER};
+use weft_tests::manual::{block, file};
+use weft_tests::wait::{TIMEOUT, wait_for};
+
+use self::client::{Client, SHOP};
+use self::pebble::Pebble;
+use super::Site;
+
+const SHOP_FILE: &str = "shop/compose.yaml";
+const DEPLOY: &str = "cli deploy shop --yes";
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(240);
+
+fn start(fabric: &Fabric) -> Result<(Site<'_>, Pebble)> {
+    let site = Site::with_cluster(fabric)?;
+    let pebble = Pebble::start(&site)?;
+    site.import_caddy(0)?;
+    site.import(0, "echo-app/image.tar", "traefik/whoami", &[r#"CMD ["/app"]"#])?;
+
+    let up =
+        format!("{} {}", block("docs/guides/ingress.md#starting-caddy", 0)?.command()?, Pebble::options());
+    site.expect(&up, 3, "accept its terms of service")?;
+    ensure!(
+        !pebble.server.log().contains("/sign-me-up"),
+        "a plan without confirmation has registered an account"
+    );
+    site.expect(&format!("{up} --email ops@example.com --yes"), 0, "weft-ingress is deployed")?;
+
+    let project = file("docs/guides/ingress.md#naming-a-domain", "yaml")?;
+    site.write(
+        SHOP_FILE,
+        &format!("{project}    init: true\n    environment: {{NAME: shop 1, PORT: 80}}\n"),
+    )?;
+    site.edit(SHOP_FILE, "x-hosts: all", "x-hosts: [web1, web3]")?;
+    let deploy = block("docs/guides/ingress.md#naming-a-domain", 0)?.command()?;
+    site.expect(&deploy, 3, "shop.example.com does not resolve on this machine: point it to web1 and web2")?;
+    site.expect(DEPLOY, 0, "https://shop.example.com is served by web1 and web2")?;
+    Ok((site, pebble))
+}
+
+fn client<'f>(site: &Site<'f>) -> Result<Client<'f>> {
+    Client::new(site, "pebble-root.pem")
+}
+
+fn write_blog(site: &Site<'_>, domains: &str) -> Result<()> {
+    let settings =
+        "image: traefik/whoami, init: true, restart: always, x-hosts: web3, environment: {NAME: blog}";
+    site.write("blog/compose.yaml", &format!("services: {{web: {{{settings}, x-domains: '{domains}'}}}}"))
+}
+
+fn wait_for_health(site: &Site<'_>, code: i32, text: &str) -> Result<()> {
+    wait_for("cli health", TIMEOUT, || site.expect("cli health --strict", code, text).map(drop))
+}
+
+fn wait_for_renewal(client: &Client<'_>, host: usize) -> Result<()> {
+    let before = client.connect(host, SHOP)?.certificate();
+    wait_for("a renewal", RENEWAL_TIMEOUT, || {
+        ensure!(client.connect(host, SHOP)?.certificate() != before, "the certificate is the same");
+        Ok(())
+    })
+}
+
+#[test]
+fn releases_domains_and_renewals_fail_no_request() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS)?;
+    let (site, _pebble) = start(&fabric)?;
+    let client = client(&site)?;
+    let first = [client.connect(0, SHOP)?.certificate(), client.connect(1, SHOP)?.certificate()];
+
+    client.fails_no_request(&[0, 1], "I am shop", || {
+        site.play(&[
+            ("requests", requests_arrive_as_documented),
+            ("secrets", only_the_named_port_is_open_and_the_key_is_private),
+            ("domains", domains_come_and_go_without_closing_a_connection),
+            ("releases", releases_keep_the_domain),
+        ])?;
+        for (host, certificate) in first.iter().enumerate() {
+            if client.connect(host, SHOP)?.certificate() == *certificate {
+                wait_for_renewal(&client, host)?;
+            }
+        }
+        Ok(())
+    })?;
+    wait_for_health(&site, 0, "")
+}
+
+fn requests_arrive_as_documented(site: &Site<'_>) -> Result<()> {
+    let curl = |arguments: &str, expected: &str| {
+        let options =
+            format!("--noproxy '*' -isS -m 20 --cacert pebble-root.pem --connect-to ::{}:", HOSTS[1]);
+        site.expect(&format!("curl {options} {arguments}"), 0, expected)
+    };
+    curl(
+        "'http://shop.example.com/a%20b?c={env.PATH}' -g",
+        "Location: https://shop.example.com/a%20b?c={env.PATH}",
+    )?;
+    curl("https://SHOP.Example.com/a%2Fb/?c", "GET /a%2Fb/?c HTTP/1.1")?;
+
+    let forged = "-H 'X-Forwarded-For: forged' -H 'X-Real-IP: forged' -H 'Forwarded: for=forged'";
+    let echo = curl(&format!("{forged} https://{SHOP}/"), &format!("X-Forwarded-For: {ROUTER}\r"))?;
+    ensure!(!echo.stdout.contains("forged"), "{echo}");
+
+    for host in ["example.com", "www.shop.example.com", ".shop.example.com", "*.example.com", ".."] {
+        curl(&format!("-H 'Host: {host}' https://{SHOP}/"), "HTTP/2 404")?;
+    }
+    ensure!(
+        client(site)?.connect(0, "other.example.com").is_err(),
+        "an unknown domain has got a certificate"
+    );
+
+    let request = format!("GET /stream HTTP/1.1\r\nHost: {SHOP}\r\n\r\n");
+    client(site)?.connect(0, SHOP)?.exchange(&request, "first\n").map(drop)
+}
+
+fn only_the_named_port_is_open_and_the_key_is_private(site: &Site<'_>) -> Result<()> {
+    let connect = |from: &str, to: &str| {
+        let network = format!("--network container:weft-ingress-{from}-1");
+        format!("ssh root@web2 docker run --rm {network} busybox busybox nc -w 5 {to} '</dev/null'")
+    };
+    site.ok(&connect("proxy", "web.shop 80"))?;
+    for (from, to) in [("proxy", "web.shop 9000"), ("issuer", "web.shop 80"), ("proxy", "127.0.0.1 2019")] {
+        site.expect(&connect(from, to), 1, "Connection refused")?;
+    }
+
+    let key = site.on(0, "cat /srv/weft/weft-ingress/caddy/config/*/key.pem")?;
+    let line = key.lines().nth(2).context("the key is too short")?;
+    let public =
+        site.store()? + &site.ok("cli logs weft-ingress")? + &site.on(0, "docker inspect $(docker ps -q)")?;
+    ensure!(!public.contains(line), "the account's key has leaked");
+    site.on(2, "test ! -e /srv/weft/weft-ingress/caddy").map(drop)
+}
+
+fn domains_come_and_go_without_closing_a_connection(site: &Site<'_>) -> Result<()> {
+    let client = client(site)?;
+    let mut socket = client.connect(0, SHOP)?;
+    socket.exchange(
+        &format!("GET / HTTP/1.1\r\nHost: {SHOP}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n"),
+        "\r\n\r\n",
+    )?;
+
+    write_blog(site, "SHOP.example.com:80")?;
+    site.expect("cli deploy blog --yes", 3, "shop.example.com belongs to the project shop")?;
+    write_blog(site, "localhost:80")?;
+    site.expect("cli deploy blog", 3, "localhost points to 127.0.0.1")?;
+    write_blog(site, "blog.example.org:80")?;
+    site.expect("cli deploy blog --yes", 0, "https://blog.example.org is served by web1 and web2")?;
+
+    // Nothing listens on port 80 of web3.
+    let replicas = site.containers("blog")?;
+    write_blog(site, "blog.example.net:80")?;
+    site.expect("cli deploy blog --yes", 1, "blog.example.net has no valid certificate: connection")?;
+    wait_for_health(site, 1, "connection refused")?;
+    client.connect(0, "blog.example.org")?.post("404 Not Found")?;
+
+    let caddy = site.containers("weft-ingress")?;
+    site.expect("cli deploy blog --yes", 1, "blog is up to date")?;
+    site.expect("cli ingress up --yes", 1, "weft-ingress is up to date")?;
+    ensure!(site.containers("weft-ingress")? == caddy, "a repeated command has retried an order");
+
+    site.expect("cli deploy --rollback blog --yes", 0, "stop serving https://blog.example.net")?;
+    client.connect(0, "blog.example.org")?.post("I am blog")?;
+    ensure!(site.containers("blog")? == replicas, "a change of the domains has replaced a replica");
+
+    site.ok("cli undeploy blog --yes")?;
+    client.connect(0, "blog.example.org")?.post("404 Not Found")?;
+    socket.exchange("still open\n", "still open\n").map(drop)
+}
+
+fn releases_keep_the_domain(site: &Site<'_>) -> Result<()> {
+    let client = client(site)?;
+    site.edit(SHOP_FILE, "shop 1", "shop 2")?;
+    site.ok(DEPLOY)?;
+
+    site.edit(SHOP_FILE, "example.com:80", "example.com:81")?;
+    site.expect(&format!("{DEPLOY} --port-timeout 3s"), 1, "does not listen on port 81 of its x-domains")?;
+    client.connect(1, SHOP)?.post("I am shop 2")?;
+
+    site.edit(SHOP_FILE, "shop 2, PORT: 80", "shop 3, PORT: 81")?;
+    site.expect(DEPLOY, 0, "serve https://shop.example.com from web.shop:81")?;
+
+    site.edit(SHOP_FILE, "  web:", "  app:")?;
+    site.expect(DEPLOY, 0, "serve https://shop.example.com from app.shop:81")?;
+    client.connect(1, SHOP)?.post("I am shop 3")
+}
+
+#[test]
+fn entry_hosts_fail_return_and_change() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS)?;
+    let (mut site, _pebble) = start(&fabric)?;
+    let client = client(&site)?;
+
+    site.cut_power(1)?;
+    client.fails_no_request(&[0], "I am shop", || {
+        write_blog(&site, "blog.example.com:80")?;
+        site.expect("cli deploy blog --yes --skip web2", 0, "https://blog.example.com is served by web1\n")?;
+        site.expect("cli ingress up --new-key --yes --skip web2", 3, "web2 would keep the old key")?;
+        wait_for_renewal(&client, 0)
+    })?;
+
+    site.ok("for host in web1 web3; do ssh root@$host systemctl stop store; done")?;
+    fabric.outside.nft("add table ip ca; add chain ip ca in { type filter hook input priority 0; }; add rule ip ca in tcp dport 14000 reject")?;
+    site.boot(1)?;
+    wait_for("a page without the store and the CA", TIMEOUT, || client.connect(1, SHOP)?.post("I am shop"))?;
+    fabric.outside.nft("delete table ip ca")?;
+    site.ok("for host in web1 web3; do ssh root@$host systemctl start --no-block store; done")?;
+
+    wait_for_health(&site, 1, "web2: the proxy's routes or settings are outdated")?;
+    client.fails_no_request(&[0, 1], "I am shop", || {
+        let [retry, repair] = block("docs/guides/ingress.md#when-a-certificate-is-missing", 0)?.commands()?;
+        site.expect(
+            &format!("{retry} --yes; {repair} --yes"),
+            0,
+            "https://blog.example.com is served by web1 and web2",
+        )?;
+        let add = block("docs/guides/ingress.md#changing-the-entry-hosts", 0)?.command()?;
+        site.expect(&format!("{add} --yes"), 0, "https://shop.example.com is served by web1, web2 and web3")
+            .map(drop)
+    })?;
+    client.connect(2, SHOP)?.post("I am shop")?;
+
+    site.expect("cli ingress up web2 web3 --yes", 0, "stop serving all domains on web1")?;
+    site.on(0, "cd /srv/weft/weft-ingress/caddy; test ! -e config; test ! -e data/*/acme")?;
+    the_ca_changes_only_if_it_issues_all_certificates(&site)
+}
+
+fn the_ca_changes_only_if_it_issues_all_certificates(site: &Site<'_>) -> Result<()> {
+    let [internal, save_root] = block("docs/guides/ingress.md#https-in-a-lan", 0)?.commands()?;
+    site.ok(&format!("{internal} --yes; {save_root}"))?;
+    let client = Client::new(site, "root.pem")?;
+
+    client.fails_no_request(&[1, 2], "I am shop", || {
+        // These names point to web1, which no longer answers challenges.
+        write_blog(site, "news.example.com:80")?;
+        site.ok("cli deploy blog --yes")?;
+        site.expect(&format!("cli ingress up --yes {}", Pebble::options()), 3, "the proxies keep their CA")?;
+
+        let domains: Vec<String> = (1..=100).map(|number| format!("blog{number}.lan:80")).collect();
+        write_blog(site, &domains.join(","))?;
+        site.expect("cli deploy blog --yes", 0, "https://blog100.lan is served by web2 and web3").map(drop)
+    })?;
+    client.connect(1, "blog100.lan")?.post("I am blog")?;
+    wait_for_health(site, 0, "")
+}
