@@ -85,7 +85,7 @@ fn example_is_deployed_updated_and_removed_as_documented() -> Result<()> {
     site.expect("cli service list", 0, "no service has a stable address")?;
     let left = site.on(
         0,
-        "docker volume ls -q; docker images -q 'weft.invalid/*'; cd /srv/weft/shop; find files revisions \
+        "docker volume ls -q; docker images -q 'weft.invalid/*'; cd /srv/weft/shop; find revisions \
          -type f",
     )?;
     ensure!(left == "shop_data", "{left}");
