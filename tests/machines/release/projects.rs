@@ -1,16 +1,20 @@
 //! Upgrades a cluster on which the previous release has deployed a project with every kind of data, and rolls it back.
+//! A second project, with a job and an earlier release, is under load meanwhile.
 
 use std::fs;
 
 use anyhow::{Result, ensure};
 use weft_tests::compose_hosts::ComposeHosts;
 use weft_tests::fabric::{Fabric, HOSTS};
+use weft_tests::http_load::{self, Request};
+use weft_tests::wait::TIMEOUT;
 
 use super::{UP, expect_success_with, old_binaries};
 
 const PROJECT: &str = include_str!("../../formats/0.5.0/compose.yaml");
+const BLOG: &str = include_str!("../../formats/0.5.0/blog.yaml");
 const FILES: &str = "
-    mkdir -p shop/conf shop/uploads shop/image; cd shop
+    mkdir -p blog shop/conf shop/uploads shop/image; cd shop
     echo settings >conf/site.conf; echo seed >uploads/seed; echo sample >app.db; echo key >key; : >acme.json
     printf 'FROM busybox\\nCOPY Dockerfile /\\n' >image/Dockerfile";
 const WRITTEN: &str = "/volume/rows /anonymous/rows /uploads/rows /app.db /acme.json";
@@ -31,9 +35,25 @@ fn deployed_project_keeps_its_containers_and_its_data() -> Result<()> {
     expect("$old/cli deploy shop --yes", "shop is deployed")?;
     run(&format!("cli exec db.shop sh -c 'for file in {WRITTEN}; do echo row >>$file; done'"))?.ok()?;
 
+    fs::write(hosts.directory().join("blog/compose.yaml"), BLOG)?;
+    run("for page in 1 2; do PAGE=\"blog $page\" $old/cli deploy blog --yes; done")?.ok()?;
+    run("$old/cli service add web.blog --publish 80:80")?.ok()?;
+    let requests = HOSTS.map(|host| Request {
+        server: (host, 80).into(),
+        host: "blog",
+        timeout: TIMEOUT,
+        expected: "blog",
+        foreign: "shop",
+    });
+    let under_load = |script: &str, page: &str| {
+        let outcome = http_load::during(&fabric.outside, &requests, || run(script)?.ok().map(drop))?;
+        ensure!(outcome.failed == 0, "{script}: {outcome:?}");
+        expect(&format!("curl --noproxy '*' -fsS http://{}/", HOSTS[2]), page)
+    };
+
     let refused = run("cli deploy shop --yes")?;
     ensure!(refused.exits(3)?.contains("run `cli cluster upgrade`"), "{refused}");
-    run("cli cluster upgrade --yes")?.ok()?;
+    under_load("cli cluster upgrade --yes; cli deploy --rollback blog --yes", "blog 1")?;
     for cli in ["cli", "$old/cli", "cli"] {
         expect(&format!("{cli} deploy shop --yes"), "shop is up to date")?;
     }
@@ -45,7 +65,10 @@ fn deployed_project_keeps_its_containers_and_its_data() -> Result<()> {
     expect("cli undeploy shop --yes; cli deploy shop --yes", "shop is deployed")?;
     expect_data()?;
 
-    run("$old/cli cluster upgrade --yes --ignore version")?.ok()?;
+    under_load(
+        "$old/cli cluster upgrade --yes --ignore version; $old/cli deploy --rollback blog --yes",
+        "blog 2",
+    )?;
     expect("$old/cli deploy shop --yes --recreate db", "shop is deployed")?;
     expect_data()
 }
