@@ -63,6 +63,9 @@ pub(super) fn proxy(authority: &Authority) -> Value {
     automation["on_demand"]["permission"] =
         json!({"module": "http", "endpoint": format!("http://{PERMISSION_ADDRESS}/")});
 
+    // A request for a stopped service would otherwise log each of its lookups, besides its own error.
+    config["logging"]["logs"]["default"]["exclude"] = json!(["http.reverse_proxy.upstreams"]);
+
     let redirect = json!({
         "handler": "static_response",
         "status_code": 308,
@@ -93,9 +96,9 @@ fn common(authority: &Authority) -> Value {
     let issuer = if let Some(server) = authority.server() {
         json!({
             "module": "acme",
-            "ca": server.url,
-            // Retries would otherwise go to Let's Encrypt's staging server, which does not know the account.
-            "test_ca": server.url,
+            // For Let's Encrypt's exact URL, retries would go to its staging server, which does not know the account.
+            // Setting `test_ca` instead would cost renewals their exemption from the rate limits.
+            "ca": format!("{}#weft", server.url),
             "account_key": format!("{{file.{key}}}"),
             "trusted_roots_pem_files": if server.roots.is_some() { vec![root] } else { vec![] },
             "challenges": {"tls-alpn": {"disabled": true}},
@@ -181,7 +184,7 @@ fn forward() -> Value {
         "handler": "reverse_proxy",
         "dynamic_upstreams": {"source": "multi", "sources": replicas},
         // Only failed connections are retried, because a request that crashes a replica must not reach all others.
-        "load_balancing": {"try_duration": "15s", "try_interval": "100ms", "retry_match": [{"expression": "false"}]},
+        "load_balancing": {"try_duration": "15s", "try_interval": "250ms", "retry_match": [{"expression": "false"}]},
         "transport": {
             "protocol": "http",
             "dial_timeout": "2s",

@@ -21,7 +21,8 @@ use super::files::{Files, list, modified};
 /// allows three days of failures.
 const OVERDUE_SHARE: f64 = 0.3;
 /// The errors of an order that a restart has cancelled, or that another host has completed. The next attempt decides.
-const TRANSIENT_ERRORS: [&str; 3] = ["context canceled", "error:orderNotReady", "error:conflict"];
+const TRANSIENT_ERRORS: [&str; 4] =
+    ["context canceled", "error:orderNotReady", "error:conflict", "authorization must be pending"];
 const MAX_REASON_LEN: usize = 500;
 
 #[derive(Deserialize)]
@@ -107,8 +108,13 @@ fn last_errors(log: &Path) -> BTreeMap<String, (SystemTime, String)> {
             return None;
         }
         let reason = reason.split_once("urn:ietf:params:acme:error:").map_or(reason, |(_, problem)| problem);
+        let mut reason: String = reason.chars().take(MAX_REASON_LEN).collect();
+        if reason.starts_with("accountDoesNotExist") {
+            reason += ". Run `cli ingress up --new-key`";
+        }
+
         let time = UNIX_EPOCH.checked_add(Duration::try_from_secs_f64(ts).ok()?)?;
-        Some((domain.to_owned(), (time, reason.chars().take(MAX_REASON_LEN).collect())))
+        Some((domain.to_owned(), (time, reason)))
     };
 
     let mut errors = BTreeMap::new();

@@ -97,6 +97,11 @@ impl Files {
 
         self.write(SETTINGS, &serde_json::to_string(settings)?)?;
         self.write("thumbprint", thumbprint)?;
+
+        if settings.previous.is_none() {
+            let is_former = |path: &PathBuf| path.join("key.pem").exists() && !path.ends_with(&keys);
+            list(&self.config)?.into_iter().filter(is_former).try_for_each(fs::remove_dir_all)?;
+        }
         Ok(format!("/{CONFIG}/{proxy_file}"))
     }
 

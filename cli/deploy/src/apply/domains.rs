@@ -9,15 +9,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use cli_common::{
     exit::Exit,
     output::{to_line, with_causes},
     section::{count, english_list, grouped},
 };
-use cli_protocol::projects::{ingress::Status, release::Release, requests};
+use cli_protocol::projects::{
+    ingress::{PORTS, Status},
+    release::Release,
+    requests,
+};
 use futures_util::future::join_all;
-use overlay_api::services::domains::{Domain, Routes, Target};
+use overlay_api::services::domains::{Domain, INGRESS, Routes, Target};
 use tokio::{
     net::lookup_host,
     time::{sleep, timeout},
@@ -62,8 +66,22 @@ pub(crate) async fn preview(
     }
 
     let hosts = session.registry.entry_hosts().cloned().collect();
+    if session.project.as_str() != INGRESS {
+        check_ports(release, &hosts)?;
+    }
     notes.extend(dns_notes(session, &hosts, wanted.keys()).await);
     Ok(lines)
+}
+
+fn check_ports(release: &Release, entry_hosts: &BTreeSet<String>) -> Result<()> {
+    for (name, service) in release.services.iter().filter(|(_, service)| service.total_replicas() > 0) {
+        let port = PORTS.iter().find(|port| service.host_ports.contains(**port));
+        let host = service.replicas.keys().find(|host| entry_hosts.contains(*host));
+        if let Some((port, host)) = port.zip(host) {
+            bail!("{name}: Caddy has port {port} of {host}: remove it from `ports`, and use x-domains");
+        }
+    }
+    Ok(())
 }
 
 /// Warns of the domains that do not lead to these hosts.

@@ -1,6 +1,6 @@
 //! Rolls a planned release out, and records it. `cli deploy`, `start` and `restart` share this.
 
-use std::{collections::BTreeSet, slice};
+use std::collections::BTreeSet;
 
 use anyhow::Result;
 use cli_common::{
@@ -15,7 +15,11 @@ use super::restore::restore;
 use crate::{
     apply::{merges::Merges, ports, rollout::Rollout, suspension::Users},
     args::Timing,
-    planning::{Plan, World, domains, records, restore::Failed, steps},
+    planning::{
+        Plan, World, domains, records,
+        restore::Failed,
+        steps::{Action, Step},
+    },
     session::{Refusal, Session},
 };
 
@@ -93,22 +97,30 @@ pub(super) async fn roll_out(
     })
 }
 
+/// Runs the stages, and passes domains to their new services once those work.
 async fn run_stages<'a>(
     session: &Session<'_>,
     rollout: &mut Rollout<'a>,
     plan: &'a Plan,
     routes: &Routes,
 ) -> Result<()> {
-    let handed_over = domains::hand_over(&session.routes(), routes);
-    if handed_over == session.routes() {
+    let handed_over = domains::handed_over(&session.routes(), routes);
+    if handed_over.is_empty() {
         return rollout.run(&plan.stages).await;
     }
 
-    let last_start = plan.stages.iter().rposition(|stage| !steps::starts(slice::from_ref(stage)).is_empty());
-    let (starting, removing) = plan.stages.split_at(last_start.map_or(0, |index| index + 1));
-    rollout.run(starting).await?;
-    session.set_routes(handed_over).await?;
-    rollout.run(removing).await
+    let takes_over = |step: &Step| {
+        let service = plan.release.services.get(&step.service);
+        !matches!(step.action, Action::Remove { .. })
+            && service
+                .is_some_and(|service| service.domains.keys().any(|domain| handed_over.contains_key(domain)))
+    };
+    let last_start = plan.stages.iter().rposition(|stage| stage.iter().any(takes_over));
+    let (before, after) = plan.stages.split_at(last_start.map_or(0, |index| index + 1));
+
+    rollout.run(before).await?;
+    session.set_routes(session.routes().into_iter().chain(handed_over).collect()).await?;
+    rollout.run(after).await
 }
 
 /// Makes sure that the former writers of moved data have not run since the copy, and will not run again by themselves.

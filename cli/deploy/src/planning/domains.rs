@@ -1,10 +1,11 @@
 //! Computes a project's routes, for a release and for the way there.
 //!
-//! | Step | A new domain | A domain with a new target | A removed domain |
-//! |---|---|---|---|
-//! | Before the first replica starts | Is reserved | Has both targets | Stays |
-//! | After the last replica has started | Is reserved | Leaves its old service | Stays |
-//! | When the release has succeeded | Is routed | Has its new target | Is released |
+//! | The domain | During the deployment | When the release has succeeded |
+//! |---|---|---|
+//! | Is new | It is reserved | It is routed |
+//! | Has a new port | It leads to both ports | It leads to the new one |
+//! | Has a new service | It changes over when that service has started | |
+//! | Is removed | It stays | It is released |
 
 use anyhow::{Result, ensure};
 use cli_protocol::projects::release::Release;
@@ -45,7 +46,7 @@ pub(crate) fn overlap(current: &Routes, wanted: &Routes) -> Routes {
     let mut routes = current.clone();
     for (domain, new) in wanted {
         let targets = routes.entry(domain.clone()).or_default();
-        if !targets.is_empty() && !new.iter().all(|target| targets.contains(target)) {
+        if has_same_service(targets, new) && !new.iter().all(|target| targets.contains(target)) {
             targets.truncate(1);
             targets.extend(new.iter().cloned());
         }
@@ -53,13 +54,16 @@ pub(crate) fn overlap(current: &Routes, wanted: &Routes) -> Routes {
     routes
 }
 
-/// Takes domains from their former services. Draining cannot do that, because DNS always keeps a last replica.
-pub(crate) fn hand_over(current: &Routes, wanted: &Routes) -> Routes {
-    let mut routes = overlap(current, wanted);
-    for (domain, targets) in &mut routes {
-        let Some(new) = wanted.get(domain) else { continue };
-        targets.retain(|old| new.iter().any(|target| target.service == old.service));
-    }
+fn has_same_service(old: &[Target], new: &[Target]) -> bool {
+    old.iter().any(|old| new.iter().any(|new| new.service == old.service))
+}
+
+/// Returns the new routes of the domains that pass to another service.
+pub(crate) fn handed_over(current: &Routes, wanted: &Routes) -> Routes {
+    let mut routes = wanted.clone();
+    routes.retain(|domain, new| {
+        current.get(domain).is_some_and(|old| !old.is_empty() && !has_same_service(old, new))
+    });
     routes
 }
 
@@ -79,12 +83,9 @@ mod tests {
         let wanted = routes(json!({"new": [old], "port": [port], "app": [app]}));
 
         let during = overlap(&current, &wanted);
-        assert_eq!(during, routes(json!({"gone": [old], "new": [], "port": [old, port], "app": [old, app]})));
+        assert_eq!(during, routes(json!({"gone": [old], "new": [], "port": [old, port], "app": [old]})));
         assert_eq!(overlap(&during, &wanted), during, "a repeated deployment");
         assert_eq!(overlap(&during, &current), during, "a rollback after an interruption");
-        assert_eq!(
-            hand_over(&during, &wanted),
-            routes(json!({"gone": [old], "new": [], "port": [old, port], "app": [app]}))
-        );
+        assert_eq!(handed_over(&during, &wanted), routes(json!({"app": [app]})));
     }
 }

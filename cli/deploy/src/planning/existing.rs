@@ -54,6 +54,7 @@ impl World {
             let service = existing.services.entry(name.clone()).or_default();
             service.hosts = current.replicas.keys().cloned().collect();
             service.image.clone_from(&current.image.name);
+            service.domains.extend(current.former_domains.clone().into_iter().chain(current.domains.clone()));
 
             let unhashed = current.followed.iter().filter(|followed| !followed.is_hashed);
             service.unhashed.extend(unhashed.map(|followed| followed.copy.clone()));

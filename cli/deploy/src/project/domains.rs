@@ -6,6 +6,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
+use cli_common::json::fields;
 use overlay_api::{
     containers::{ALLOW, allow},
     services::domains::{Domain, PROXY},
@@ -39,18 +40,37 @@ pub(super) fn read(service: &Value) -> Result<BTreeMap<Domain, u16>> {
 fn parse(entry: &Value) -> Result<(Domain, u16)> {
     let (domain, port) = entry.as_str().and_then(|text| text.split_once(':')).context(FORMAT)?;
     let port: NonZeroU16 = port.parse().ok().context(FORMAT)?;
-    Ok((domain.parse()?, port.get()))
+    let domain: Domain = domain.parse()?;
+
+    // Caddy exits on invalid Punycode, which would stop the orders of all projects.
+    ensure!(
+        idna::domain_to_ascii_strict(domain.as_str()).is_ok(),
+        "only a label in valid Punycode may have hyphens as its third and fourth characters"
+    );
+    Ok((domain, port.get()))
+}
+
+/// Returns those of a service's earlier domains that another service has now. The service keeps admitting the proxy
+/// for them, because it may be updated before its successor is ready, and a rollback needs the same.
+pub(super) fn passed_on(
+    document: &Value,
+    name: &str,
+    earlier: &BTreeMap<Domain, u16>,
+) -> BTreeMap<Domain, u16> {
+    let others = fields(&document["services"]).filter(|(other, _)| *other != name);
+    let taken = others.flat_map(|(_, other)| read(other).unwrap_or_default().into_keys());
+    taken.filter_map(|domain| Some((domain.clone(), *earlier.get(&domain)?))).collect()
 }
 
 /// Extends a service's label. It names only the ports, so a further domain does not replace the replicas.
-pub(super) fn admit_proxy(service: &mut Value, domains: &BTreeMap<Domain, u16>) -> Result<()> {
-    if domains.is_empty() {
+pub(super) fn admit_proxy(service: &mut Value, ports: &BTreeSet<&u16>) -> Result<()> {
+    if ports.is_empty() {
         return Ok(());
     }
 
     let label = &mut service["labels"][ALLOW];
     let own = label.as_str().filter(|text| !text.trim().is_empty()).map(str::to_owned);
-    let added = BTreeSet::from_iter(domains.values()).into_iter().map(|port| format!("{PROXY}:{port}"));
+    let added = ports.iter().map(|port| format!("{PROXY}:{port}"));
     let text = own.into_iter().chain(added).collect::<Vec<_>>().join(", ");
 
     allow::parse(&text.clone().into())
@@ -68,10 +88,12 @@ mod tests {
 
     #[test]
     fn proxy_is_admitted_once_to_each_port() {
-        for domains in [json!("a.test:80, B.test:81,c.test:80"), json!(["b.test:81", "", "a.test:80"])] {
+        for domains in
+            [json!("a.test:80, B.test:81,xn--mnchen-3ya.test:80"), json!(["b.test:81", "", "a.test:80"])]
+        {
             let mut service = json!({"x-domains": domains, "labels": {ALLOW: "@_default"}});
             let domains = read(&service).unwrap();
-            admit_proxy(&mut service, &domains).unwrap();
+            admit_proxy(&mut service, &domains.values().collect()).unwrap();
             assert_eq!(service["labels"][ALLOW], "@_default, proxy.weft-ingress:80, proxy.weft-ingress:81");
         }
     }
@@ -84,6 +106,8 @@ mod tests {
             (json!("https://a.test:80"), FORMAT),
             (json!("a.test:80/api"), FORMAT),
             (json!([{"a.test": 80}]), FORMAT),
+            (json!("xn--mnchen-3y.test:80"), "fourth characters"),
+            (json!("pr--12.test:80"), "fourth characters"),
             (json!("*.a.test:80"), "list each name"),
             (json!("a.test:80, A.test.:81"), "twice: remove one"),
         ] {

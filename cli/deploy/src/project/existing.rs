@@ -5,6 +5,8 @@ use std::{
     path::PathBuf,
 };
 
+use overlay_api::services::domains::Domain;
+
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Existing {
     /// The paths with data, relative to the project's directory.
@@ -31,4 +33,6 @@ pub(crate) struct ExistingService {
     pub(crate) unhashed: BTreeSet<String>,
     /// The sources of the replicas' bind mounts, by their targets.
     pub(crate) binds: BTreeMap<String, String>,
+    /// The current and former domains, whose ports admit the proxy.
+    pub(crate) domains: BTreeMap<Domain, u16>,
 }

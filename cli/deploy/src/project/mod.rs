@@ -261,8 +261,13 @@ fn draft(copies: Copies<'_>, layout: &Layout, name: &str) -> Result<Draft> {
     }
 
     let followed = files.followed.values().cloned().collect();
-    let service = Service { followed, ..settings::service(document, &own, name)? };
-    domains::admit_proxy(&mut own["services"][name], &service.domains)?;
+    let mut service = Service { followed, ..settings::service(document, &own, name)? };
+    if let Some(earlier) = existing.services.get(name).filter(|earlier| !earlier.domains.is_empty()) {
+        service.former_domains = domains::passed_on(document, name, &earlier.domains);
+    }
+    let ports = service.domains.values().chain(service.former_domains.values()).collect();
+    domains::admit_proxy(&mut own["services"][name], &ports)?;
+
     Ok(Draft {
         service,
         wishes,

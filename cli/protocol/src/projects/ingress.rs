@@ -10,6 +10,8 @@ pub const DIRECTORY: &str = "/srv/weft/weft-ingress/caddy";
 pub const CONFIG: &str = "config";
 /// The subdirectory with the certificates, which the containers see as `/data`.
 pub const DATA: &str = "data";
+/// The ports that the proxy has on its host.
+pub const PORTS: [&str; 2] = ["80/tcp", "443/tcp"];
 /// The service that obtains and renews the certificates.
 pub const ISSUER: &str = "issuer";
 /// That service's configuration file, in [`CONFIG`].
@@ -39,6 +41,13 @@ pub struct AcmeServer {
     /// The PEM certificates that verify the server, in place of the system's.
     pub roots: Option<String>,
     pub email: Option<String>,
+}
+
+impl Settings {
+    /// Returns the authority with which the proxies have last been deployed.
+    pub fn in_use(&self) -> &Authority {
+        self.previous.as_ref().unwrap_or(&self.authority)
+    }
 }
 
 impl Authority {

@@ -64,6 +64,8 @@ pub struct Service {
     pub published: BTreeSet<PortMapping>,
     /// The domains of `x-domains`, each with its port.
     pub domains: BTreeMap<Domain, u16>,
+    /// The domains that have passed to another service of the project. Their ports still admit the proxy.
+    pub former_domains: BTreeMap<Domain, u16>,
     pub container_name: Option<String>,
     /// The reason why an old replica must stop before its successor starts, if there is one.
     pub exclusive: Option<Exclusive>,

@@ -88,7 +88,24 @@ fn releases_domains_and_renewals_fail_no_request() -> Result<()> {
         }
         Ok(())
     })?;
-    wait_for_health(&site, 0, "")
+    wait_for_health(&site, 0, "")?;
+
+    // A domain without a certificate does not block a new account, with which the renewals go on.
+    write_blog(&site, "blog.example.net:80")?;
+    site.expect("cli deploy blog --yes", 1, "not every domain works")?;
+    site.expect(
+        &format!("cli ingress up --yes --new-key {}", Pebble::options()),
+        1,
+        "weft-ingress is deployed",
+    )?;
+    wait_for_renewal(&client, 1)?;
+
+    site.ok("cli stop shop --yes")?;
+    client.connect(1, SHOP)?.post("HTTP/1.1 50")?;
+    let log = site.ok("cli logs proxy.weft-ingress")?;
+    ensure!(log.contains("http.log.error"), "the failed request is not logged: {log}");
+    ensure!(!log.contains("upstream source"), "each lookup is logged: {log}");
+    Ok(())
 }
 
 fn requests_arrive_as_documented(site: &Site<'_>) -> Result<()> {
@@ -187,7 +204,22 @@ fn releases_keep_the_domain(site: &Site<'_>) -> Result<()> {
 
     site.edit(SHOP_FILE, "  web:", "  app:")?;
     site.expect(DEPLOY, 0, "serve https://shop.example.com from app.shop:81")?;
-    client.connect(1, SHOP)?.post("I am shop 3")
+    client.connect(1, SHOP)?.post("I am shop 3")?;
+
+    // The former service stays, and must serve the domain until one that depends on it is ready.
+    let front = "{image: traefik/whoami, init: true, x-hosts: web3, depends_on: [app], environment: {NAME: shop 4}, \
+                 x-domains: 'shop.example.com:80'}";
+    let replicas = site.containers("shop-app")?;
+    site.edit(SHOP_FILE, "x-domains: shop.example.com:81", "")?;
+    site.edit(SHOP_FILE, "  app:", &format!("  front: {front}\n  app:"))?;
+    site.ok(DEPLOY)?;
+    site.expect(DEPLOY, 0, "shop is up to date")?;
+    client.connect(1, SHOP)?.post("I am shop 4")?;
+    site.ok("cli deploy --rollback shop --yes")?;
+    ensure!(site.containers("shop-app")? == replicas, "the former service was replaced");
+
+    site.edit(SHOP_FILE, "restart: always", "ports: ['80:81']")?;
+    site.expect(DEPLOY, 3, "Caddy has port 80/tcp of web1").map(drop)
 }
 
 #[test]
@@ -195,6 +227,8 @@ fn entry_hosts_fail_return_and_change() -> Result<()> {
     let fabric = Fabric::new(&HOSTS)?;
     let (mut site, _pebble) = start(&fabric)?;
     let client = client(&site)?;
+
+    site.expect("cli ingress up web3 --yes", 3, "add the new hosts first")?;
 
     site.cut_power(1)?;
     client.fails_no_request(&[0], "I am shop", || {
@@ -240,6 +274,14 @@ fn the_ca_changes_only_if_it_issues_all_certificates(site: &Site<'_>) -> Result<
         write_blog(site, "news.example.com:80")?;
         site.ok("cli deploy blog --yes")?;
         site.expect(&format!("cli ingress up --yes {}", Pebble::options()), 3, "the proxies keep their CA")?;
+
+        site.expect(
+            "cli ingress up --yes --new-key --image localhost:1/missing",
+            3,
+            "No container was changed",
+        )?;
+        site.ok("cli ingress root | cmp - root.pem")?;
+        site.on(1, "test $(ls /srv/weft/weft-ingress/caddy/config/*/key.pem | wc -l) = 1")?;
 
         let domains: Vec<String> = (1..=100).map(|number| format!("blog{number}.lan:80")).collect();
         write_blog(site, &domains.join(","))?;

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::Result;
 use cli_protocol::projects::{
-    Container, FIRST_EPHEMERAL_PORT, IMAGE_LABEL, REVISION_LABEL, State, Traffic, is_copy,
+    Container, FIRST_EPHEMERAL_PORT, IMAGE_LABEL, REVISION_LABEL, State, Traffic, ingress, is_copy,
     mounts::holds_data,
     release::{ADOPTED, Data, Mount},
 };
@@ -79,7 +79,9 @@ fn parse(inspected: &InspectedContainer, processes: &Processes) -> Option<Contai
 
     let system =
         binds.clone().filter(|bind| bind.is_writable && !holds_data(&bind.source) && !is_copy(&bind.source));
-    let system = system.map(|bind| bind.source.clone()).filter(|path| Path::new(path).is_dir());
+    let system = system
+        .map(|bind| bind.source.clone())
+        .filter(|path| Path::new(path).is_dir() && !path.starts_with(ingress::DIRECTORY));
     let sockets = processes.sockets(inspected.id.as_str());
 
     Some(Container {

@@ -1,0 +1,168 @@
+//! `cli ingress`: gives the entry hosts their shared key, and deploys Caddy on them as a project.
+
+mod plan;
+mod project;
+
+use std::io::{self, Write as _};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use cli_common::{exit::Exit, output::with_causes};
+use cli_protocol::projects::{
+    Secret,
+    ingress::{Authority, Settings, Status},
+    requests,
+};
+use cli_ssh::{screen::Screen, ssh::Ssh};
+use overlay_api::services::domains::{Domain, INGRESS};
+
+use self::plan::{Hosts, Plan, connected};
+use super::deploy::{deploy, resolver};
+use crate::{
+    apply::domains,
+    args::{
+        DeployArgs,
+        ingress::{RootArgs, UpArgs},
+    },
+    cluster::{Cluster, Host, all},
+    project::Source,
+    session::{Refusal, Session, require_whole_cluster},
+};
+
+pub(super) async fn root(ssh: &Ssh, args: &RootArgs) -> Result<Exit> {
+    let cluster = Cluster::connect(ssh, &args.cluster, None, &[]).await?;
+    let settings = read_settings(&cluster).await?.context("no entry host responds: see `cli ingress up`")?;
+    let Authority::Internal { root, .. } = settings.in_use() else {
+        bail!("the entry hosts use an ACME server instead of the internal CA");
+    };
+    io::stdout().write_all(root.as_bytes())?;
+    Ok(Exit::Success)
+}
+
+pub(super) async fn up(ssh: &Ssh, screen: &Screen, args: &UpArgs) -> Result<Exit, Refusal> {
+    screen.progress("connecting to the hosts");
+    let cluster = Cluster::connect(ssh, &args.change.cluster, None, &args.change.skip).await?;
+    require_whole_cluster(&cluster)?;
+    let mut session = Session::lock(cluster, screen, INGRESS.parse()?).await?;
+
+    let current = read_settings(&session.cluster).await?;
+    let plan = Plan::new(&session, current.as_ref(), args).await?;
+    if !plan.confirm(&session, args).await? {
+        return Ok(Exit::Unchanged);
+    }
+
+    let required = required_domains(&session, &plan, current.as_ref()).await;
+    let mut settings = new_settings(&session, &plan, current.as_ref(), args).await?;
+    let result = apply(&mut session, &plan, &mut settings, &required, args).await;
+
+    // After a refusal, no container has changed, so the earlier settings are still the right ones.
+    let last = match result {
+        Ok(Exit::Success) if settings.previous.is_some() => {
+            Some((&plan.hosts, Settings { previous: None, ..settings }))
+        }
+        Err(_) if settings.previous.is_some() => {
+            current.map(|current| (&plan.serving, Settings { generation: settings.generation, ..current }))
+        }
+        _ => None,
+    };
+    if let Some((hosts, mut settings)) = last
+        && let Err(error) = configure(&session, hosts, &mut settings).await
+    {
+        screen.fail(&format!("{}. Run the same command again", with_causes(&error)));
+    }
+    if result.is_err() && !plan.hosts.is_subset(&plan.serving) {
+        // The hosts that were to be added give the key back.
+        session.clean(None).await;
+    }
+
+    match result? {
+        Exit::Success => Ok(domains::announce(&session, &plan.hosts, &session.registry.routes()).await),
+        failure => Ok(failure),
+    }
+}
+
+async fn new_settings(
+    session: &Session<'_>,
+    plan: &Plan,
+    current: Option<&Settings>,
+    args: &UpArgs,
+) -> Result<Settings> {
+    let authority = if let Some(authority) = &plan.reused {
+        authority.clone()
+    } else {
+        let binding = args.eab_key_id.clone().zip(args.eab_hmac_key.clone().map(Secret));
+        let host = connected(session, &plan.hosts).next().context("all entry hosts are skipped")?;
+        host.request(requests::CreateAuthority { server: plan.server.clone(), binding }).await?
+    };
+
+    let generation = session.history.generation.max(current.map_or(0, |settings| settings.generation));
+    let previous = current.map(Settings::in_use).filter(|in_use| **in_use != authority).cloned();
+    Ok(Settings { generation, authority, previous })
+}
+
+/// Returns the domains that must have certificates before the proxies change their key. One that is known to have
+/// none now must not block the replacement of a leaked key.
+async fn required_domains(session: &Session<'_>, plan: &Plan, current: Option<&Settings>) -> Vec<Domain> {
+    if !plan.changes_key {
+        return Vec::new();
+    }
+
+    let mut domains: Vec<Domain> = session.registry.routes().into_keys().collect();
+    let check =
+        |host| Host::request(host, requests::CheckDomains { domains: domains.clone(), probes: false });
+    let answers = all(connected(session, &plan.serving).map(check)).await;
+
+    // During an unfinished change, the hosts report the certificates of the new CA.
+    if let Ok(answers) = answers
+        && current.is_some_and(|settings| settings.previous.is_none())
+    {
+        domains
+            .retain(|domain| answers.iter().any(|statuses| statuses.get(domain).is_some_and(Status::works)));
+    }
+    domains
+}
+
+async fn apply(
+    session: &mut Session<'_>,
+    plan: &Plan,
+    settings: &mut Settings,
+    required: &[Domain],
+    args: &UpArgs,
+) -> Result<Exit, Refusal> {
+    // A host that is about to be removed may still receive challenges.
+    let proxy_file = configure(session, &(&plan.hosts | &plan.serving), settings).await?;
+
+    if settings.previous.is_some() {
+        let staying = &plan.hosts & &plan.serving;
+        let staying: Vec<&Host> = connected(session, &staying).collect();
+        if domains::wait(session, &staying, required, false).await.len() < required.len() {
+            return Err(anyhow!(
+                "the proxies keep their CA, because the new one has not issued every certificate"
+            )
+            .into());
+        }
+    }
+
+    let args = DeployArgs { pull: args.pull, timing: args.timing, ..DeployArgs::default() };
+    let file = project::compose_file(&plan.hosts, &plan.image, &proxy_file);
+    let source = Source::generated(resolver(&session.cluster)?, &args, &file).await?;
+    Box::pin(deploy(session, &source, &args)).await
+}
+
+async fn read_settings(cluster: &Cluster) -> Result<Option<Settings>> {
+    let copies = all(cluster.docker_hosts().map(|host| host.request(requests::ReadIngress))).await?;
+    Ok(copies.into_iter().flatten().max_by_key(|settings| settings.generation))
+}
+
+/// Saves the settings and the routes, and returns the path of the proxy's configuration.
+async fn configure(session: &Session<'_>, hosts: &Hosts, settings: &mut Settings) -> Result<String> {
+    settings.generation += 1;
+    let mut paths =
+        all(connected(session, hosts).map(|host| host.request(requests::ConfigureIngress(settings.clone()))))
+            .await?;
+    paths.dedup();
+    ensure!(paths.len() <= 1, "the entry hosts run different releases of Weft: run `cli cluster upgrade`");
+
+    // The orders begin only now, when every proxy can answer their challenges.
+    session.cluster.sync_routes().await?;
+    paths.pop().context("all entry hosts are skipped")
+}

@@ -1,0 +1,202 @@
+//! Combines the options of `cli ingress up` with the current settings, and refuses changes that would do harm.
+
+use std::{collections::BTreeSet, fmt::Write as _, fs};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use cli_common::section::english_list;
+use cli_protocol::projects::{
+    ingress::{AcmeServer, Authority, ISSUER, PORTS, Settings},
+    requests,
+};
+use overlay_api::services::domains::INGRESS;
+
+use crate::{
+    apply::domains,
+    args::ingress::{Ca, LETS_ENCRYPT, UpArgs},
+    cluster::Host,
+    session::Session,
+};
+
+const DEFAULT_IMAGE: &str = "caddy:2.11";
+/// Let's Encrypt issues this many certificates a week for one name, and each entry host needs its own.
+const WEEKLY_CERTIFICATES: usize = 5;
+
+pub(super) type Hosts = BTreeSet<String>;
+
+pub(super) struct Plan {
+    pub(super) hosts: Hosts,
+    /// The entry hosts before this command.
+    pub(super) serving: Hosts,
+    pub(super) image: String,
+    /// The ACME server, or `None` for the internal CA.
+    pub(super) server: Option<AcmeServer>,
+    /// The existing authority, unless a new one must be created.
+    pub(super) reused: Option<Authority>,
+    /// Whether the proxies get another key than they have.
+    pub(super) changes_key: bool,
+}
+
+impl Plan {
+    pub(super) async fn new(
+        session: &Session<'_>,
+        current: Option<&Settings>,
+        args: &UpArgs,
+    ) -> Result<Self> {
+        let server = choose_server(session, current, args)?;
+        let mut known = current.into_iter().flat_map(|settings| [&settings.authority, settings.in_use()]);
+        let reused = known.find(|authority| !args.new_key && authority.server() == server.as_ref());
+
+        let deployed = session.history.current.as_ref().and_then(|release| release.services.get(ISSUER));
+        let image = deployed.map_or(DEFAULT_IMAGE, |service| &service.image.name);
+        let plan = Self {
+            hosts: choose_hosts(session, args)?,
+            serving: session.registry.entry_hosts().cloned().collect(),
+            image: args.image.as_deref().unwrap_or(image).to_owned(),
+            server,
+            changes_key: reused.is_none() || reused != current.map(Settings::in_use),
+            reused: reused.cloned(),
+        };
+        plan.check_hosts(session)?;
+        check_ports(session, &plan.hosts).await?;
+        Ok(plan)
+    }
+
+    fn check_hosts(&self, session: &Session<'_>) -> Result<()> {
+        let staying = &self.hosts & &self.serving;
+        if let Some(host) = session.cluster.skipped.iter().find(|host| staying.contains(*host)) {
+            ensure!(
+                !self.changes_key,
+                "{host} would keep the old key: wait for it, or leave it out of the entry hosts"
+            );
+        }
+
+        let has_live_host = |hosts| connected(session, hosts).next().is_some();
+        ensure!(
+            has_live_host(&staying) || !has_live_host(&self.serving) || session.registry.routes().is_empty(),
+            "no entry host would keep serving the domains: add the new hosts first, then change DNS, and then remove \
+             the old ones"
+        );
+        ensure!(
+            self.hosts.len() <= WEEKLY_CERTIFICATES
+                || self.server.iter().all(|server| server.url != LETS_ENCRYPT),
+            "Let's Encrypt's rate limit allows at most {WEEKLY_CERTIFICATES} entry hosts: choose fewer, or another CA"
+        );
+        Ok(())
+    }
+
+    pub(super) async fn confirm(&self, session: &Session<'_>, args: &UpArgs) -> Result<bool> {
+        let verb = if self.changes_key { "finish the change to the new" } else { "keep the" };
+        let mut text = match (&self.server, &self.reused) {
+            (Some(server), None) => {
+                format!("  register an account at {}, and accept its terms of service\n", server.url)
+            }
+            (Some(server), Some(_)) => format!("  {verb} account at {}\n", server.url),
+            (None, None) => {
+                "  create an internal CA, whose certificate `cli ingress root` prints\n".to_owned()
+            }
+            (None, Some(_)) => format!("  {verb} internal CA\n"),
+        };
+        writeln!(text, "  run {} on ports 80 and 443 of {}", self.image, english_list(&self.hosts))?;
+        for host in self.serving.difference(&self.hosts) {
+            writeln!(text, "  stop serving all domains on {host}")?;
+        }
+
+        let mut notes = domains::dns_notes(session, &self.hosts, session.registry.routes().keys()).await;
+        if !self.serving.is_empty() && (self.changes_key || args.pull || args.image.is_some()) {
+            notes.push(
+                "a new key or image restarts the proxies, which closes each host's ports in turn".to_owned(),
+            );
+        }
+        session.confirm(&args.change, &text, &notes)
+    }
+}
+
+pub(super) fn connected<'a>(session: &'a Session<'_>, hosts: &'a Hosts) -> impl Iterator<Item = &'a Host> {
+    session.cluster.docker_hosts().filter(|host| hosts.contains(host.name()))
+}
+
+fn choose_hosts(session: &Session<'_>, args: &UpArgs) -> Result<Hosts> {
+    let cluster = &session.cluster;
+    let mut hosts: Hosts = args.hosts.iter().map(|name| cluster.resolve(name)).collect::<Result<_>>()?;
+    if hosts.is_empty() {
+        hosts.extend(session.registry.entry_hosts().flat_map(|name| cluster.resolve(name)));
+    }
+    ensure!(!hosts.is_empty(), "name the hosts that your domains point to, among {}", cluster.names());
+
+    for host in hosts.iter().flat_map(|name| cluster.host(name)) {
+        ensure!(
+            host.docker().is_some(),
+            "{} has no Docker: install it, and run `cli cluster up`",
+            host.name()
+        );
+    }
+    Ok(hosts)
+}
+
+/// Refuses to take the ports from another proxy. Docker itself would take those of `x-publish` silently.
+async fn check_ports(session: &Session<'_>, hosts: &Hosts) -> Result<()> {
+    for (service, port) in session.published_before() {
+        let port = format!("{}/{}", port.host.number, port.host.protocol);
+        ensure!(
+            !PORTS.contains(&port.as_str()),
+            "{service} has port {port} on every host: give it x-domains instead"
+        );
+    }
+
+    for host in connected(session, hosts) {
+        let containers = host.request(requests::Containers { project: None }).await?;
+        for other in
+            containers.iter().filter(|container| container.project != INGRESS && container.is_running())
+        {
+            if let Some(port) = PORTS.iter().find(|port| other.host_ports.contains(**port)) {
+                bail!(
+                    "{}: {} has port {port}: free it, or choose other entry hosts",
+                    host.name(),
+                    other.name
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the ACME server, or `None` for the internal CA.
+fn choose_server(
+    session: &Session<'_>,
+    current: Option<&Settings>,
+    args: &UpArgs,
+) -> Result<Option<AcmeServer>> {
+    let is_new = session.registry.entry_hosts().next().is_none();
+    let old = current.and_then(|settings| settings.authority.server());
+    let url = match (&args.ca, current) {
+        (Some(Ca::Acme(url)), _) => Some(url.as_str()),
+        (Some(Ca::Internal), _) => None,
+        (None, Some(_)) => old.map(|server| server.url.as_str()),
+        (None, None) if is_new => Some(LETS_ENCRYPT),
+        (None, None) => {
+            bail!("no host that responds has the current settings: choose the CA again with --ca")
+        }
+    };
+    let Some(url) = url else {
+        let has_acme_option = args.ca_root.is_some() || args.email.is_some() || args.eab_key_id.is_some();
+        ensure!(
+            !has_acme_option,
+            "the internal CA has no account, so omit --ca-root, --email and --eab-key-id"
+        );
+        return Ok(None);
+    };
+
+    let mut roots = old.filter(|server| server.url == url).and_then(|server| server.roots.clone());
+    if let Some(path) = &args.ca_root {
+        let bytes = fs::read(path).with_context(|| path.display().to_string())?;
+        let text =
+            weft_common::text::decode(&bytes).ok().context("the file of --ca-root is not in PEM format")?;
+        ensure!(
+            !text.contains("PRIVATE KEY"),
+            "the file of --ca-root has a private key: pass only the certificate"
+        );
+        roots = Some(text);
+    }
+    let email = args.email.clone().or(old.and_then(|server| server.email.clone()));
+    Ok(Some(AcmeServer { url: url.to_owned(), roots, email }))
+}
