@@ -213,6 +213,24 @@ fn watches_leave_streams_of_their_connection_for_other_calls() -> Result<()> {
 }
 
 #[test]
+fn waiting_locks_hold_no_memory_for_decoding() -> Result<()> {
+    let (_cluster, member) = start_single_member(None)?;
+    // Each repetition of the first field counts as a part, so a request is charged 1.2 MiB of the client's 16.
+    let message = b"\x0a\x01a".repeat(5000);
+    let request = [&[0][..], &u32::try_from(message.len())?.to_be_bytes(), &message].concat();
+
+    let mut waiters = Vec::new();
+    for _ in 0..20 {
+        let mut client = H2::open(member.address, DEFAULT_WINDOW)?;
+        client.call("/v3lockpb.Lock/Lock", &request)?;
+        let read = client.call("/etcdserverpb.KV/Range", &request)?;
+        client.wait(TIMEOUT, |frame| frame.stream == read && frame.flags & h2::END_STREAM != 0)?;
+        waiters.push(client);
+    }
+    Ok(())
+}
+
+#[test]
 fn waiting_locks_leave_streams_of_their_connection_for_other_calls() -> Result<()> {
     let mut cluster = Cluster::standalone()?;
     cluster.members[0].push_flag("--max-concurrent-streams=16");

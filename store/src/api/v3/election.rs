@@ -30,8 +30,15 @@ pub(super) async fn campaign(
 ) -> Result<CampaignResponse, GrpcStatus> {
     let CampaignRequest { name, lease, value } = request;
     let mut candidate = QueuedKey::enqueue(caller, &name, lease, value).await?;
-    let leader =
-        LeaderKey { name, key: candidate.key.clone(), rev: candidate.created, lease: candidate.lease };
+    let leader = LeaderKey {
+        name: name.to_vec().into(),
+        key: candidate.key.clone(),
+        rev: candidate.created,
+        lease: candidate.lease,
+    };
+    // The name is a slice of the request's buffer, which may be much larger.
+    drop(name);
+
     candidate.wait().await?;
     if !candidate.still_exists()? {
         return Err(failed("election: session is expired"));

@@ -13,6 +13,9 @@ use crate::api::grpc_status::GrpcStatus;
 /// Waits until the lease holds the lock. The key in the response exists for as long as the lock is held.
 pub(super) async fn lock(caller: &Caller, request: LockRequest) -> Result<LockResponse, GrpcStatus> {
     let mut waiter = QueuedKey::enqueue(caller, &request.name, request.lease, Bytes::new()).await?;
+    // The name is a slice of the request's buffer, which may be much larger.
+    drop(request);
+
     waiter.wait().await?;
     if !waiter.still_exists()? {
         return Err(failed("mutex: session is expired"));

@@ -65,13 +65,13 @@ pub(super) async fn unary(
 ) -> Result<UnaryResponse, GrpcStatus> {
     let path = rpc.path;
     let decoded_bytes = parsed_bytes(path, &request, caller.api.v3.max_txn_ops)?;
-    let _memory = caller.reserve_for_decoding(decoded_bytes).await;
+    let decode_memory = caller.reserve_for_decoding(decoded_bytes).await;
 
     if !path.starts_with("/etcdserverpb.KV/") {
-        // A call that waits for a lock must not hold request memory meanwhile.
+        // A call that waits for a lock must not hold reservations meanwhile. Its decoded form has a fixed size.
         let may_block_forever = matches!(path, "/v3lockpb.Lock/Lock" | "/v3electionpb.Election/Campaign");
         if may_block_forever {
-            drop(reservation);
+            drop((reservation, decode_memory));
         }
         return Box::pin(other_unary(caller, path, request)).await.map(UnaryResponse::Whole);
     }
