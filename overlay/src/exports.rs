@@ -3,7 +3,7 @@
 //! Code that the other crates of `cli` need belongs in `overlay-api`, so that an edit of the daemon does not rebuild them.
 
 pub mod daemon {
-    pub use crate::daemon::handover::{is_handover_process, run_handover};
+    pub use crate::daemon::handover::{is_handover_process, is_support_query, run_handover};
     pub use crate::daemon::supervision::supervise;
     pub use crate::daemon::{run, run_fallback_dns, set_saved_filter};
     pub use crate::diagnosis::log::Log;

@@ -17,6 +17,10 @@ fn main() -> ExitCode {
     if let Some(code) = daemon::run_wireguard_if_requested() {
         return code;
     }
+    if daemon::is_support_query() {
+        return ExitCode::SUCCESS;
+    }
+
     let code = dispatch();
     if code != ExitCode::SUCCESS {
         overlay::exports::daemon::free_port();

@@ -91,6 +91,10 @@ const HOLD_STARTS: &str = r#"
     done
 "#;
 
+/// Succeeds if there is only one handover process, and it is not waiting for a successor.
+const IS_HANDED_OVER: &str =
+    "[ $(grep -sx weft-handover /proc/[0-9]*/comm | wc -l) = 1 ] && ! grep weft/handover /proc/net/unix";
+
 #[test]
 fn dns_and_isolation_continue_between_two_processes() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
@@ -117,16 +121,36 @@ fn dns_and_isolation_continue_between_two_processes() -> Result<()> {
     wait_for("DNS and isolation", TIMEOUT, check)?;
     wait_until("ls /var/lib/weft/overlay/*snapshot*")?;
 
-    for (action, next) in [("restart", "overlayd"), ("stop", "overlayd-names"), ("start", "overlayd")] {
-        run(&format!("rm /run/held; touch /run/hold; systemctl --no-block {action} overlayd"))?;
+    // A handover process that dies is replaced.
+    run("pid=$(grep -lsx weft-handover /proc/[0-9]*/comm | cut -d/ -f3); kill -KILL $pid
+        while [ -e /proc/$pid ]; do sleep 0.01; done")?;
+    wait_until(IS_HANDED_OVER)?;
+
+    for (action, next) in [
+        (KILL, "overlayd"),
+        (
+            "cp /usr/bin/overlayd /new; install /new /usr/bin/overlayd; systemctl --no-block restart overlayd",
+            "overlayd",
+        ),
+        ("systemctl --no-block stop overlayd", "overlayd-names"),
+        (&KILL.replace("overlayd", "overlayd-names"), "overlayd-names"),
+        ("systemctl --no-block start overlayd", "overlayd"),
+    ] {
+        run(&format!("rm /run/held; touch /run/hold; {action}"))?;
         wait_until("test -e /run/held")?;
-        check().with_context(|| format!("during the {action}"))?;
+        check().with_context(|| format!("during `{action}`"))?;
 
         run("rm /run/hold")?;
-        wait_until(&format!("systemctl is-active {next} && ! grep -sx weft-handover /proc/*/comm"))?;
-        check().with_context(|| format!("after the {action}"))?;
+        wait_until(&format!("systemctl is-active {next} && {IS_HANDED_OVER}"))?;
+        check().with_context(|| format!("after `{action}`"))?;
     }
     run("! journalctl | grep 'nftables refuses'")?;
+
+    // A release that rejects the handover must be able to replace the tables.
+    run(r"printf '#!/bin/sh\nexit 2\n' >/old; install /old /usr/bin/overlayd
+        touch /run/hold; systemctl stop overlayd")?;
+    host.ns.nft("delete table inet overlayd-separation-1").context("after a rollback")?;
+    run("install /new /usr/bin/overlayd; rm /run/hold")?;
 
     // Without a successor, the tables become removable.
     run("echo WEFT_HANDOVER_SEC=1 >>/etc/weft/overlayd.env; systemctl restart overlayd

@@ -46,7 +46,7 @@ pub fn run_fallback_dns(config: &Config) -> LocalBoxFuture<'_, Result<(), Daemon
             _ = stop.wait() => {}
             () = rules => {}
         }
-        local.stop(config, async {}).await;
+        local.stop(async {}).await;
         Ok(())
     })
 }
@@ -62,7 +62,7 @@ async fn maintain_rules_until_daemon_starts(config: &Config, catalog: &Catalog) 
         return;
     }
 
-    // Isolation comes first, because after a crash its tables have no owner, and a flush removes them.
+    // Isolation comes first, because without a handover its tables have no owner, and a flush removes them.
     let mut tasks = JoinSet::new();
     start_isolation(config, catalog, &network, &mut tasks).await;
 

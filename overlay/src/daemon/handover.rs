@@ -1,41 +1,50 @@
 //! Bridges the time between the exit of one overlayd process and the start of the next.
 //!
-//! Before the daemon or the fallback server exits, it passes its DNS sockets and the socket that owns the
-//! isolation tables to a child, `weft-handover`. That process answers DNS queries until the next one fetches
-//! the sockets.
+//! The daemon and the fallback server share their DNS sockets, and the socket that owns the isolation tables,
+//! with a child, `weft-handover`. That process sleeps until its parent stops or is killed. It then answers DNS
+//! queries until the next one fetches the sockets.
 //!
 //! systemd's file descriptor store cannot hold the owner of the tables. A stop empties the store, and after a
 //! downgrade nothing would remove the socket from it, so the tables could never be changed again.
 
 use std::env;
-use std::io::{self, Read as _, Write as _};
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::io::{self, Write as _};
+use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
-use std::os::unix::process::CommandExt as _;
-use std::process::Command;
+use std::path::Path;
+use std::process::Stdio;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use nix::libc::AF_NETLINK;
+use nix::sys::socket::{MsgFlags, recv};
 use overlay_api::config::Config;
 use overlay_datapath::kernel::shared_files::{fetch, is_trusted, receive_files, send_files};
 use overlay_types::Vni;
 use socket2::SockRef;
-use tokio::task::spawn_blocking;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::process::Command;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
 use crate::catalog::Catalog;
-use crate::dns::{DnsService, EXIT_CHECK_INTERVAL, Role};
-use crate::host::handover::{TIMEOUT, socket_name};
+use crate::dns::{DnsService, DnsSockets, EXIT_CHECK_INTERVAL, Role};
+use crate::host::handover::{SOCKETS_CHANGED, TIMEOUT, socket_name};
 use crate::host::saved_config::read_config;
+use crate::host::system::binary;
 use crate::isolation::owner;
 use crate::leases::load_snapshot;
 
 /// The number of seconds for which the process waits. Only a unit with `KillMode=process` should set it.
 const VARIABLE: &str = "WEFT_HANDOVER_SEC";
 const PROCESS_NAME: &str = "weft-handover";
+/// With this argument, the process exits successfully. Releases without a handover reject it as an unknown flag.
+const SUPPORT_QUERY: &str = "-supports-handover";
+/// The delay before a process that has died is replaced.
+const RESPAWN_DELAY: Duration = Duration::from_secs(1);
 /// How long the process keeps answering while its successor loads the saved records.
 const OVERLAP: Duration = Duration::from_millis(300);
 
@@ -66,43 +75,91 @@ pub(super) fn take_over(config: &Config) -> Vec<OwnedFd> {
     sockets
 }
 
-/// Starts the handover process, if it is enabled. Returns whether it now answers the DNS queries.
-pub(super) async fn hand_over(config: &Config, dns: &DnsService) -> bool {
-    // A host without a snapshot is leaving its cluster, so no process will follow.
-    if lifetime().is_none() || load_snapshot(config).is_none() {
-        return false;
-    }
-    let Some(vni) = saved_vni(config) else { return false };
-
-    let mut files = dns.sockets();
-    files.extend(owner::socket().and_then(|socket| socket.as_fd().try_clone_to_owned().ok()));
-    if files.is_empty() {
-        return false;
-    }
-
-    let started = spawn_blocking(move || spawn(vni, files)).await.unwrap_or_else(|panic| Err(panic.into()));
-    if let Err(error) = &started {
-        warn!("DNS may pause until overlayd starts again, because {PROCESS_NAME} has not started: {error}");
-    }
-    started.is_ok()
+/// Keeps a handover process ready, with copies of the current sockets.
+pub(super) struct Standby {
+    stop: oneshot::Sender<()>,
+    task: JoinHandle<bool>,
 }
 
-fn spawn(vni: Vni, mut files: Vec<OwnedFd>) -> io::Result<()> {
-    files.push(UnixListener::bind_addr(&SocketAddr::from_abstract_name(socket_name(vni))?)?.into());
-    let (mut ours, theirs) = UnixStream::pair()?;
-    send_files(&ours, &files)?;
+impl Standby {
+    /// Returns `None` if the handover is disabled.
+    pub(super) fn start(dns: &DnsService) -> Option<Self> {
+        lifetime()?;
+        let (stop, stopping) = oneshot::channel();
+        Some(Self { stop, task: tokio::spawn(keep_ready(dns.sockets(), stopping)) })
+    }
+
+    /// Wakes the process, and returns whether it now answers the DNS queries.
+    pub(super) async fn hand_over(self) -> bool {
+        drop(self.stop);
+        matches!(timeout(TIMEOUT, self.task).await, Ok(Ok(true)))
+    }
+}
+
+async fn keep_ready(sockets: DnsSockets, mut stopping: oneshot::Receiver<()>) -> bool {
+    let mut has_warned = false;
+    loop {
+        match supply_process(&sockets, &mut stopping).await {
+            // The process exits without a response if no overlayd will take the sockets.
+            Ok(mut process) => return process.shutdown().await.is_ok() && process.read_u8().await.is_ok(),
+            Err(error) if !has_warned => {
+                warn!(
+                    "{PROCESS_NAME}, which answers DNS queries during a restart, must be started again: {error}"
+                );
+                has_warned = true;
+            }
+            Err(error) => debug!("{PROCESS_NAME} must be started again: {error}"),
+        }
+
+        if timeout(RESPAWN_DELAY, &mut stopping).await.is_ok() {
+            return false;
+        }
+    }
+}
+
+/// Starts a handover process, and sends it the sockets after each change. Returns its connection at the stop.
+async fn supply_process(
+    sockets: &DnsSockets,
+    stopping: &mut oneshot::Receiver<()>,
+) -> io::Result<tokio::net::UnixStream> {
+    let (ours, theirs) = UnixStream::pair()?;
+    ours.set_nonblocking(true)?;
+    let connection = tokio::net::UnixStream::from_std(ours.try_clone()?)?;
 
     // This link still leads to the running release after an upgrade has replaced the file.
-    Command::new("/proc/self/exe")
-        .arg0(PROCESS_NAME)
+    let mut child = command(Path::new("/proc/self/exe"))
         .args(env::args_os().skip(1))
-        .env_remove("NOTIFY_SOCKET")
-        .env_remove(weft_common::watchdog::VARIABLE)
         .stdin(OwnedFd::from(theirs))
         .spawn()?;
 
-    ours.set_read_timeout(Some(TIMEOUT))?;
-    ours.read_exact(&mut [0])
+    loop {
+        let mut files = sockets.copies();
+        files.extend(owner::socket().and_then(|socket| socket.as_fd().try_clone_to_owned().ok()));
+        if let Err(error) = send_files(&ours, &files) {
+            // The end of the connection would wake the process.
+            child.kill().await?;
+            return Err(error.into());
+        }
+        drop(files);
+
+        tokio::select! {
+            biased;
+            () = SOCKETS_CHANGED.notified() => {}
+            _ = &mut *stopping => return Ok(connection),
+            status = child.wait() => return Err(io::Error::other(status?.to_string())),
+        }
+    }
+}
+
+fn command(binary: &Path) -> Command {
+    let mut command = Command::new(binary);
+    command.arg0(PROCESS_NAME).env_remove("NOTIFY_SOCKET").env_remove(weft_common::watchdog::VARIABLE);
+    command
+}
+
+/// Returns whether another overlayd only asks whether this release supports the handover.
+pub fn is_support_query() -> bool {
+    env::args_os().eq([PROCESS_NAME, SUPPORT_QUERY])
 }
 
 /// Returns whether overlayd has started this process for a handover.
@@ -118,14 +175,20 @@ pub fn run_handover(config: &Config) -> LocalBoxFuture<'_, io::Result<()>> {
     Box::pin(async move {
         nix::sys::prctl::set_name(&std::ffi::CString::new(PROCESS_NAME)?)?;
         let mut parent = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-        let mut files = receive_files(parent.as_fd())?;
-        let listener = UnixListener::from(files.pop().ok_or(io::ErrorKind::UnexpectedEof)?);
+        let files = receive_until_closed(&parent)?;
+
+        // Listen first, because systemd may already be starting the successor.
+        let Some(vni) = saved_vni(config) else { return Ok(()) };
+        let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(socket_name(vni))?)?;
+        if files.is_empty() || !expects_successor(config).await {
+            return Ok(());
+        }
 
         let sockets = files.iter().filter(|file| !is_netlink(file)).map(OwnedFd::try_clone);
         let sockets = sockets.collect::<io::Result<_>>()?;
         let catalog = Catalog::start_read_only(config);
         let dns = DnsService::start(config, catalog.as_ref(), Role::Fallback, &mut Vec::new(), sockets);
-        // The sockets are still needed if the parent has stopped waiting.
+        // The sockets are still needed if the parent is gone.
         parent.write_all(&[0]).ok();
 
         let Ok(successor) = timeout(lifetime().unwrap_or_default(), pass_on(listener, files)).await else {
@@ -143,6 +206,27 @@ pub fn run_handover(config: &Config) -> LocalBoxFuture<'_, io::Result<()>> {
         }
         Ok(())
     })
+}
+
+/// Blocks until the parent stops or dies, and returns the last sockets that it has sent.
+fn receive_until_closed(parent: &UnixStream) -> io::Result<Vec<OwnedFd>> {
+    let mut files = Vec::new();
+    while recv(parent.as_raw_fd(), &mut [0], MsgFlags::MSG_PEEK)? > 0 {
+        files = receive_files(parent.as_fd())?;
+    }
+    Ok(files)
+}
+
+async fn expects_successor(config: &Config) -> bool {
+    // A host without a snapshot is leaving its cluster.
+    if load_snapshot(config).is_none() {
+        return false;
+    }
+
+    // After a rollback to 0.5.0, this process would only lock the next one out of the tables.
+    let Some(binary) = binary::replacement() else { return true };
+    let answer = command(&binary).arg(SUPPORT_QUERY).stdin(Stdio::null()).stderr(Stdio::null()).status();
+    matches!(timeout(TIMEOUT, answer).await, Ok(Ok(status)) if status.success())
 }
 
 /// Sends the descriptors to the first trusted client, and returns its connection.

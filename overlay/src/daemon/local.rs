@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 
 use overlay_api::config::Config;
 
-use super::handover::{hand_over, take_over};
+use super::handover::{Standby, take_over};
 use crate::catalog::Catalog;
 use crate::discovery::DiscoveryService;
 use crate::dns::{DnsService, Role};
@@ -13,6 +13,7 @@ use crate::dns::{DnsService, Role};
 pub(super) struct LocalServices {
     pub(super) catalog: Option<Catalog>,
     dns: Option<DnsService>,
+    standby: Option<Standby>,
     discovery: Option<DiscoveryService>,
 }
 
@@ -21,12 +22,13 @@ impl LocalServices {
     pub(super) fn start(config: &Config, role: Role, mut files: Vec<(OwnedFd, String)>) -> Self {
         let catalog = Catalog::start(config);
         let dns = DnsService::start(config, catalog.as_ref(), role, &mut files, take_over(config));
+        let standby = dns.as_ref().and_then(Standby::start);
         let discovery = DiscoveryService::start(config, catalog.as_ref());
-        Self { catalog, dns, discovery }
+        Self { catalog, dns, standby, discovery }
     }
 
     /// Stops the services. DNS keeps answering until the caller's `cleanup` has finished.
-    pub(super) async fn stop(self, config: &Config, cleanup: impl Future<Output = ()>) {
+    pub(super) async fn stop(self, cleanup: impl Future<Output = ()>) {
         if let Some(discovery) = self.discovery {
             discovery.stop().await;
         }
@@ -36,7 +38,8 @@ impl LocalServices {
 
         // The handover process loads the records that the catalog has just saved.
         if let Some(dns) = &self.dns
-            && hand_over(config, dns).await
+            && let Some(standby) = self.standby
+            && standby.hand_over().await
         {
             dns.stop_reading();
         }

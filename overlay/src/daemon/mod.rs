@@ -111,7 +111,7 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
         }
         // Tasks clean up when they are dropped. Otherwise the kernel would close each port's BPF links during
         // process exit, which takes seconds.
-        local.stop(&config, async { drop(timeout(SHUTDOWN_TIMEOUT, tasks.shutdown()).await) }).await;
+        local.stop(async { drop(timeout(SHUTDOWN_TIMEOUT, tasks.shutdown()).await) }).await;
         if outcome.is_ok() {
             info!("Exiting cleanly...");
         }

@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 use tracing::info;
 
 use super::server::Server;
+use crate::host::handover::SOCKETS_CHANGED;
 use crate::host::kernel::listeners;
 use crate::host::system::mutex::lock;
 use crate::host::system::service_manager;
@@ -84,7 +85,10 @@ impl Listener {
     /// Stops serving and releases the port.
     pub(super) fn close(&mut self) {
         self.inherited = None;
-        *lock(&self.copy) = None;
+        let copy = lock(&self.copy).take();
+        if copy.is_some() {
+            SOCKETS_CHANGED.notify_one();
+        }
         self.address = None;
         self.failure = None;
         self.task = JoinSet::new();
@@ -163,6 +167,7 @@ impl Listener {
             }
         };
         *lock(&self.copy) = Some(copy);
+        SOCKETS_CHANGED.notify_one();
         Ok(())
     }
 

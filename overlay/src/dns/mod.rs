@@ -34,4 +34,4 @@ mod upstream_check;
 pub(crate) use self::listener::Role;
 pub use self::listener::free_port;
 pub(crate) use self::server::EXIT_CHECK_INTERVAL;
-pub(crate) use self::service::DnsService;
+pub(crate) use self::service::{DnsService, DnsSockets};

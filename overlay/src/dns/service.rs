@@ -32,6 +32,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a stop waits for the answers to the queries that have already been read.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// A handle to the server's current sockets.
+pub(crate) struct DnsSockets([SocketCopy; 2]);
+
+impl DnsSockets {
+    pub(crate) fn copies(&self) -> Vec<OwnedFd> {
+        self.0.iter().filter_map(|socket| Some(lock(socket).as_ref()?.try_clone().ok()?.into())).collect()
+    }
+}
+
 /// The running DNS server and its background tasks.
 #[derive(Debug)]
 pub(crate) struct DnsService {
@@ -74,12 +83,8 @@ impl DnsService {
         Some(Self { server, sockets, tasks })
     }
 
-    /// Returns copies of the open sockets.
-    pub(crate) fn sockets(&self) -> Vec<OwnedFd> {
-        self.sockets
-            .iter()
-            .filter_map(|socket| Some(lock(socket).as_ref()?.try_clone().ok()?.into()))
-            .collect()
+    pub(crate) fn sockets(&self) -> DnsSockets {
+        DnsSockets(self.sockets.clone())
     }
 
     /// Leaves new queries to another process that has the same sockets. A read that has begun still completes.

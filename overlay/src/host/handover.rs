@@ -7,6 +7,10 @@ use std::time::Duration;
 
 use overlay_datapath::kernel::shared_files::connect_nonblocking;
 use overlay_types::Vni;
+use tokio::sync::Notify;
+
+/// Notified when this process opens or closes a socket of which the handover process needs a copy.
+pub(crate) static SOCKETS_CHANGED: Notify = Notify::const_new();
 
 /// How long to wait for the handover process to start, to respond or to exit.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use netlink_sys::Socket;
 use overlay_datapath::kernel::shared_files::into_socket;
 
+use crate::host::handover::SOCKETS_CHANGED;
 use crate::host::kernel::nftables::table::open_socket;
 use crate::host::system::mutex::lock;
 
@@ -31,4 +32,5 @@ pub(crate) fn socket() -> Option<Arc<Socket>> {
 /// Lets the socket close together with the tables, so that another process can adopt them.
 pub(crate) fn release() {
     *lock(&SOCKET) = None;
+    SOCKETS_CHANGED.notify_one();
 }

@@ -2,6 +2,7 @@
 //! HTTP server, and systemd notifications.
 
 pub(crate) mod backoff;
+pub(crate) mod binary;
 pub(crate) mod cpu_time;
 pub(crate) mod file;
 pub(crate) mod file_watch;
