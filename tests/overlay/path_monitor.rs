@@ -10,6 +10,9 @@ use crate::mesh_pair::{CONFIG, ContainerPair};
 pub(crate) const DROP_PROBES: &str = "table inet probes { chain in { type filter hook input priority 0; \
     icmp type echo-request drop; icmpv6 type echo-request drop; udp dport 8473 drop; }; }";
 
+const BLOCK_TUNNEL: &str =
+    "table bridge cloud { chain c { type filter hook forward priority 0; udp dport 8472 drop; }; }";
+
 /// Checks the exit code and the output of `cli health --strict`.
 fn check_health(fabric: &Fabric, code: i32, text: &str) -> Result<()> {
     let out = fabric.cli("health --strict")?;
@@ -21,14 +24,36 @@ pub(crate) fn wait_for_health(fabric: &Fabric, code: i32, text: &str) -> Result<
     wait_for(text, TIMEOUT, || check_health(fabric, code, text))
 }
 
+fn wait_for_failure_in_logs(pair: &mut ContainerPair<'_>) -> Result<()> {
+    pair.nodes
+        .iter_mut()
+        .try_for_each(|node| node.process()?.wait_for_log("[path-tunnel]", TIMEOUT).map(drop))
+}
+
+#[test]
+fn health_sees_a_blocked_tunnel_and_its_recovery_before_the_monitor() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut pair = ContainerPair::start(&fabric, CONFIG, &[])?;
+    wait_for_health(&fabric, 0, "cluster is healthy")?;
+
+    fabric.outside.nft(BLOCK_TUNNEL)?;
+    wait_for_health(&fabric, 1, "[path-tunnel]")?;
+    for node in &mut pair.nodes {
+        ensure!(!node.process()?.log().contains("[path-tunnel]"), "health has waited for the monitor");
+    }
+
+    wait_for_failure_in_logs(&mut pair)?;
+    fabric.outside.nft("delete table bridge cloud")?;
+    check_health(&fabric, 0, "cluster is healthy")
+}
+
 #[test]
 fn tunnel_that_has_never_worked_is_an_error_even_right_after_a_restart() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    fabric.outside.nft(
-        "table bridge cloud { chain c { type filter hook forward priority 0; udp dport 8472 drop; }; }",
-    )?;
+    fabric.outside.nft(BLOCK_TUNNEL)?;
     let mut pair = ContainerPair::start(&fabric, CONFIG, &[])?;
-    wait_for_health(&fabric, 1, "[path-tunnel]")?;
+    wait_for_failure_in_logs(&mut pair)?;
+    check_health(&fabric, 1, "[path-tunnel]")?;
 
     for node in &mut pair.nodes {
         node.stop()?;

@@ -2,10 +2,11 @@
 
 #![expect(clippy::disallowed_methods, reason = "this I/O layer reads the clock")]
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::join_all;
 use overlay_api::runtimes::Runtime;
 use overlay_api::runtimes::slices::{self, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
 use overlay_api::wire::mesh::Fault;
@@ -25,6 +26,7 @@ use crate::host::claim::belongs_to_other_network;
 use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::kernel::sysctl;
+use crate::host::system::binary;
 use crate::host::underlay::iface::External;
 use crate::isolation::Isolation;
 use crate::problem;
@@ -67,8 +69,13 @@ impl Reporter {
         loop {
             reconciled.mark_unchanged();
             let _ = self.reconcile.try_send(());
-            let _ = tokio::time::timeout(RECONCILE_TIMEOUT, reconciled.changed()).await;
-            let value = serde_json::to_string(&self.report().await).unwrap_or_default();
+            let (_, paths) = tokio::join!(
+                tokio::time::timeout(RECONCILE_TIMEOUT, reconciled.changed()),
+                join_all(self.probers.iter().map(|prober| prober.retest_paths(RECONCILE_TIMEOUT)))
+            );
+            let report = NodeReport { failing_paths: paths.concat(), ..self.report().await };
+
+            let value = serde_json::to_string(&report).unwrap_or_default();
             let next = match self.exchange.report(self.me.subnet, value).await {
                 Ok(()) => {
                     was_refused = false;
@@ -214,10 +221,9 @@ impl Reporter {
 
 /// Returns a fault if another file has taken the place of the running binary.
 fn replaced_binary() -> Option<Fault> {
-    let link = std::fs::read_link("/proc/self/exe").ok()?;
-    let path = Path::new(link.to_str()?.strip_suffix(" (deleted)")?);
+    binary::replacement()?;
 
     let what = "overlayd has not been restarted since its binary was replaced";
     let fix = "finish the upgrade with `cli cluster upgrade`, or restart overlayd";
-    path.exists().then(|| Fault::new(Code::UpgradeUnfinished, what, fix))
+    Some(Fault::new(Code::UpgradeUnfinished, what, fix))
 }

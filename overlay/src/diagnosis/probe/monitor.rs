@@ -13,13 +13,13 @@ use futures_util::future::join_all;
 use overlay_api::host_networks::is_overlay_device;
 use overlay_api::wire::mesh::monitor::{FailingPath, describe};
 use overlay_api::wire::mesh::{Probe, ProbeRequest, ProbeTarget, ip_header_bytes, probe_address};
-use overlay_api::wire::problem::Severity;
+use overlay_api::wire::problem::{Code, Severity};
 use overlay_types::Family;
 use overlay_types::site::is_id_address;
 use socket2::SockRef;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
-use tokio::time::{sleep, timeout_at};
+use tokio::time::{sleep, timeout, timeout_at};
 use tracing::{debug, info};
 
 use super::{Prober, echoes};
@@ -151,6 +151,47 @@ impl Prober {
     /// Returns the failing paths, for this host's report.
     pub(crate) fn failing_paths(&self) -> Vec<FailingPath> {
         let problems = lock(&self.monitor).problems();
+        self.describe_paths(problems)
+    }
+
+    /// Like [`Self::failing_paths`], but first probes the paths whose last round got no reply. A new failure
+    /// and a recovery therefore show without waiting for further rounds.
+    pub(crate) async fn retest_paths(&self, limit: Duration) -> Vec<FailingPath> {
+        let silent = lock(&self.monitor).silent_paths();
+        let outcomes = join_all(silent.iter().map(|path| timeout(limit, self.is_answered(path)))).await;
+
+        let mut problems = lock(&self.monitor).problems();
+        for (path, outcome) in silent.into_iter().zip(outcomes) {
+            if outcome != Ok(true) {
+                problems.retain(|(peer, _)| *peer != path.peer);
+                problems.push((path.peer, Code::PathTunnel));
+            } else if self.keepalives.is_none() {
+                // With keepalives, the peer may have opened a firewall only for the moment.
+                problems.retain(|(peer, code)| *peer != path.peer || *code != Code::PathTunnel);
+            }
+        }
+        self.describe_paths(problems)
+    }
+
+    /// Sends one probe of each kind, and returns at the first reply.
+    async fn is_answered(&self, path: &MonitoredPath) -> bool {
+        let mut path = path.clone();
+        path.pings = Pings { small: 1, large: 0 };
+        let echo = async {
+            let request = ProbeRequest::new(1, SPACING_MS, REPLY_TIMEOUT_MS);
+            let probes = echoes(&self.me, ECHO_ID, &request, std::slice::from_ref(&path.peer)).await;
+            probes.iter().any(|probe| probe.received > 0)
+        };
+
+        tokio::select! {
+            Ok(Replies { small: 1, .. }) = self.ping(&path) => true,
+            Some(true) = self.send_expiring_ping(&path) => true,
+            true = echo => true,
+            else => false,
+        }
+    }
+
+    fn describe_paths(&self, problems: Vec<(ProbeTarget, Code)>) -> Vec<FailingPath> {
         let conflicts = lock(&self.address_conflicts);
         let path = |(peer, code): (ProbeTarget, _)| FailingPath {
             peer: peer.host,

@@ -10,6 +10,8 @@
 //!
 //! Evidence is counted in rounds and not in seconds, so that a stall of this host spoils only one round.
 //!
+//! `cli health` cannot wait for several rounds. If a path's last round got no reply, one more probe decides for that report.
+//!
 //! While the host is idle, a flawless path gets short rounds. They are no evidence: a loss only brings the full rounds back.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -109,6 +111,8 @@ pub(crate) struct MonitoredPath {
     unanswered_rounds: u32,
     /// The rounds since the last reply of any kind.
     silent_rounds: u32,
+    /// Whether the last round, even a short one, got no reply of any kind.
+    is_silent: bool,
     has_sent_expiring_ping: bool,
     lossy_rounds: u32,
     /// The rounds since the last large reply in which all small pings were answered.
@@ -127,6 +131,7 @@ impl MonitoredPath {
             best_round: RoundResult::Unanswered,
             unanswered_rounds: 0,
             silent_rounds: 0,
+            is_silent: false,
             has_sent_expiring_ping: false,
             lossy_rounds: 0,
             black_hole_rounds: 0,
@@ -138,7 +143,7 @@ impl MonitoredPath {
     }
 
     pub(crate) fn needs_expiring_ping(&self) -> bool {
-        self.silent_rounds > 0 || self.unanswered_rounds > 0
+        self.is_silent || self.silent_rounds > 0 || self.unanswered_rounds > 0
     }
 
     fn record(&mut self, replies: Replies, required_rounds: u32, tolerated_losses: u32) {
@@ -189,14 +194,15 @@ impl MonitoredPath {
         }
     }
 
+    /// Returns whether a lack of replies means a dead tunnel, and not a firewall that has always dropped the probes.
+    fn expects_replies(&self) -> bool {
+        self.has_sent_expiring_ping || self.best_round > RoundResult::Unanswered
+    }
+
     fn problem(&self, required_rounds: u32) -> Option<Code> {
         // If the path has never done better, a firewall may drop or throttle the probes and forward all else.
         let if_once = |result, code| if self.best_round >= result { code } else { Code::PathUnmonitored };
-        let silence = if self.has_sent_expiring_ping {
-            Code::PathTunnel
-        } else {
-            if_once(RoundResult::Lossy, Code::PathTunnel)
-        };
+        let silence = if self.expects_replies() { Code::PathTunnel } else { Code::PathUnmonitored };
         let evidence = [
             (silence, self.silent_rounds),
             (Code::PathUnmonitored, self.unanswered_rounds),
@@ -282,6 +288,11 @@ impl PathMonitor {
         peers.iter().filter_map(|peer| self.paths.get(&peer.subnet)).cloned().collect()
     }
 
+    /// Returns the paths that seemed dead in their last round.
+    pub(crate) fn silent_paths(&self) -> Vec<MonitoredPath> {
+        self.paths.values().filter(|path| path.is_silent && path.expects_replies()).cloned().collect()
+    }
+
     /// Records a round, and returns the path's problem before and after it.
     pub(crate) fn record(&mut self, peer: Subnet, replies: Replies) -> [Option<Code>; 2] {
         let Some(path) = self.paths.get_mut(&peer) else { return [None; 2] };
@@ -290,6 +301,8 @@ impl PathMonitor {
         if path.pings == FULL_ROUND {
             path.record(replies, self.required_rounds, if crosses_internet { INTERNET_LOSSES } else { 0 });
         }
+        path.is_silent =
+            replies.small + replies.large + replies.echoes_answered == 0 && replies.expired != Some(true);
         path.plan_next_round(replies, self.is_idle);
         [before, path.problem(self.required_rounds)]
     }

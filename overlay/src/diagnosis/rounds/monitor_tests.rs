@@ -203,3 +203,15 @@ fn every_failure_survives_a_restart_and_ends_with_its_cause() {
         assert_eq!(after.monitor.failures_to_save(), []);
     }
 }
+
+#[test]
+fn one_silent_round_makes_a_path_suspect_unless_it_has_never_answered() {
+    for is_idle in [false, true] {
+        let mut simulation = Simulation::new(1);
+        simulation.monitor.is_idle = is_idle;
+        for (loss, rounds, suspects) in [(CUT_OFF, 1, 0), (HEALTHY, 9, 0), (CUT_OFF, 1, 1), (HEALTHY, 1, 0)] {
+            simulation.run(loss, rounds);
+            assert_eq!(simulation.monitor.silent_paths().len(), suspects, "{loss:?}");
+        }
+    }
+}
