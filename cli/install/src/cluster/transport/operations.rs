@@ -129,7 +129,8 @@ impl Executor<'_> {
         let systemd = self.machine.facts.systemd.unwrap_or_default();
         let [others @ .., _] = files::BINARIES;
         let Release { paths, sums, .. } = self.binaries;
-        for (path, (from, sum)) in others.into_iter().zip(paths.iter().zip(sums)) {
+        // overlayd comes first, because it reports its replaced binary if the upgrade is interrupted.
+        for (path, (from, sum)) in others.into_iter().zip(paths.iter().zip(sums)).rev() {
             if !self.machine.facts.weft.sums.contains(sum) {
                 connection.copy(path, 0o755, from).await?;
             }
