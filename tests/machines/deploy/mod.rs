@@ -1,6 +1,7 @@
 //! Tests `cli deploy` and its companions on booted machines, with real Docker, Compose and sshd. The scenarios of each
 //! file share one cluster, because booting and installing it takes longer than most of them.
 
+mod addresses;
 mod behind_nat;
 mod compared;
 mod costs;

@@ -37,6 +37,12 @@ impl Owners {
         }
     }
 
+    /// Returns whether an address was last assigned to this service.
+    pub(super) fn has(&self, service: &str, subnets: &[Subnet], address: IpAddr) -> bool {
+        let own = self.0.iter().filter(|(_, owner)| owner == service);
+        own.filter_map(|(position, _)| addresses_at(*position, subnets)).any(|own| own.contains(&address))
+    }
+
     fn set(&mut self, position: u16, service: &str) {
         self.0.retain(|(other, _)| *other != position);
         self.0.push((position, service.to_owned()));

@@ -25,6 +25,7 @@ use serde_json::{Value, json};
 use super::{
     NAME, STATUS_HINT,
     docker_network::{DesiredNetwork, Member, Network, lost_macs},
+    fixed_addresses,
 };
 use crate::runtime_api::{
     ApiError,
@@ -134,7 +135,7 @@ pub(super) struct Postponed;
 #[expect(clippy::disallowed_methods, reason = "this I/O layer reads the clock")]
 pub(super) async fn apply(layout: &Layout, socket: &Path, backoff: &mut Backoff) -> Result<()> {
     let docker = Docker::connect(socket).await?;
-    let _lock = lock().await?;
+    let lock = lock().await?;
     let (desired, actual) = desired_and_actual(&docker, layout).await?;
     let is_outdated = |actual: Option<&Network>| actual.is_some_and(|actual| !desired.matches(actual));
     // After an interrupted move, the containers are already disconnected and must not wait.
@@ -149,12 +150,14 @@ pub(super) async fn apply(layout: &Layout, socket: &Path, backoff: &mut Backoff)
          {NAME}` with \"default-network-opts\" in daemon.json. {RETRY_HINT}"
     );
     backoff.reset();
-    Ok(())
+
+    drop(lock);
+    fixed_addresses::start_displaced(&docker).await
 }
 
 /// Returns the containers in the network, with their fixed MAC addresses. Only Docker's files distinguish
 /// such an address from a generated one.
-async fn read_members(docker: &Docker<'_>) -> Result<Vec<Member>> {
+pub(super) async fn read_members(docker: &Docker<'_>) -> Result<Vec<Member>> {
     let mut members = members(&docker.containers(MEMBERS_QUERY).await?);
     let Ok(root) = docker.data_root().await else { return Ok(members) };
     for member in &mut members {

@@ -65,6 +65,9 @@ pub struct State {
     pub status: String,
     #[serde(default)]
     pub exit_code: i64,
+    /// Why the last start has failed.
+    #[serde(default)]
+    pub error: String,
     #[serde(default)]
     pub(super) pid: u32,
     pub started_at: Option<String>,

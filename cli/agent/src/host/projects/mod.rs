@@ -15,12 +15,13 @@
 //! | `images`, `builds`, `logins` | Find, pull, build and tag images |
 //! | `owned`, `log_limit` | Keep images and logs from filling the disk |
 //! | `adoption` | Connects adopted containers with their replaced neighbours |
-//! | `replicas` | Starts and removes containers |
+//! | `replicas`, `addresses` | Start and remove containers |
 //! | `volumes`, `suspension` | Copy and replace data, and stop its users meanwhile |
 //! | `drains` | Keeps traffic away from containers |
 //! | `domains` | Updates and checks the routes of an entry host |
 //! | `registry` | Reads and changes the service registry |
 
+mod addresses;
 mod adoption;
 mod beneath;
 mod blocks;

@@ -9,12 +9,11 @@ use anyhow::{Context as _, Result, ensure};
 use cli_common::json::{fields, items};
 use cli_protocol::projects::{Container, Definition, Hold, Launch, REVISION_LABEL, State, requests::Start};
 use futures_util::future::join_all;
-use overlay_api::containers::{NETWORK, engine::FullId};
-use overlay_api::services::domains::INGRESS;
+use overlay_api::{containers::engine::FullId, services::domains::INGRESS};
 use serde_json::{Value, json};
 
 use super::{
-    adoption,
+    addresses, adoption,
     blocks::BlockCache,
     builds,
     compose::{self, Compose},
@@ -50,7 +49,11 @@ impl Replicas<'_> {
         };
 
         let compose = self.compose.with_context(compose::missing)?;
-        let definition = self.directory.definition(service, revision)?;
+        let mut definition = self.directory.definition(service, revision)?;
+        if matches!(launch, Launch::Add(1) | Launch::Recreate(1)) {
+            definition =
+                addresses::add_to_definition(self.docker, self.directory, service, definition).await?;
+        }
         let scale = format!("--scale={service}={count}");
 
         // Compose stops the containers that it recreates, but without their hooks.
@@ -120,15 +123,8 @@ impl Replicas<'_> {
     }
 
     async fn fix_addresses(&self, service: &str, revision: &str, ids: &[String]) -> Result<()> {
-        // Older versions of Docker lose a MAC address when they reconnect a container.
         let settings = self.directory.settings(service, revision);
-        let mut places = fields(&settings["networks"]).map(|(_, network)| network).chain([&settings]);
-        if places.any(|place| place["mac_address"].is_string()) {
-            return Ok(());
-        }
-
-        // An address in the Compose file must stay even if it is taken.
-        if ["ipv4_address", "ipv6_address"].iter().any(|key| settings["networks"][NETWORK][key].is_string()) {
+        if addresses::has_own_mac(&settings) || addresses::has_own_address(&settings) {
             return Ok(());
         }
 
