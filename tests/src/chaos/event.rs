@@ -57,6 +57,7 @@ pub(super) enum Operation {
     Restore,
     Renew,
     ReplaceCa,
+    InterruptUpgrade,
     Rejoin(Host),
     Replace(Host),
 }
@@ -101,6 +102,9 @@ pub(super) enum Fault {
     CrashLoop(Project, Host),
     Disconnect(Project, Host),
     CopyDatabase(Project),
+    FillPool,
+    /// A container has Traefik's labels, but is not in the overlay.
+    LabelOutsider,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -112,8 +116,13 @@ pub(super) enum Action {
 impl Action {
     /// Lists every action that is possible in the test's cluster.
     pub(super) fn all() -> Vec<Self> {
-        let mut operations =
-            vec![Operation::Restore, Operation::Renew, Operation::ReplaceCa, Operation::Replace(Host::Web3)];
+        let mut operations = vec![
+            Operation::Restore,
+            Operation::Renew,
+            Operation::ReplaceCa,
+            Operation::InterruptUpgrade,
+            Operation::Replace(Host::Web3),
+        ];
         operations.extend(REPLICA_HOSTS.map(Operation::Rejoin));
         for kind in [
             Operation::Deploy,
@@ -127,7 +136,7 @@ impl Action {
         }
 
         let mut faults = Vec::from(STORE_HOSTS.map(Fault::LoseQuorum));
-        faults.push(Fault::ChangeAddress);
+        faults.extend([Fault::ChangeAddress, Fault::FillPool, Fault::LabelOutsider]);
         faults.extend(Project::ALL.map(Fault::CopyDatabase));
         faults.extend(Host::ALL.into_iter().flat_map(Fault::all_on));
 
@@ -206,6 +215,7 @@ impl fmt::Display for Action {
                 Operation::Restore => f.write_str("restore"),
                 Operation::Renew => f.write_str("renew"),
                 Operation::ReplaceCa => f.write_str("replace-ca"),
+                Operation::InterruptUpgrade => f.write_str("interrupt-upgrade"),
                 Operation::Rejoin(host) => write!(f, "rejoin {host}"),
                 Operation::Replace(host) => write!(f, "replace {host}"),
             },
@@ -223,6 +233,8 @@ impl fmt::Display for Action {
                 Fault::BlockTunnel(host) => write!(f, "block-tunnel {host}"),
                 Fault::Filter(packets, host) => write!(f, "filter {packets} {host}"),
                 Fault::ChangeAddress => f.write_str("change-address home"),
+                Fault::FillPool => f.write_str("fill-pool"),
+                Fault::LabelOutsider => f.write_str("label-outsider"),
                 Fault::LoseQuorum(survivor) => write!(f, "lose-quorum {survivor}"),
                 Fault::FillDisk(host) => write!(f, "fill-disk {host}"),
                 Fault::FlushFirewall(host) => write!(f, "flush-firewall {host}"),

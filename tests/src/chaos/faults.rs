@@ -2,8 +2,8 @@
 //! recovery to Weft.
 
 use std::net::Ipv4Addr;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use anyhow::Result;
 
@@ -15,6 +15,16 @@ use crate::wait::{TIMEOUT, wait_for};
 
 /// How long a replica runs between two crashes. After 10 s, Docker restarts a container without a growing delay.
 const CRASH_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The arguments of `docker run` for a container that does nothing.
+const IDLE_CONTAINER: &str = "--detach --label idle postgres busybox sleep 9999";
+const REMOVE_IDLE_CONTAINERS: &str = "docker rm --force $(docker ps -aqf label=idle)";
+/// Upgrades to binaries that are one byte longer, until the file `next/stop` appears.
+const UPGRADE: &str = "rm -rf next; mkdir next
+    for binary in cli store overlayd; do cp $(command -v $binary) next; echo >>next/$binary; done
+    next/cli cluster upgrade --yes &
+    while kill -0 $! 2>/dev/null && [ ! -e next/stop ]; do sleep 0.05; done
+    kill -KILL $!";
 
 /// Returns a script that kills the containers whose names match a pattern. After `docker kill`, they would not restart.
 fn crash_script(pattern: &str) -> String {
@@ -84,6 +94,8 @@ impl Run<'_> {
             Fault::Crash(host) => hosts.on(host, &crash_script("shop|blog")).map(drop),
             Fault::CrashLoop(project, host) => self.crash_repeatedly(project, host),
             Fault::Disconnect(project, host) => self.disconnect(project, host),
+            Fault::FillPool => self.fill_pool(),
+            Fault::LabelOutsider => self.label_outsider(),
             Fault::CopyDatabase(project) => self.copy_database(project, duration),
         }
     }
@@ -153,7 +165,54 @@ impl Run<'_> {
         self.hosts.on(host, &format!("docker network connect weft {replica}")).map(drop)
     }
 
-    /// Checks that `cli health` reports a lasting outage of one replica, which the other one hides from the clients.
+    fn fill_pool(&self) -> Result<()> {
+        let start = format!("docker run --network weft {IDLE_CONTAINER} 2>&1");
+        let refusal = loop {
+            if let Err(error) = self.hosts.on(SPARE_HOST, &start) {
+                break error;
+            }
+        };
+        if !format!("{refusal:#}").contains("no available IPv4 addresses") {
+            return Err(refusal);
+        }
+
+        thread::sleep(LASTING_OUTAGE);
+        self.expect_unhealthy(&format!("{SPARE_HOST} has no free address"))?;
+        self.hosts.on(SPARE_HOST, REMOVE_IDLE_CONTAINERS).map(drop)
+    }
+
+    fn label_outsider(&self) -> Result<()> {
+        let start = format!("docker run --network host --label traefik.enable=true {IDLE_CONTAINER}");
+        self.hosts.on(SPARE_HOST, &start)?;
+
+        thread::sleep(LASTING_OUTAGE);
+        self.expect_unhealthy("a container with Traefik's labels is outside the overlay")?;
+        self.hosts.on(SPARE_HOST, REMOVE_IDLE_CONTAINERS).map(drop)
+    }
+
+    /// Kills an upgrade as soon as it has replaced one binary. Another fault may make it fail before that.
+    pub(super) fn interrupt_upgrade(&self) -> Result<()> {
+        let size = |host, binary| fs::metadata(self.hosts.file(host, binary)).map(|file| file.len()).ok();
+        let sizes = || Host::ALL.map(|host| [size(host, "/usr/bin/store"), size(host, "/usr/bin/overlayd")]);
+        let before = sizes();
+
+        let output = thread::scope(|scope| {
+            let upgrade = scope.spawn(|| self.hosts.as_operator(UPGRADE));
+            while !upgrade.is_finished() && sizes() == before {
+                thread::sleep(Duration::from_millis(20));
+            }
+            fs::write(self.hosts.directory().join("next/stop"), "")?;
+            upgrade.join().expect("the upgrade panicked")
+        })?;
+        self.timeline.note_command("next/cli cluster upgrade", &output);
+
+        if sizes() == before {
+            return Ok(());
+        }
+        self.expect_unhealthy("an upgrade is unfinished")
+    }
+
+    /// Checks that `cli health` reports a lasting fault that the clients do not notice.
     fn expect_unhealthy(&self, outage: &str) -> Result<()> {
         if self.check_health()?.code == Some(0) {
             self.timeline

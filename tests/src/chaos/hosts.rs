@@ -183,6 +183,11 @@ impl<'f> Hosts<'f> {
         Ok(())
     }
 
+    /// Returns the path at which the test machine sees a host's file.
+    pub(super) fn file(&self, host: Host, path: &str) -> PathBuf {
+        self.server(host).disk.file(path)
+    }
+
     pub(super) fn fill_disk(&self, host: Host) -> Result<()> {
         let server = self.server(host);
         server.data.fill(0)?;

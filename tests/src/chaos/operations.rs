@@ -67,6 +67,7 @@ impl Task {
                 Step::Run("rm -f backup.db".to_owned()),
                 Step::Run("cli cluster backup backup.db".to_owned()),
             ]),
+            Operation::InterruptUpgrade => steps.push_back(cluster("upgrade")),
             Operation::Renew => steps.push_back(cluster("renew")),
             Operation::ReplaceCa => steps.push_back(cluster("renew --new-ca")),
             Operation::Rejoin(host) => {

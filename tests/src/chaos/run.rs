@@ -194,8 +194,10 @@ impl Run<'_> {
         match event.action {
             Action::Fault(fault) => self.inject(fault, event.duration.unwrap_or_default()).context(*event)?,
             Action::Operation(operation) => {
-                if let Operation::Replace(host) = operation {
-                    self.hosts.replace(host)?;
+                match operation {
+                    Operation::Replace(host) => self.hosts.replace(host)?,
+                    Operation::InterruptUpgrade => self.interrupt_upgrade()?,
+                    _ => {}
                 }
                 let mut task = Task::new(operation, self.round_number, self.hosts);
                 if task.advance(self.hosts, self.timeline, event.duration).is_err() {

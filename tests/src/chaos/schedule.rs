@@ -43,6 +43,11 @@ fn claims(action: Action) -> Vec<Claim> {
             | Operation::BackUp(project)
             | Operation::MoveDatabase(project) => vec![Claim::Project(project)],
             Operation::Restore | Operation::Renew | Operation::ReplaceCa => vec![Claim::Cluster],
+            // Both builds have the same version, so a restart of overlayd would hide the interruption.
+            Operation::InterruptUpgrade => {
+                let daemons = Host::ALL.map(|host| Claim::Process(Daemon::Overlayd, host));
+                daemons.into_iter().chain([Claim::Cluster]).collect()
+            }
             Operation::Rejoin(host) | Operation::Replace(host) => {
                 [[Claim::Cluster, Claim::Machine(host)], Project::ALL.map(Claim::Project)].concat()
             }
@@ -63,6 +68,11 @@ fn claims(action: Action) -> Vec<Claim> {
             }
             // A flush or a reboot would end these faults early.
             Fault::Filter(_, host) => vec![Claim::Containers(host)],
+            Fault::LabelOutsider => vec![Claim::Containers(SPARE_HOST)],
+            // A replica that leaves the host would free an address.
+            Fault::FillPool => {
+                Project::ALL.map(Claim::Project).into_iter().chain([Claim::Containers(SPARE_HOST)]).collect()
+            }
             Fault::ChangeAddress => vec![Claim::Containers(Host::Home)],
             Fault::CrashLoop(project, host) | Fault::Disconnect(project, host) => {
                 vec![Claim::Containers(host), Claim::Project(project)]
@@ -115,6 +125,8 @@ fn choose_duration(action: Action, rng: &mut Rng) -> Option<Duration> {
             | Fault::RestartDocker(_)
             | Fault::FlushFirewall(_)
             | Fault::Crash(_)
+            | Fault::FillPool
+            | Fault::LabelOutsider
             | Fault::CrashLoop(..)
             | Fault::Disconnect(..),
         ) => return None,
