@@ -68,7 +68,7 @@ pub struct Programs {
 }
 
 /// The TCP flows in the flow cache.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct TcpFlows {
     /// The source and destination of each flow before NAT, and its history. They can occur more than once.
     pub histories: Vec<([SocketAddr; 2], History)>,
@@ -179,24 +179,28 @@ impl Programs {
         self.settings.get(0)
     }
 
-    /// Lists the TCP flows in the flow cache, including those whose entries have expired.
+    /// Replaces `flows` with the TCP flows in the flow cache, including those whose entries have expired.
     ///
     /// # Errors
     /// Fails if the map or the programs' clock cannot be read.
-    pub fn tcp_flows(&self) -> io::Result<TcpFlows> {
-        let mut histories = Vec::new();
+    pub fn read_tcp_flows(&self, flows: &mut TcpFlows) -> io::Result<()> {
+        // The unused part takes no memory, whereas growing would leave copies behind.
+        flows.histories.clear();
+        flows.histories.reserve(MAX_FLOWS as usize);
+
         let mut entries = 0;
         self.flows.for_each(|key, entry| {
             entries += 1;
             if key.flow.protocol == TCP && entry.history.seen_at != 0 {
-                histories.push((socket_addresses(&key.flow), entry.history));
+                flows.histories.push((socket_addresses(&key.flow), entry.history));
             }
         })?;
 
-        let (now, _) = bpf::test_run(self.read_clock.as_fd(), &[0; 64], &mut [0; 64])?;
-        let jiffy = clock_getres(ClockId::CLOCK_MONOTONIC_COARSE)?.into();
+        (flows.now, _) = bpf::test_run(self.read_clock.as_fd(), &[0; 64], &mut [0; 64])?;
+        flows.jiffy = clock_getres(ClockId::CLOCK_MONOTONIC_COARSE)?.into();
         // Eviction begins before the map is full, because each CPU reserves some free entries.
-        Ok(TcpFlows { histories, now, jiffy, may_have_evicted: entries >= MAX_FLOWS / 2 })
+        flows.may_have_evicted = entries >= MAX_FLOWS / 2;
+        Ok(())
     }
 
     /// Returns a number that grows whenever conntrack sees a packet of a cached TCP flow.

@@ -15,11 +15,11 @@ mod sender;
 mod tests;
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use overlay_bpf::fast_path::ExternalFlows;
-use overlay_datapath::kernel::fast_path::Programs;
+use overlay_datapath::kernel::fast_path::{Programs, TcpFlows};
 use overlay_types::Subnet;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
@@ -28,6 +28,7 @@ use super::ExternalPolicy;
 use crate::host::kernel::conntrack::tcp::{self, Connection, Delivery, Tracking};
 use crate::host::kernel::sysctl::{self, DEFAULT_UNACKNOWLEDGED_SECONDS};
 use crate::host::system::cpu_time::measure_cpu_time;
+use crate::host::system::mutex::lock;
 use crate::problem::{log_info, log_warn};
 
 /// The shortest interval between two passes over the conntrack table.
@@ -40,7 +41,7 @@ const PASSES_AFTER_TRAFFIC: u8 = 2;
 
 /// Corrects the entries periodically, and for a last time when the future is dropped.
 pub(super) async fn keep_correcting(programs: Arc<Programs>, networks: Vec<Subnet>, policy: ExternalPolicy) {
-    let corrector = Arc::new(Corrector { programs, networks, policy });
+    let corrector = Arc::new(Corrector { programs, networks, policy, flows: Mutex::default() });
     let mut interval = MIN_INTERVAL;
     let mut checked_at: Option<Instant> = None;
     let mut last_updates = None;
@@ -91,6 +92,8 @@ struct Corrector {
     programs: Arc<Programs>,
     networks: Vec<Subnet>,
     policy: ExternalPolicy,
+    /// The buffer of all passes. They run on any thread, and glibc would keep a freed one for each.
+    flows: Mutex<TcpFlows>,
 }
 
 impl Corrector {
@@ -98,7 +101,8 @@ impl Corrector {
     fn correct(&self, unchecked_for: Option<Duration>) -> io::Result<()> {
         let Some(timeouts) = sysctl::tcp_timeouts() else { return Ok(()) };
         let settings = self.programs.settings()?;
-        let mut flows = self.programs.tcp_flows()?;
+        let mut flows = lock(&self.flows);
+        self.programs.read_tcp_flows(&mut flows)?;
         flows.histories.sort_unstable_by_key(|(direction, _)| *direction);
 
         let includes_external = match unchecked_for {
