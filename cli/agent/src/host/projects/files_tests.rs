@@ -9,14 +9,14 @@ use std::{
 };
 
 use cli_protocol::projects::{
-    LivePath, Merge, MergeInput, Provenance,
+    Hold, LivePath, Merge, MergeInput, Provenance,
     listing::{Conflict, Content, Listing, Summary},
     tree::Tree,
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tempfile::TempDir;
 
-use super::{directory::Directory, merge, received::Received, unpack::unpack};
+use super::{directory::Directory, drains::Drains, merge, received::Received, unpack::unpack};
 
 struct Fixture {
     root: TempDir,
@@ -278,4 +278,24 @@ fn cleaning_keeps_the_written_file_of_release_0_5_0() {
     directory.clean(&[].into(), &[].into()).unwrap();
     let kept: Vec<String> = directory.copies().map(|copy| fs::read_to_string(copy).unwrap()).collect();
     assert_eq!(kept, ["sample\nrow\n"]);
+}
+
+#[test]
+fn update_of_release_0_5_0_can_be_rolled_back_during_and_after_it() {
+    let during: &[u8] = include_bytes!("../../../../../tests/formats/0.5.0/blog-unfinished.tar");
+    let after: &[u8] = include_bytes!("../../../../../tests/formats/0.5.0/blog.tar");
+    for (archive, holds) in [(during, vec![Hold::Discard]), (after, vec![])] {
+        let root = tempfile::tempdir().unwrap();
+        tar::Archive::new(archive).unpack(root.path()).unwrap();
+        let directory = Directory::at(root.path().join("blog"));
+        assert_eq!(Vec::from_iter(Drains::load(&directory).unwrap().all().into_values()), holds);
+
+        let history = directory.history().unwrap();
+        let services = &history.rollback_target().unwrap().services;
+        assert!(services["migrate"].is_job);
+        assert_eq!(
+            directory.definition("web", &services["web"].revision).unwrap().variables["PAGE"],
+            "blog 1"
+        );
+    }
 }
