@@ -1,6 +1,7 @@
 //! The `application` benchmark. It counts the failed requests of a replicated application during
 //! redeployments, shutdowns and power cuts, on Weft and on Docker Swarm.
 
+use std::fs;
 use std::num::NonZeroUsize;
 use std::path::Path;
 
@@ -19,11 +20,20 @@ pub(crate) struct ApplicationArgs {
     power_cuts: NonZeroUsize,
 }
 
+/// The override file that puts the services on the same hosts as in Swarm.
+const PLACEMENT: &str = "
+services:
+  proxy: {x-hosts: web1}
+  web: {x-hosts: [web2, web3]}
+  redis: {x-hosts: web3}";
+
 /// The name of a disruption, and the function that causes it.
 type Event = (&'static str, fn(&mut Application<'_>) -> Result<()>);
 
 // The events that affect one host target web2, which runs one of the two replicas.
-const REDEPLOYMENT: Event = ("redeploy, one host after the other", |app| app.redeploy());
+const WEFT_REDEPLOYMENT: Event =
+    ("redeployment", |app| app.run("cli deploy shop --recreate web --yes")?.ok().map(drop));
+const SWARM_REDEPLOYMENT: Event = ("redeployment", |app| app.redeploy());
 const SHUTDOWN: Event = ("systemctl poweroff", |app| app.shut_down(1));
 const POWER_CUT: Event = ("power cut", |app| app.cut_power(1));
 
@@ -40,9 +50,9 @@ const WEFT_COMMANDS: [Event; 4] = [
 /// # Errors
 /// Fails if the process is not root, or if the application does not recover.
 pub(crate) fn run(args: &ApplicationArgs) -> Result<BenchReport> {
-    let mut common = vec![REDEPLOYMENT, SHUTDOWN];
-    common.extend(std::iter::repeat_n(POWER_CUT, args.power_cuts.get()));
-    let events = [common.as_slice(), &WEFT_COMMANDS].concat();
+    let mut outages = vec![SHUTDOWN];
+    outages.extend(std::iter::repeat_n(POWER_CUT, args.power_cuts.get()));
+    let events = [&[WEFT_REDEPLOYMENT], outages.as_slice(), &WEFT_COMMANDS].concat();
 
     let weft = measure(&events, false, Balancing::VirtualIp)?;
     // Swarm implements its virtual IPs with IPVS.
@@ -54,7 +64,7 @@ pub(crate) fn run(args: &ApplicationArgs) -> Result<BenchReport> {
             "Swarm runs in dnsrr mode with an nginx that resolves every second, because the module ip_vs is not loaded",
         )
     };
-    let swarm = measure(&common, true, balancing)?;
+    let swarm = measure(&[&[SWARM_REDEPLOYMENT], outages.as_slice()].concat(), true, balancing)?;
 
     let cell = |outcome: Option<&Outcome>| outcome.map(Outcome::to_string).unwrap_or_default();
     let row =
@@ -79,7 +89,9 @@ fn measure(events: &[Event], is_swarm: bool, balancing: Balancing) -> Result<Vec
     if is_swarm {
         app.start_on_swarm()?;
     } else {
-        app.start_on_weft()?;
+        app.create_cluster()?;
+        fs::write(app.directory().join("shop/compose.override.yaml"), PLACEMENT)?;
+        app.run("cli deploy blog --host web2 --yes; cli deploy shop --yes")?.ok()?;
         app.run("cli cluster backup saved.db")?.ok()?;
     }
     let mut outcomes = Vec::new();

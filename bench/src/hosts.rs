@@ -4,6 +4,7 @@
 #![expect(clippy::disallowed_methods, reason = "measures time")]
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,7 @@ use store_client::v3::Client;
 use tokio::task::JoinSet;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::fabric::{Fabric, ROUTER};
-use weft_tests::nodes::Overlay;
+use weft_tests::nodes::{Node, Overlay};
 use weft_tests::process::raise_file_limit;
 use weft_tests::{command, programs};
 
@@ -71,13 +72,13 @@ type Measurement = (String, f64, String);
 /// packets.
 fn time_ping_mesh(daemons: u8) -> Result<Vec<Measurement>> {
     let needed = 2 * usize::from(daemons).pow(2);
-    let limit: usize = std::fs::read_to_string(NEIGHBOUR_LIMIT_SYSCTL)?.trim().parse()?;
+    let limit: usize = fs::read_to_string(NEIGHBOUR_LIMIT_SYSCTL)?.trim().parse()?;
     ensure!(limit >= needed, "write {needed} to {NEIGHBOUR_LIMIT_SYSCTL}, or lower --daemons");
     let addresses: Vec<_> = (2..2 + daemons).map(|last| Ipv4Addr::new(192, 168, 31, last)).collect();
     let fabric = Fabric::new(&addresses)?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     eprintln!("starting {daemons} daemons");
-    let _nodes = (0..addresses.len()).map(|host| overlay.node(host, &[])).collect::<Result<Vec<_>>>()?;
+    let mut nodes = (0..addresses.len()).map(|host| overlay.node(host, &[])).collect::<Result<Vec<_>>>()?;
 
     let mut figures = Vec::new();
     for blocked in [None, Some(&fabric.hosts[1])] {
@@ -90,16 +91,69 @@ fn time_ping_mesh(daemons: u8) -> Result<Vec<Measurement>> {
             let mut cli = fabric.outside.command(programs::ours("cli")?)?;
             cli.args(["ping-mesh", flag, "-o", "json"])
                 .env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379"));
+
+            let before = Usage::read(&overlay, &mut nodes)?;
             let begin = Instant::now();
             let out = command::run(&mut cli)?;
             let seconds = begin.elapsed().as_secs_f64();
+            let after = Usage::read(&overlay, &mut nodes)?;
+
             let report = serde_json::from_str(&out.stdout).with_context(|| out.to_string())?;
             let what = if blocked.is_some() { "one closed firewall" } else { "all healthy" };
-            let result = check_findings(&report, blocked.map(|host| host.address))?;
+            let mut result = check_findings(&report, blocked.map(|host| host.address))?;
+            if flag == "--all" {
+                result = format!("{result}; {}", after.describe_since(&before, daemons));
+            }
             figures.push((format!("{daemons} daemons, {what}: ping-mesh {flag}"), seconds, result));
         }
     }
     Ok(figures)
+}
+
+/// The resources that a cluster has used since its start.
+#[derive(Default)]
+struct Usage {
+    /// The packets that the hosts have sent on the underlay, including those to the store.
+    packets: f64,
+    daemons_cpu_time: Duration,
+    store_log_bytes: f64,
+}
+
+impl Usage {
+    fn read(overlay: &Overlay<'_>, nodes: &mut [Node<'_>]) -> Result<Self> {
+        /// The column of the sent packets in `/proc/net/dev`.
+        const SENT_PACKETS: usize = 9;
+
+        let metrics = String::from_utf8(overlay.store().get("/metrics")?.body)?;
+        let store_log_bytes = number_after(&metrics, "etcd_disk_wal_write_bytes_total ", 0)?;
+        let mut usage = Self { store_log_bytes, ..Self::default() };
+
+        for node in nodes {
+            let daemon = node.process()?;
+            let devices = fs::read_to_string(format!("/proc/{}/net/dev", daemon.pid()))?;
+            usage.packets += number_after(&devices, "eth0:", SENT_PACKETS)?;
+            usage.daemons_cpu_time += daemon.cpu_time()?;
+        }
+        Ok(usage)
+    }
+
+    fn describe_since(&self, before: &Self, hosts: u8) -> String {
+        let paths = f64::from(hosts) * f64::from(hosts - 1);
+        let cpu_time = self.daemons_cpu_time.saturating_sub(before.daemons_cpu_time);
+        format!(
+            "{:.0} packets and {:.1} ms of overlayd's CPU time per path; {:.1} MB written to the store",
+            (self.packets - before.packets) / paths,
+            cpu_time.as_secs_f64() * 1000.0 / paths,
+            (self.store_log_bytes - before.store_log_bytes) / 1e6
+        )
+    }
+}
+
+/// Returns one of the numbers on the line that begins with `label`.
+fn number_after(text: &str, label: &str, column: usize) -> Result<f64> {
+    let numbers = text.lines().find_map(|line| line.trim_start().strip_prefix(label));
+    let number = numbers.and_then(|numbers| numbers.split_whitespace().nth(column));
+    Ok(number.with_context(|| format!("there is no line for {label}"))?.parse()?)
 }
 
 /// Checks that the report has errors for the `blocked` host, whose firewall drops VXLAN packets, and for no

@@ -113,6 +113,19 @@ pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
+/// Returns an interval that contains the true median with a confidence of at least 95%, for any distribution. With fewer
+/// than six values, the confidence is lower.
+pub(crate) fn median_interval(values: impl IntoIterator<Item = f64>) -> [f64; 2] {
+    let mut values: Vec<f64> = values.into_iter().collect();
+    values.sort_by(f64::total_cmp);
+
+    // The number of values below the true median is binomial, with a standard deviation of half the root of their count.
+    let last = values.len().saturating_sub(1);
+    let two_deviations = last.isqrt() + 1;
+    let low = (last / 2).saturating_sub(two_deviations);
+    [low, last - low].map(|rank| values.get(rank).copied().unwrap_or_default())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -121,5 +134,13 @@ mod tests {
     fn median_is_the_middle_value_or_zero_if_empty() {
         assert!((median([3.0, 1.0, 2.0]) - 2.0).abs() < f64::EPSILON);
         assert!(median([]).abs() < f64::EPSILON);
+    }
+
+    #[test]
+    fn interval_of_the_median_has_the_ranks_of_the_sign_test() {
+        for (count, ranks) in [(6, [1.0, 6.0]), (15, [4.0, 12.0]), (61, [23.0, 39.0])] {
+            let interval = median_interval((1..=count).rev().map(f64::from));
+            assert_eq!(interval.map(f64::to_bits), ranks.map(f64::to_bits), "{count}: {interval:?}");
+        }
     }
 }

@@ -17,7 +17,7 @@ use weft_tests::wait::not_interrupted;
 
 use self::deployment::{Network, PAGE_BYTES};
 use self::wrk::Measurement;
-use crate::report::{BenchMachine, BenchReport, median};
+use crate::report::{BenchMachine, BenchReport, median, median_interval};
 
 /// The name and the URL path of each workload. The second runs last, because it leaves many closed connections behind.
 const WORKLOADS: [(&str, &str); 2] =
@@ -94,7 +94,7 @@ pub(crate) fn run(args: &RequestsArgs) -> Result<BenchReport> {
             ),
         ],
         machine: BenchMachine::with_any_build(),
-        columns: ["", "requests/s", "ratio", "quartiles", "p99, ms"].map(str::to_owned).to_vec(),
+        columns: ["", "requests/s", "ratio", "95% interval", "p99, ms"].map(str::to_owned).to_vec(),
         rows,
         rounds: json!(results),
     })
@@ -102,10 +102,9 @@ pub(crate) fn run(args: &RequestsArgs) -> Result<BenchReport> {
 
 fn row(series: &Series, baseline: &Series) -> Vec<String> {
     let pairs = series.rounds.iter().zip(&baseline.rounds);
-    let mut ratios: Vec<f64> =
-        pairs.map(|(own, baseline)| own.requests_per_s / baseline.requests_per_s).collect();
-    ratios.sort_by(f64::total_cmp);
-    let [low, middle, high] = [1, 2, 3].map(|quarter| ratios[ratios.len() * quarter / 4]);
+    let ratios = pairs.map(|(own, baseline)| own.requests_per_s / baseline.requests_per_s);
+    let middle = median(ratios.clone());
+    let [low, high] = median_interval(ratios);
 
     vec![
         format!("  {}", series.network.title()),
