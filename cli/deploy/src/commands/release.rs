@@ -16,9 +16,10 @@ use crate::{
     apply::{merges::Merges, ports, rollout::Rollout, suspension::Users},
     args::Timing,
     planning::{
-        Plan, World, domains, records,
+        Plan, World,
+        domains::{self, Handover},
+        records,
         restore::Failed,
-        steps::{Action, Step},
     },
     session::{Refusal, Session},
 };
@@ -104,22 +105,13 @@ async fn run_stages<'a>(
     plan: &'a Plan,
     routes: &Routes,
 ) -> Result<()> {
-    let handed_over = domains::handed_over(&session.routes(), routes);
-    if handed_over.is_empty() {
+    let Some(handover) = Handover::find(&session.routes(), routes, &plan.release, &plan.stages) else {
         return rollout.run(&plan.stages).await;
-    }
-
-    let takes_over = |step: &Step| {
-        let service = plan.release.services.get(&step.service);
-        !matches!(step.action, Action::Remove { .. })
-            && service
-                .is_some_and(|service| service.domains.keys().any(|domain| handed_over.contains_key(domain)))
     };
-    let last_start = plan.stages.iter().rposition(|stage| stage.iter().any(takes_over));
-    let (before, after) = plan.stages.split_at(last_start.map_or(0, |index| index + 1));
 
+    let (before, after) = plan.stages.split_at(handover.after);
     rollout.run(before).await?;
-    session.set_routes(session.routes().into_iter().chain(handed_over).collect()).await?;
+    session.set_routes(handover.routes).await?;
     rollout.run(after).await
 }
 

@@ -10,7 +10,9 @@ use crate::{
     args::Timing,
     planning::{
         World,
+        domains::{self, Handover},
         restore::{self, Failed, Restore},
+        steps::Stage,
     },
     session::Session,
 };
@@ -76,7 +78,30 @@ async fn run(session: &Session<'_>, plan: &Restore, world: &World, timing: Timin
 
     let mut rollout = Rollout::new(session, &plan.release, Some(&plan.release), world, timing);
     let mut failed = BTreeSet::new();
-    for stage in &plan.stages {
+    let mut stages = plan.stages.as_slice();
+
+    // A domain must return to its former service before the new one is removed.
+    let routes = domains::of_release(&session.project, &plan.release, world).unwrap_or_default();
+    if let Some(handover) = Handover::find(&session.routes(), &routes, &plan.release, stages) {
+        let (before, after) = stages.split_at(handover.after);
+        errors.extend(run_stages(&mut rollout, before, &mut failed).await);
+        errors.extend(session.set_routes(handover.routes).await.err());
+        stages = after;
+    }
+
+    errors.extend(run_stages(&mut rollout, stages, &mut failed).await);
+    errors.extend(session.end_drains().await.err());
+    errors
+}
+
+/// Runs the steps of all services that have not `failed`, and returns the errors.
+async fn run_stages<'a>(
+    rollout: &mut Rollout<'a>,
+    stages: &'a [Stage],
+    failed: &mut BTreeSet<&'a String>,
+) -> Vec<anyhow::Error> {
+    let mut errors = Vec::new();
+    for stage in stages {
         // The new replicas of a service are better than none, but the other services can still be restored.
         let steps: Vec<_> = stage.iter().filter(|step| !failed.contains(&step.service)).collect();
         for failure in rollout.run_stage(&steps, false).await {
@@ -84,8 +109,6 @@ async fn run(session: &Session<'_>, plan: &Restore, world: &World, timing: Timin
             errors.push(failure.error);
         }
     }
-
-    errors.extend(session.end_drains().await.err());
     errors
 }
 

@@ -14,7 +14,10 @@ use overlay_api::{
     services::domains::{Routes, Target},
 };
 
-use super::World;
+use super::{
+    World,
+    steps::{Action, Stage, Step},
+};
 
 /// Two targets must fit into a file name on the entry hosts.
 const MAX_NAME_LEN: usize = 120;
@@ -58,8 +61,42 @@ fn has_same_service(old: &[Target], new: &[Target]) -> bool {
     old.iter().any(|old| new.iter().any(|new| new.service == old.service))
 }
 
+/// The point in a plan at which domains pass to other services.
+pub(crate) struct Handover {
+    /// The number of stages after which those services work.
+    pub(crate) after: usize,
+    /// All routes from then on.
+    pub(crate) routes: Routes,
+}
+
+impl Handover {
+    /// Returns `None` if every domain keeps its service.
+    pub(crate) fn find(
+        current: &Routes,
+        wanted: &Routes,
+        release: &Release,
+        stages: &[Stage],
+    ) -> Option<Self> {
+        let changed = handed_over(current, wanted);
+        if changed.is_empty() {
+            return None;
+        }
+
+        let takes_over = |step: &Step| {
+            let Some(service) = release.services.get(&step.service) else { return false };
+            !matches!(step.action, Action::Remove { .. })
+                && service.domains.keys().any(|domain| changed.contains_key(domain))
+        };
+        let last_start = stages.iter().rposition(|stage| stage.iter().any(takes_over));
+
+        let mut routes = current.clone();
+        routes.extend(changed);
+        Some(Self { after: last_start.map_or(0, |index| index + 1), routes })
+    }
+}
+
 /// Returns the new routes of the domains that pass to another service.
-pub(crate) fn handed_over(current: &Routes, wanted: &Routes) -> Routes {
+fn handed_over(current: &Routes, wanted: &Routes) -> Routes {
     let mut routes = wanted.clone();
     routes.retain(|domain, new| {
         current.get(domain).is_some_and(|old| !old.is_empty() && !has_same_service(old, new))

@@ -83,8 +83,13 @@ pub(crate) fn compute(release: &Release, world: &World, purpose: Purpose<'_>) ->
         let mut stages: BTreeMap<_, Stage> = BTreeMap::new();
         for (host, container) in orphans {
             let layer = layers.iter().position(|layer| layer.contains(&container.service.as_str()));
-            // A renamed service may still be answering requests for its domains.
-            let drains = world.current_service(&container.service).is_some_and(|old| !old.domains.is_empty());
+            // A service that has handed its domains over may still be answering requests for them.
+            let name = format!("{}.{}", container.service, container.project);
+            let is_routed =
+                world.record.domains.values().flatten().any(|target| target.service.as_str() == name);
+            let had_domains =
+                world.current_service(&container.service).is_some_and(|old| !old.domains.is_empty());
+            let drains = is_routed || had_domains;
             stages.entry(Reverse(layer)).or_default().push(remove(host, container, drains));
         }
         stages.into_values()
