@@ -1,17 +1,19 @@
 //! Creates the key that all entry hosts share. Caddy cannot register an account for a key that it is given.
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use cli_protocol::projects::{
     Secret,
     ingress::{AcmeServer, Authority},
 };
-use instant_acme::{Account, ExternalAccountKey, NewAccount};
+use instant_acme::{Account, Error, ExternalAccountKey, Key, NewAccount};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, KeyUsagePurpose};
+use rustls::pki_types::{PrivatePkcs8KeyDer, pem::PemObject as _};
 use time::{Duration, OffsetDateTime};
 
 use super::https::Client;
 
+const UNAUTHORIZED: &str = "urn:ietf:params:acme:error:unauthorized";
 const ROOT_LIFETIME: Duration = Duration::days(20 * 365);
 
 pub(crate) async fn register(server: &AcmeServer, binding: Option<&(String, Secret)>) -> Result<Authority> {
@@ -42,6 +44,26 @@ pub(crate) async fn register(server: &AcmeServer, binding: Option<&(String, Secr
         key: Secret(KeyPair::try_from(credentials.private_key())?.serialize_pem()),
         thumbprint: account.key_thumbprint().to_owned(),
     })
+}
+
+/// Makes an account's key useless. Whoever has it could otherwise still order certificates, without new challenges.
+pub(crate) async fn deactivate(server: &AcmeServer, Secret(key): &Secret) -> Result<()> {
+    let client = Client::trusting(server.roots.as_deref())?;
+    let der = PrivatePkcs8KeyDer::from_pem_slice(key.as_bytes()).ok().context("its key is unreadable")?;
+    let find = async || {
+        let key = (Key::from_pkcs8_der(der.clone_key())?, der.clone_key().into());
+        Account::builder_with_http(Box::new(client.clone())).from_key(key, server.url.clone()).await
+    };
+
+    let (account, _) = find().await?;
+    account.deactivate().await?;
+
+    // The library ignores the server's response. RFC 8555, section 7.3.6, requires this error from now on.
+    match find().await {
+        Err(Error::Api(problem)) if problem.r#type.as_deref() == Some(UNAUTHORIZED) => Ok(()),
+        Err(error) => Err(error.into()),
+        Ok(_) => bail!("the server still accepts its key"),
+    }
 }
 
 /// Creates the root of Caddy's internal CA. Each host would otherwise have its own, and clients would need them all.

@@ -13,6 +13,9 @@ use serde_json::{Value, json};
 
 /// The proxy asks itself at this address whether it may use a domain's certificate.
 const PERMISSION_ADDRESS: &str = "127.0.0.1:2020";
+/// Applications trust these headers of a proxy, but Caddy would pass a client's on.
+const PROXY_HEADERS: [&str; 5] =
+    ["Forwarded", "X-Forwarded-Port", "X-Forwarded-Prefix", "X-Forwarded-Scheme", "X-Forwarded-Ssl"];
 
 /// Returns the subdirectory of `/config` with an authority's keys. A running proxy keeps its own during a change.
 pub(super) fn key_directory(authority: &Authority) -> String {
@@ -110,8 +113,10 @@ fn common(authority: &Authority) -> Value {
             json!({"install_trust": false, "root": pair, "intermediate": pair});
         json!({"module": "internal", "sign_with_root": true})
     };
-    config["apps"]["tls"]["automation"] =
-        json!({"renew_interval": "1m", "policies": [{"issuers": [issuer]}]});
+
+    // Caddy writes a new key before its certificate. After a crash in between, it would refuse to start.
+    let policy = json!({"issuers": [issuer], "reuse_private_keys": true});
+    config["apps"]["tls"]["automation"] = json!({"renew_interval": "1m", "policies": [policy]});
     config
 }
 
@@ -191,8 +196,7 @@ fn forward() -> Value {
             // A request fails if the server closes its idle connection first, which gunicorn does after 2 s.
             "keep_alive": {"idle_timeout": "1s", "probe_interval": "15s", "max_idle_conns_per_host": 256},
         },
-        // Caddy replaces the X-Forwarded headers of a client, but not these.
-        "headers": {"request": {"set": {"X-Real-Ip": ["{http.request.remote.host}"]}, "delete": ["Forwarded"]}},
+        "headers": {"request": {"set": {"X-Real-Ip": ["{http.request.remote.host}"]}, "delete": PROXY_HEADERS}},
     });
     only_if(&parse_targets, &reverse_proxy)
 }

@@ -23,6 +23,8 @@ const OVERDUE_SHARE: f64 = 0.3;
 /// The errors of an order that a restart has cancelled, or that another host has completed. The next attempt decides.
 const TRANSIENT_ERRORS: [&str; 4] =
     ["context canceled", "error:orderNotReady", "error:conflict", "authorization must be pending"];
+/// Part of Let's Encrypt's error after five failed validations, which does not say why they have failed.
+const VALIDATION_LIMIT: &str = "too many failed authorizations";
 const MAX_REASON_LEN: usize = 500;
 
 #[derive(Deserialize)]
@@ -32,10 +34,12 @@ struct LogLine {
 }
 
 impl Files {
-    /// Returns the state of these domains' certificates.
+    /// Returns the state of these domains' certificates. The issuer repeats all orders when it starts, so only the
+    /// errors since `issuer_started` count.
     pub(crate) fn check<'a>(
         &self,
         domains: impl IntoIterator<Item = &'a Domain>,
+        issuer_started: Option<SystemTime>,
         now: OffsetDateTime,
     ) -> Result<BTreeMap<Domain, Status>> {
         let settings = self.settings()?.context("it has no settings for the proxy: run `cli ingress up`")?;
@@ -49,7 +53,8 @@ impl Files {
             let mut files = issuers.iter().map(|issuer| issuer.join(format!("{domain}/{domain}.crt")));
             let file = files.find(|file| file.with_extension("json").exists());
 
-            let since = file.as_deref().and_then(modified).max(self.issuer_configured_at());
+            let since =
+                file.as_deref().and_then(modified).max(self.issuer_configured_at()).max(issuer_started);
             let reason = || {
                 let (time, text) = errors.get(domain.as_str())?;
                 if Some(*time) < since { None } else { Some(text.as_str()) }
@@ -62,7 +67,7 @@ impl Files {
     /// Returns the report for `cli health`, or `None` unless this is a configured entry host.
     pub(crate) fn report(&self, now: OffsetDateTime) -> Option<Report> {
         let (settings, routes) = (self.settings().ok()??, self.routes().ok()??);
-        let statuses = self.check(routes.keys(), now).ok()?.into_iter();
+        let statuses = self.check(routes.keys(), None, now).ok()?.into_iter();
         let problems =
             statuses.filter_map(|(domain, status)| Some((domain, status.problem()?.to_owned().into())));
 
@@ -118,6 +123,15 @@ fn last_errors(log: &Path) -> BTreeMap<String, (SystemTime, String)> {
     };
 
     let mut errors = BTreeMap::new();
-    errors.extend(fs::read(log).unwrap_or_default().split(|byte| *byte == b'\n').filter_map(parse));
+    let mut causes = BTreeMap::new();
+    let log = fs::read(log).unwrap_or_default();
+    for (domain, (time, mut reason)) in log.split(|byte| *byte == b'\n').filter_map(parse) {
+        if !reason.contains(VALIDATION_LIMIT) {
+            causes.insert(domain.clone(), reason.clone());
+        } else if let Some(cause) = causes.get(&domain) {
+            reason = format!("{cause}, and then {reason}");
+        }
+        errors.insert(domain, (time, reason));
+    }
     errors
 }

@@ -5,7 +5,7 @@
 //! | `caddy` | Generates Caddy's configuration | Yes |
 //! | `files` | Keeps that configuration and the routes on the disk | |
 //! | `certificates` | Finds the certificates that are missing or overdue, and the reasons | |
-//! | [`authority`] | Registers the ACME account, or creates the internal CA | |
+//! | [`authority`] | Registers and deactivates the ACME account, or creates the internal CA | |
 //! | [`https`] | Sends requests to the CA and to the proxy | |
 
 pub(crate) mod authority;

@@ -50,7 +50,7 @@ fn certificate_is_reported_with_the_last_reason_from_its_order_to_its_expiry() {
     let (_directory, files, settings) = entry_host(now);
     let storage = files.storage(&settings.authority);
     let status =
-        |day| files.check([&domain()], now + Duration::days(day)).unwrap().remove(&domain()).unwrap();
+        |day| files.check([&domain()], None, now + Duration::days(day)).unwrap().remove(&domain()).unwrap();
     let log = |day| {
         let error = "[shop.example.com] Renew: HTTP 429 urn:ietf:params:acme:error:rateLimited - too many";
         let line = json!({"ts": (now + Duration::days(day)).unix_timestamp(), "error": error});
@@ -75,4 +75,25 @@ fn certificate_is_reported_with_the_last_reason_from_its_order_to_its_expiry() {
         matches!(status(64), Status::Overdue(text) if text.ends_with("not renewed: rateLimited - too many"))
     );
     assert_eq!(status(91), failed);
+}
+
+#[test]
+fn cause_of_failed_validations_outlasts_their_rate_limit_but_not_a_retry() {
+    let now = OffsetDateTime::now_utc();
+    let (_directory, files, settings) = entry_host(now);
+    let failed_at = now + Duration::MINUTE;
+    let line = |error: &str| {
+        let error = format!("[shop.example.com] Obtain: urn:ietf:params:acme:error:{error}");
+        format!("{}\n", json!({"ts": failed_at.unix_timestamp(), "error": error}))
+    };
+    let limit = "rateLimited - too many failed authorizations (5)";
+    let log = ["dns - NXDOMAIN", limit, limit].map(line).concat();
+    fs::write(files.storage(&settings.authority).join("errors.log"), log).unwrap();
+
+    let status = |started: OffsetDateTime| {
+        files.check([&domain()], Some(started.into()), now).unwrap().remove(&domain()).unwrap()
+    };
+    let reason = format!("has no valid certificate: dns - NXDOMAIN, and then {limit}");
+    assert_eq!(status(now), Status::Failed(reason));
+    assert_eq!(status(failed_at + Duration::SECOND), Status::Pending);
 }

@@ -5,6 +5,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
+    io::ErrorKind,
     net::IpAddr,
     time::{Duration, Instant},
 };
@@ -23,7 +24,7 @@ use cli_protocol::projects::{
 use futures_util::future::join_all;
 use overlay_api::services::domains::{Domain, INGRESS, Routes, Target};
 use tokio::{
-    net::lookup_host,
+    net::{TcpStream, lookup_host},
     time::{sleep, timeout},
 };
 
@@ -34,6 +35,8 @@ use crate::{
 };
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const HTTPS_PORT: u16 = 443;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the CA may take to issue or refuse the next certificate. Caddy's first retries are up to 2 minutes apart.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(150);
@@ -106,10 +109,12 @@ pub(crate) async fn dns_notes(
 
     let hosts = english_list(hosts);
     let check = async |domain: &Domain| {
-        let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup_host((domain.as_str(), 443))).await else {
+        let found = resolve(domain).await;
+        if found.is_empty() {
             return Some(format!("{domain} does not resolve on this machine: point it to {hosts}"));
-        };
-        let others = &found.map(|address| address.ip()).collect::<BTreeSet<_>>() - &known;
+        }
+
+        let others = &found - &known;
         if others.is_empty() {
             return None;
         }
@@ -119,6 +124,33 @@ pub(crate) async fn dns_notes(
         ))
     };
     join_all(domains.map(check)).await.into_iter().flatten().collect()
+}
+
+async fn resolve(domain: &Domain) -> BTreeSet<IpAddr> {
+    match timeout(LOOKUP_TIMEOUT, lookup_host((domain.as_str(), 0))).await {
+        Ok(Ok(found)) => found.map(|address| address.ip()).collect(),
+        _ => BTreeSet::new(),
+    }
+}
+
+/// Warns of the domains' addresses on which this machine finds a port closed. A host cannot test its own firewall.
+async fn firewall_notes(domains: &[&Domain], port: u16) -> Vec<String> {
+    let mut addresses = BTreeMap::new();
+    for (domain, found) in domains.iter().zip(join_all(domains.iter().map(|domain| resolve(domain))).await) {
+        addresses.extend(found.into_iter().map(|address| (address, *domain)));
+    }
+
+    let check = async |(address, domain): (IpAddr, &Domain)| {
+        match timeout(CONNECT_TIMEOUT, TcpStream::connect((address, port))).await {
+            Ok(Ok(_)) => None,
+            // This machine has no IPv6, for example.
+            Ok(Err(error)) if error.kind() == ErrorKind::NetworkUnreachable => None,
+            _ => Some(format!(
+                "{domain} points to {address}, whose port {port} is closed for this machine: check the firewalls"
+            )),
+        }
+    };
+    join_all(addresses.into_iter().map(check)).await.into_iter().flatten().collect()
 }
 
 /// Prints each URL that works on all entry hosts, and the reasons for the others.
@@ -139,6 +171,7 @@ pub(crate) async fn announce(session: &Session<'_>, hosts: &BTreeSet<String>, ro
     for domain in &working {
         session.screen.step(&format!("https://{domain} is served by {names}"));
     }
+    session.print_notes(&firewall_notes(&working, HTTPS_PORT).await);
     if working.len() == domains.len() {
         return Exit::Success;
     }
@@ -206,4 +239,27 @@ async fn wait_on_host(
         }
     }
     settled
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use tokio::net::TcpSocket;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn closed_port_of_a_domain_gets_a_note() {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let port = socket.local_addr().unwrap().port();
+        let domain = "localhost".parse().unwrap();
+        let notes = async || firewall_notes(&[&domain], port).await.concat();
+
+        let note = format!("localhost points to 127.0.0.1, whose port {port} is closed");
+        assert!(notes().await.contains(&note));
+
+        let _listener = socket.listen(1).unwrap();
+        assert!(!notes().await.contains(&note));
+    }
 }

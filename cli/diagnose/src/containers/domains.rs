@@ -1,7 +1,7 @@
 //! Reports the domains that an entry host cannot serve. This module performs no I/O.
 
 use cli_common::section::english_list;
-use overlay_api::services::domains::{Report, checksum};
+use overlay_api::services::domains::{INGRESS, PROXY, Report, checksum};
 
 use super::inventory::Inventory;
 use crate::problem::{Code, Problems};
@@ -9,8 +9,10 @@ use crate::problem::{Code, Problems};
 pub(super) fn check(inventory: &Inventory, problems: &mut Problems) {
     let routes = inventory.registry.routes();
     let entry_hosts: Vec<&String> = inventory.registry.entry_hosts().collect();
-    if entry_hosts.is_empty() && !routes.is_empty() {
-        let text = format!("no host serves {}: run `cli ingress up HOST`", english_list(routes.keys()));
+    let is_stopped = inventory.registry.deployed(PROXY).is_some_and(|proxy| proxy.is_stopped);
+    if (entry_hosts.is_empty() || is_stopped) && !routes.is_empty() {
+        let fix = if is_stopped { format!("cli start {INGRESS}") } else { "cli ingress up HOST".to_owned() };
+        let text = format!("no host serves {}: run `{fix}`", english_list(routes.keys()));
         problems.add(Code::DomainRoute, routes.keys(), text);
     }
 

@@ -171,3 +171,15 @@ fn settings_without_an_effect_are_reported() {
         assert_finding(&registry, &[&running(json!({}))], expected);
     }
 }
+
+#[test]
+fn domain_without_a_proxy_is_reported_even_if_that_was_stopped_on_purpose() {
+    let mut registry = deployed(&json!({"replicas": {"web1": 1}}));
+    registry["deployments"]["shop"]["domains"] = json!({"example.com": [{"service": "db.shop", "port": 80}]});
+    let ready = &running(json!({}));
+    assert_finding(&registry, &[ready], "no host serves example.com: run `cli ingress up HOST`");
+
+    let proxy = json!({"replicas": {"web2": 1}, "is_stopped": true});
+    registry["deployments"]["weft-ingress"] = json!({"services": {"proxy": proxy}});
+    assert_finding(&registry, &[ready], "no host serves example.com: run `cli start weft-ingress`");
+}

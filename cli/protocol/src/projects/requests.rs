@@ -52,6 +52,8 @@ requests! {
         /// The key ID and the HMAC key of an external account binding.
         binding: Option<(String, Secret)>,
     } -> Authority;
+    /// Deactivates an ACME account at its server.
+    DeactivateAccount { server: AcmeServer, key: Secret } -> ();
     /// Makes this an entry host. Returns the path of the proxy's configuration in its container.
     ConfigureIngress(ingress::Settings) -> String;
     /// Copies the routes from the store, and waits briefly for new certificates. Only an entry host does anything.

@@ -93,11 +93,9 @@ fn releases_domains_and_renewals_fail_no_request() -> Result<()> {
     // A domain without a certificate does not block a new account, with which the renewals go on.
     write_blog(&site, "blog.example.net:80")?;
     site.expect("cli deploy blog --yes", 1, "not every domain works")?;
-    site.expect(
-        &format!("cli ingress up --yes --new-key {}", Pebble::options()),
-        1,
-        "weft-ingress is deployed",
-    )?;
+    let new_key = format!("cli ingress up --yes --new-key {}", Pebble::options());
+    let changed = site.expect(&new_key, 1, "weft-ingress is deployed")?;
+    ensure!(changed.stdout.contains("/dir is deactivated"), "{changed}");
     wait_for_renewal(&client, 1)?;
 
     site.ok("cli stop shop --yes")?;
@@ -120,7 +118,8 @@ fn requests_arrive_as_documented(site: &Site<'_>) -> Result<()> {
     )?;
     curl("https://SHOP.Example.com/a%2Fb/?c", "GET /a%2Fb/?c HTTP/1.1")?;
 
-    let forged = "-H 'X-Forwarded-For: forged' -H 'X-Real-IP: forged' -H 'Forwarded: for=forged'";
+    let forged = ["X-Forwarded-For", "X-Forwarded-Prefix", "X-Real-IP", "Forwarded"];
+    let forged = forged.map(|header| format!("-H '{header}: forged'")).join(" ");
     let echo = curl(&format!("{forged} https://{SHOP}/"), &format!("X-Forwarded-For: {ROUTER}\r"))?;
     ensure!(!echo.stdout.contains("forged"), "{echo}");
 
@@ -212,6 +211,14 @@ fn releases_keep_the_domain(site: &Site<'_>) -> Result<()> {
     let replicas = site.containers("shop-app")?;
     site.edit(SHOP_FILE, "x-domains: shop.example.com:81", "")?;
     site.edit(SHOP_FILE, "  app:", &format!("  front: {front}\n  app:"))?;
+
+    // This service fails after the handover.
+    let broken = "  late: {image: busybox, command: [sh, -c, exit 1], x-hosts: web3, depends_on: [front]}\n";
+    site.edit(SHOP_FILE, "  app:", &format!("{broken}  app:"))?;
+    site.expect(DEPLOY, 1, "the previous release is restored")?;
+    client.connect(1, SHOP)?.post("I am shop 3")?;
+
+    site.edit(SHOP_FILE, broken, "")?;
     site.ok(DEPLOY)?;
     site.expect(DEPLOY, 0, "shop is up to date")?;
     client.connect(1, SHOP)?.post("I am shop 4")?;
@@ -235,6 +242,7 @@ fn entry_hosts_fail_return_and_change() -> Result<()> {
         write_blog(&site, "blog.example.com:80")?;
         site.expect("cli deploy blog --yes --skip web2", 0, "https://blog.example.com is served by web1\n")?;
         site.expect("cli ingress up --new-key --yes --skip web2", 3, "web2 would keep the old key")?;
+        site.expect("cli ingress up web1 --skip web2", 3, "the key stays on web2")?;
         wait_for_renewal(&client, 0)
     })?;
 

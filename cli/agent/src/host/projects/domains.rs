@@ -80,7 +80,7 @@ pub(super) async fn sync(docker: &Docker<'_>) -> Result<()> {
 
     let ordered = async {
         while files
-            .check(routes.keys(), OffsetDateTime::now_utc())?
+            .check(routes.keys(), None, OffsetDateTime::now_utc())?
             .values()
             .any(|status| *status == Status::Pending)
         {
@@ -93,12 +93,14 @@ pub(super) async fn sync(docker: &Docker<'_>) -> Result<()> {
 
 pub(super) async fn check(docker: &Docker<'_>, call: &CheckDomains) -> Result<BTreeMap<Domain, Status>> {
     let (files, now) = (Files::of_host(), OffsetDateTime::now_utc());
-    let mut statuses = files.check(&call.domains, now)?;
+    let running = running(docker).await?;
+    let issuer = running.iter().find(|container| container.service == ISSUER);
+    let issuer_started = issuer.map(|issuer| (now - Duration::from_millis(issuer.uptime_ms)).into());
+
+    let mut statuses = files.check(&call.domains, issuer_started, now)?;
     // The next `cli health` must not report an older state than this.
     files.touch(now.into())?;
 
-    let running = running(docker).await?;
-    let has_issuer = running.iter().any(|container| container.service == ISSUER);
     let proxy = running
         .iter()
         .filter(|container| container.service != ISSUER)
@@ -107,7 +109,7 @@ pub(super) async fn check(docker: &Docker<'_>, call: &CheckDomains) -> Result<BT
         || Status::Failed(format!("is not served, because a container is down: see `cli ps {INGRESS}`"));
 
     let complete = async |(domain, status): (&Domain, &mut Status)| {
-        if *status == Status::Pending && !has_issuer {
+        if *status == Status::Pending && issuer.is_none() {
             *status = is_down();
         }
         if !call.probes || !status.works() {

@@ -240,6 +240,9 @@ impl Agent {
             }
             Request::ReadIngress(call) => call.respond(ingress::Files::of_host().settings()?),
             Request::CreateAuthority(call) => call.respond(domains::create_authority(&call).await?),
+            Request::DeactivateAccount(call) => {
+                call.respond(ingress::authority::deactivate(&call.server, &call.key).await?)
+            }
             Request::ConfigureIngress(call) => call.respond(domains::configure(&call.0).await?),
             Request::SyncRoutes(call) => call.respond(domains::sync(self.docker()?).await?),
             Request::CheckDomains(call) => call.respond(domains::check(self.docker()?, &call).await?),

@@ -54,6 +54,10 @@ pub(super) async fn up(ssh: &Ssh, screen: &Screen, args: &UpArgs) -> Result<Exit
     let mut settings = new_settings(&session, &plan, current.as_ref(), args).await?;
     let result = apply(&mut session, &plan, &mut settings, &required, args).await;
 
+    if let (Ok(Exit::Success), Some(previous)) = (&result, &settings.previous) {
+        deactivate(&session, &plan, previous).await;
+    }
+
     // After a refusal, no container has changed, so the earlier settings are still the right ones.
     let last = match result {
         Ok(Exit::Success) if settings.previous.is_some() => {
@@ -146,6 +150,20 @@ async fn apply(
     let file = project::compose_file(&plan.hosts, &plan.image, &proxy_file);
     let source = Source::generated(resolver(&session.cluster)?, &args, &file).await?;
     Box::pin(deploy(session, &source, &args)).await
+}
+
+/// Deactivates an account that the proxies no longer use. Its server may be gone, so a failure is only a note.
+async fn deactivate(session: &Session<'_>, plan: &Plan, authority: &Authority) {
+    let Authority::Acme { server, key, .. } = authority else { return };
+    let Some(host) = connected(session, &plan.hosts).next() else { return };
+
+    let account = format!("the former account at {}", server.url);
+    match host.request(requests::DeactivateAccount { server: server.clone(), key: key.clone() }).await {
+        Ok(()) => session.screen.step(&format!("{account} is deactivated")),
+        Err(error) => {
+            session.print_notes(&[format!("{account} may still be active: {}", with_causes(&error))])
+        }
+    }
 }
 
 async fn read_settings(cluster: &Cluster) -> Result<Option<Settings>> {

@@ -107,6 +107,14 @@ impl Plan {
                 "a new key or image restarts the proxies, which closes each host's ports in turn".to_owned(),
             );
         }
+
+        let is_unreachable = |host: &&String| session.cluster.host(host).is_err();
+        let dropped: Vec<&String> = self.serving.difference(&self.hosts).filter(is_unreachable).collect();
+        if !dropped.is_empty() && !self.changes_key {
+            let hosts = english_list(dropped);
+            notes
+                .push(format!("the key stays on {hosts}. If someone else can read that disk, add --new-key"));
+        }
         session.confirm(&args.change, &text, &notes)
     }
 }
