@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Read as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use nix::sys::socket::{setsockopt, sockopt::Linger};
@@ -461,6 +462,28 @@ fn wait_for_reset(mut client: &TcpStream) -> Result<()> {
     Ok(())
 }
 
+/// Checks that challenges have not shortened the timeouts of the connections that have survived them.
+fn check_idle_entries_last(fabric: &Fabric, connections: usize) -> Result<()> {
+    // Nothing announces the last challenge, or overlayd's next correction of the timeouts.
+    std::thread::sleep(Duration::from_secs(9));
+
+    for host in &fabric.hosts {
+        wait_for("entries that last for days", SOON, || {
+            let mut listing = String::new();
+            for family in ["ipv4", "ipv6"] {
+                let arguments = format!("-L -f {family} -p tcp --reply-port-src {PORT}");
+                listing += host.ns.run("conntrack", &arguments)?.ok()?;
+            }
+
+            let timeouts = listing.lines().filter_map(|line| line.split_whitespace().nth(2)?.parse().ok());
+            let lasting = timeouts.filter(|seconds: &u32| *seconds > 400_000).count();
+            ensure!(lasting == connections, "{}: {listing}", host.ns.name());
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
 #[test]
 fn waiting_clients_are_reset_when_their_replica_leaves_but_not_by_a_short_partition() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -490,6 +513,7 @@ fn waiting_clients_are_reset_when_their_replica_leaves_but_not_by_a_short_partit
             fabric.outside.nft("delete table bridge cut")?;
 
             wait_for_reset(&lost.client)?;
+            check_idle_entries_last(&fabric, connections.len())?;
             connections.iter().try_for_each(|connection| connection.exchange(64))?;
         }
 

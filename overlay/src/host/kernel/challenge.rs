@@ -5,13 +5,16 @@
 //! the load balancer itself, responds with a valid reset.
 //!
 //! A client that is still connecting takes a SYN for a simultaneous open (RFC 9293 section 3.5), and acknowledges it.
+//!
+//! To conntrack, repeated ACKs without a response look like retransmissions to a dead peer, so it would forget an idle
+//! connection after five minutes. A replica that may still have the connection is therefore made to send an ACK too.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use etherparse::PacketBuilder;
+use etherparse::{PacketBuilder, PacketBuilderStep, TcpHeader};
 use nix::libc::IPPROTO_RAW;
 use overlay_types::{ipv4, ipv6};
 use socket2::{Domain, Socket, Type};
@@ -32,8 +35,17 @@ const TTL: u8 = 64;
 pub(crate) struct Connection {
     pub client: SocketAddr,
     pub dialled: SocketAddr,
-    /// Whether the client still waits for the response to its SYN.
-    pub is_connecting: bool,
+    pub state: State,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum State {
+    /// The client still waits for the response to its SYN.
+    Connecting,
+    /// The connection's server is gone.
+    Lost,
+    /// The server may still have the connection.
+    InDoubt,
 }
 
 /// Challenges the clients of connections that belong to one address family.
@@ -56,28 +68,38 @@ fn send(connections: &[Connection]) -> io::Result<()> {
     let socket =
         Socket::new(Domain::for_address(first.client), Type::RAW.nonblocking(), Some(IPPROTO_RAW.into()))?;
 
-    for connection in connections {
-        let client = SocketAddr::new(connection.client.ip(), 0);
-        if let Err(error) = socket.send_to(&packet(*connection), &client.into()) {
-            debug!(?connection, "cannot challenge the client: {error}");
+    let send_to = |destination: SocketAddr, packet: Vec<u8>| {
+        if let Err(error) = socket.send_to(&packet, &SocketAddr::new(destination.ip(), 0).into()) {
+            debug!(%destination, "cannot send a challenge: {error}");
+        }
+    };
+
+    for &Connection { client, dialled, state } in connections {
+        let mut challenge = segment(dialled, client).syn();
+        if state != State::Connecting {
+            // A plain SYN would create a conntrack entry, which would keep the client's ACK from being translated.
+            challenge = challenge.ack(0);
+        }
+        send_to(client, packet(challenge));
+
+        // A server acknowledges a segment outside its window (RFC 9293 section 3.10.7.4).
+        if state == State::InDoubt {
+            send_to(dialled, packet(segment(client, dialled).ack(0)));
         }
     }
     Ok(())
 }
 
-/// Builds the IP packet.
-fn packet(Connection { client, dialled, is_connecting }: Connection) -> Vec<u8> {
-    let headers = match dialled.ip() {
-        IpAddr::V4(source) => PacketBuilder::ipv4(source.octets(), ipv4(client.ip()).octets(), TTL),
-        IpAddr::V6(source) => PacketBuilder::ipv6(source.octets(), ipv6(client.ip()).octets(), TTL),
+/// Begins a segment with the sequence number 0.
+fn segment(from: SocketAddr, to: SocketAddr) -> PacketBuilderStep<TcpHeader> {
+    let headers = match from.ip() {
+        IpAddr::V4(source) => PacketBuilder::ipv4(source.octets(), ipv4(to.ip()).octets(), TTL),
+        IpAddr::V6(source) => PacketBuilder::ipv6(source.octets(), ipv6(to.ip()).octets(), TTL),
     };
+    headers.tcp(from.port(), to.port(), 0, 0)
+}
 
-    let mut segment = headers.tcp(dialled.port(), client.port(), 0, 0).syn();
-    if !is_connecting {
-        // A plain SYN would create a conntrack entry, which would keep the client's ACK from being translated.
-        segment = segment.ack(0);
-    }
-
+fn packet(segment: PacketBuilderStep<TcpHeader>) -> Vec<u8> {
     let mut packet = Vec::new();
     // Writing to a vector does not fail.
     let _ = segment.write(&mut packet, &[]);

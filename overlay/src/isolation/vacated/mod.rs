@@ -29,7 +29,7 @@ use self::reboots::{FormerOwner, OwnerHistory, Owners};
 use self::table::Pair;
 use crate::catalog::COOLDOWN_MS;
 use crate::catalog::table::Table;
-use crate::host::kernel::challenge::{self, Connection};
+use crate::host::kernel::challenge::{self, Connection, State};
 use crate::host::kernel::conntrack;
 use crate::host::system::cpu_time::measure_cpu_time;
 use crate::problem::log_warn;
@@ -105,7 +105,10 @@ impl Refusals {
 
         // An established connection to a closed address stays, because its host may only be cut off for a moment.
         waiting.extend(
-            find(changes.closed).await?.into_iter().filter(|(connection, _)| connection.is_connecting),
+            find(changes.closed)
+                .await?
+                .into_iter()
+                .filter(|(connection, _)| connection.state == State::Connecting),
         );
         if !waiting.is_empty() {
             info!(count = waiting.len(), "resetting the connections to containers that are gone");
@@ -137,7 +140,7 @@ fn search_conntrack(vacated: &Owners) -> io::Result<Vec<(Connection, FormerOwner
             return None;
         }
 
-        let is_connecting = !progress.is_established;
-        Some((Connection { client: entry.client, dialled: entry.server, is_connecting }, owner.clone()))
+        let state = if progress.is_established { State::Lost } else { State::Connecting };
+        Some((Connection { client: entry.client, dialled: entry.server, state }, owner.clone()))
     })
 }

@@ -21,7 +21,7 @@ use super::ports::PortCheck;
 use super::table;
 use super::translations::{HostState, Translations};
 use crate::host::kernel::bridge_endpoints::{BridgeEndpoints, has_bridge_filter, load_bridge_filter};
-use crate::host::kernel::challenge::Connection;
+use crate::host::kernel::challenge::{Connection, State};
 use crate::host::kernel::conntrack;
 use crate::host::kernel::nftables::family_number;
 use crate::host::kernel::nftables::layout::ManagedTable;
@@ -206,14 +206,12 @@ fn delete_stale_flows(
     let mut stale = Vec::new();
     let mut connections = Vec::new();
     for (entry, flow, progress) in affected {
+        let is_stale = flow.is_stale(current, previous);
         if progress.is_established {
-            connections.push(Connection {
-                client: entry.client,
-                dialled: flow.dialled,
-                is_connecting: false,
-            });
+            let state = if is_stale { State::Lost } else { State::InDoubt };
+            connections.push(Connection { client: entry.client, dialled: flow.dialled, state });
         }
-        if flow.is_stale(current, previous) {
+        if is_stale {
             stale.push(entry);
         }
     }
