@@ -19,6 +19,7 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use nix::libc::AF_NETLINK;
 use nix::sys::socket::{MsgFlags, recv};
+use nix::unistd::alarm;
 use overlay_api::config::Config;
 use overlay_datapath::kernel::shared_files::{fetch, is_trusted, receive_files, send_files};
 use overlay_types::Vni;
@@ -176,6 +177,10 @@ pub fn run_handover(config: &Config) -> LocalBoxFuture<'_, io::Result<()>> {
         nix::sys::prctl::set_name(&std::ffi::CString::new(PROCESS_NAME)?)?;
         let mut parent = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         let files = receive_until_closed(&parent)?;
+
+        // No watchdog covers this process, and if it hung, no successor could change the isolation tables.
+        let deadline = lifetime().unwrap_or_default().saturating_add(2 * TIMEOUT);
+        alarm::set(deadline.as_secs().try_into().unwrap_or(u32::MAX));
 
         // Listen first, because systemd may already be starting the successor.
         let Some(vni) = saved_vni(config) else { return Ok(()) };
