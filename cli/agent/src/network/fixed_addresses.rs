@@ -128,12 +128,15 @@ pub(super) async fn start_displaced(docker: &Docker<'_>) -> Result<()> {
     // Most versions of Docker lose a MAC address when they reconnect a container.
     for member in read_members(docker).await?.iter().filter(|member| member.fixed_mac.is_none()) {
         let Some(service) = displaced.get(&member.id) else { continue };
-        assign(docker, &member.id, service).await?;
+        let started = async {
+            assign(docker, &member.id, service).await?;
+            anyhow::Ok(docker.post(&format!("containers/{}/start", member.id), None).await?)
+        };
 
         let replica = name(&member.name);
-        match docker.post(&format!("containers/{}/start", member.id), None).await {
+        match started.await {
             Ok(()) => print_stderr(format_args!("Docker: started {replica}, whose address was taken")),
-            Err(error) => print_stderr(format_args!("Docker: cannot start {replica}: {error}")),
+            Err(error) => print_stderr(format_args!("Docker: cannot start {replica}: {error:#}")),
         }
     }
     Ok(())
