@@ -41,7 +41,7 @@ fn example_is_deployed_updated_and_removed_as_documented() -> Result<()> {
     let deployed =
         site.expect(&format!("{deploy} --yes"), 0, "https://shop.example.com is served by web1 and web2")?;
     let page = site.expect(&format!("no_proxy='*' {curl}"), 0, "Welcome to the shop! This is visit")?;
-    println!("{}{}", deployed.stdout, page.stdout);
+    eprintln!("{}{}", deployed.stdout, page.stdout);
     let images = site
         .ok("for host in web1 web2 web3; do ssh root@$host docker inspect -f {{.Image}} shop-web-1; done \
              | sort -u")?;
@@ -74,7 +74,8 @@ fn example_is_deployed_updated_and_removed_as_documented() -> Result<()> {
 
     let isolate = block("docs/start/application.md#isolating-the-application", 1)?.command()?;
     let [encrypt, health] = block("docs/start/application.md#encrypting-the-network", 0)?.commands()?;
-    site.ok(&format!("{isolate} --yes; {encrypt} --yes"))?;
+    let output = site.ok(&format!("{isolate} --yes; {encrypt} --yes"))?;
+    ensure!(!output.contains("uses port 53"), "overlayd is taken for another DNS server: {output}");
     wait_for("a healthy cluster", TIMEOUT, || site.ok(&health))?;
     wait_for("the page", TIMEOUT, || site.expect(&format!("no_proxy='*' {curl}"), 0, "Welcome to the shop"))?;
 

@@ -25,6 +25,8 @@ use weft_common::flags;
 use super::system;
 use crate::network;
 
+/// The processes of overlayd that hold its DNS sockets.
+const OWN_PROCESSES: [&str; 2] = ["overlayd", "weft-handover"];
 const DNS_PORT: u16 = 53;
 /// A DNS query for the SOA record of `weft.internal`, which overlayd answers itself (RFC 1035 section 4.1).
 const SOA_QUERY: &[u8] = b"we\0\0\0\x01\0\0\0\0\0\0\x04weft\x08internal\0\0\x06\0\x01";
@@ -61,7 +63,7 @@ pub(super) async fn inspect() -> DnsFacts {
     DnsFacts {
         is_served: is_dns_enabled().await,
         services: system::active(&SERVICES).await,
-        port_holder: holders.into_iter().flatten().find(|program| program != "overlayd"),
+        port_holder: holders.into_iter().flatten().find(|program| !OWN_PROCESSES.contains(&program.as_str())),
         has_netavark: backend.is_some_and(|backend| backend.trim() == "netavark"),
         podman_containers,
     }
