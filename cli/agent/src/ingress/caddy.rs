@@ -13,9 +13,18 @@ use serde_json::{Value, json};
 
 /// The proxy asks itself at this address whether it may use a domain's certificate.
 const PERMISSION_ADDRESS: &str = "127.0.0.1:2020";
-/// Applications trust these headers of a proxy, but Caddy would pass a client's on.
-const PROXY_HEADERS: [&str; 5] =
-    ["Forwarded", "X-Forwarded-Port", "X-Forwarded-Prefix", "X-Forwarded-Scheme", "X-Forwarded-Ssl"];
+/// Applications trust these headers of a proxy, but Caddy would pass a client's on. CGI takes `_` for `-`.
+const PROXY_HEADERS: [&str; 9] = [
+    "Forwarded",
+    "X-Forwarded-Port",
+    "X-Forwarded-Prefix",
+    "X-Forwarded-Scheme",
+    "X-Forwarded-Ssl",
+    "X_Forwarded*",
+    "X-Forwarded_*",
+    "X_Real*",
+    "X-Real_*",
+];
 
 /// Returns the subdirectory of `/config` with an authority's keys. A running proxy keeps its own during a change.
 pub(super) fn key_directory(authority: &Authority) -> String {
@@ -45,7 +54,7 @@ pub(super) fn route_file(targets: &[Target]) -> Option<String> {
 
 pub(super) fn issuer(authority: &Authority, routes: &Routes) -> Value {
     let mut config = common(authority);
-    config["apps"]["tls"]["certificates"]["automate"] = json!(Vec::from_iter(routes.keys()));
+    config["apps"]["tls"]["certificates"]["automate"] = json!(routes.keys().collect::<Vec<_>>());
     config["logging"]["logs"]["errors"] = json!({
         "level": "ERROR",
         "encoder": {"format": "json"},

@@ -9,11 +9,24 @@ use crate::problem::{Code, Problems};
 pub(super) fn check(inventory: &Inventory, problems: &mut Problems) {
     let routes = inventory.registry.routes();
     let entry_hosts: Vec<&String> = inventory.registry.entry_hosts().collect();
-    let is_stopped = inventory.registry.deployed(PROXY).is_some_and(|proxy| proxy.is_stopped);
-    if (entry_hosts.is_empty() || is_stopped) && !routes.is_empty() {
-        let fix = if is_stopped { format!("cli start {INGRESS}") } else { "cli ingress up HOST".to_owned() };
-        let text = format!("no host serves {}: run `{fix}`", english_list(routes.keys()));
-        problems.add(Code::DomainRoute, routes.keys(), text);
+    if !routes.is_empty() {
+        // The check of the replicas passes over a service that was stopped on purpose.
+        let is_stopped =
+            |name: &str| inventory.registry.deployed(name).is_some_and(|record| record.is_stopped);
+        let domains = english_list(routes.keys());
+
+        if entry_hosts.is_empty() {
+            let text = format!("no host serves {domains}: run `cli ingress up HOST`");
+            problems.add(Code::DomainRoute, routes.keys(), text);
+        } else if is_stopped(PROXY) {
+            let text = format!("no host serves {domains}: run `cli start {INGRESS}`");
+            problems.add(Code::DomainRoute, routes.keys(), text);
+        } else if is_stopped(&format!("issuer.{INGRESS}")) {
+            let text = format!(
+                "no certificate is renewed, because the issuer is stopped: run `cli start {INGRESS}`"
+            );
+            problems.add(Code::DomainCertificate, routes.keys(), text);
+        }
     }
 
     let mut found = Vec::new();

@@ -120,8 +120,8 @@ codes! {
     DomainCertificate Error "An entry host has no valid certificate for a domain, or its renewal is overdue."
         => "Fix the cause in the message, which is usually the domain's DNS record or a closed port 80. To retry at \
         once, run `cli restart issuer.weft-ingress`.",
-    DomainRoute Error "A service has `x-domains`, but the cluster has no entry host, or one has missed a change."
-        => "Run `cli ingress up`.",
+    DomainRoute Error "A service has `x-domains`, but no entry host runs, or one has missed a change."
+        => "Run the command in the message.",
     ContainerOutside Error "Some containers are not attached to the overlay, so other hosts cannot reach them." => "Attach the containers to the `weft` network. See `cli help compose`.",
     #[serde(rename = "separation")]
     Isolation Error "A host fails to enforce some or all of the `weft.allow` labels or NetworkPolicies." => "Fix the cause shown in the message, such as a missing `-network-policy` flag. See `cli help isolation`.",

@@ -118,7 +118,7 @@ fn requests_arrive_as_documented(site: &Site<'_>) -> Result<()> {
     )?;
     curl("https://SHOP.Example.com/a%2Fb/?c", "GET /a%2Fb/?c HTTP/1.1")?;
 
-    let forged = ["X-Forwarded-For", "X-Forwarded-Prefix", "X-Real-IP", "Forwarded"];
+    let forged = ["X-Forwarded-For", "X-Forwarded-Prefix", "X_Forwarded_For", "X-Real-IP", "Forwarded"];
     let forged = forged.map(|header| format!("-H '{header}: forged'")).join(" ");
     let echo = curl(&format!("{forged} https://{SHOP}/"), &format!("X-Forwarded-For: {ROUTER}\r"))?;
     ensure!(!echo.stdout.contains("forged"), "{echo}");
@@ -236,6 +236,13 @@ fn entry_hosts_fail_return_and_change() -> Result<()> {
     let client = client(&site)?;
 
     site.expect("cli ingress up web3 --yes", 3, "add the new hosts first")?;
+
+    site.expect("cli cluster remove web2", 3, "web2: stop serving all domains")?;
+
+    site.ok("cli stop issuer.weft-ingress --yes")?;
+    site.expect(DEPLOY, 0, "shop.example.com has a certificate that is not renewed")?;
+    wait_for_health(&site, 1, "no certificate is renewed")?;
+    site.ok("cli start weft-ingress --yes")?;
 
     site.cut_power(1)?;
     client.fails_no_request(&[0], "I am shop", || {

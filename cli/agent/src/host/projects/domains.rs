@@ -112,6 +112,10 @@ pub(super) async fn check(docker: &Docker<'_>, call: &CheckDomains) -> Result<BT
         if *status == Status::Pending && issuer.is_none() {
             *status = is_down();
         }
+        if *status == Status::Ready && issuer.is_none() {
+            let text = format!("has a certificate that is not renewed, because {ISSUER}.{INGRESS} is down");
+            *status = Status::Overdue(text);
+        }
         if !call.probes || !status.works() {
             return;
         }

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use cli_common::hosts::{self, Entry, Host, LeavingHost};
 use cli_protocol::cluster::{dockerd, dockerd::Setup, files, wire::Docker};
 use cli_ssh::finding::Finding;
-use overlay_api::{config::network::NetworkConfig, wire::env::SubnetFile};
+use overlay_api::{config::network::NetworkConfig, services::domains::INGRESS, wire::env::SubnetFile};
 use overlay_types::Subnet;
 
 use super::{
@@ -368,6 +368,14 @@ pub(crate) fn describe_teardown(name: &str, target: &Target) -> String {
         let _ = writeln!(text, "  {name}: close the ports that --open-ports has opened");
     }
     if let Some(docker) = running_docker(target) {
+        if docker.containers.iter().any(|container| container.name.starts_with(&format!("{INGRESS}-proxy-")))
+        {
+            let _ = writeln!(
+                text,
+                "  {name}: stop serving all domains, and keep the entry hosts' key. To avoid both, first take it out of \
+                 DNS, and run `cli ingress up` with the other entry hosts"
+            );
+        }
         text += &docker::describe_teardown(name, docker);
     }
     text + &dns::describe_teardown(name, &target.machine)
