@@ -320,6 +320,20 @@ fn device_that_is_down_or_does_not_forward_is_reported() -> Result<()> {
     pair.apply_fix(&pair.wait_mesh_lines(&[&down, &forward, &back, broken])?)
 }
 
+#[test]
+fn lost_route_of_a_bridge_fails_the_health_check() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let pair = ContainerPair::new(&fabric, &[])?;
+    let ns = &fabric.hosts[1].ns;
+
+    ns.ip("route flush dev docker0")?;
+    pair.wait_health_contains("are not routed to docker0")?;
+    pair.health(&["--strict"])?.exits(1)?;
+
+    ns.ip(&format!("route add {}/24 dev docker0", pair.nodes[1].env.base))?;
+    wait_for("a healthy cluster", SOON, || pair.health(&["--strict"])?.ok().map(drop))
+}
+
 /// Adds a policy route, as a VPN does. The opposite direction still works, so conntrack has entries for
 /// connections between the two hosts.
 #[test]

@@ -2,7 +2,7 @@
 //! devices that are down, and wrong routes.
 
 use std::fs::read_to_string;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use overlay_api::host_networks::ReachedBy;
 use overlay_api::runtimes::is_runtime_bridge;
@@ -25,8 +25,8 @@ pub(super) fn not_forwarding(family: Family) -> Fault {
     Fault::with_fix(Code::IpForward, what, Fix::EnableForwarding(family))
 }
 
-/// Returns a fault for each device on the containers' path that is down or has forwarding disabled. The
-/// global `net.ipv4.ip_forward` is reported separately.
+/// Returns a fault for each device on the containers' path that is down, has forwarding disabled, or has lost its
+/// route. The global `net.ipv4.ip_forward` is reported separately.
 pub(crate) async fn device_faults(netlink: &Netlink, me: &Identity) -> Vec<Fault> {
     let bridges = netlink.bridges().await.unwrap_or_default();
     let bridge = Bridge::for_subnet(&bridges, me.subnet).map_or(me.bridge.as_str(), |bridge| &bridge.name);
@@ -55,7 +55,43 @@ pub(crate) async fn device_faults(netlink: &Netlink, me: &Identity) -> Vec<Fault
             );
         }
     }
+
+    for bridge in &bridges {
+        faults.extend(lost_bridge_route(netlink, me.subnet, bridge, &bridges).await);
+    }
     faults
+}
+
+/// Returns a fault if the kernel does not route the addresses of a bridge's containers to a bridge.
+async fn lost_bridge_route(netlink: &Netlink, own: Subnet, bridge: &Bridge, all: &[Bridge]) -> Option<Fault> {
+    let container: IpAddr = match bridge.addresses.iter().find(|address| own.contains(**address))? {
+        IpAddr::V4(gateway) => Ipv4Addr::from_bits(gateway.to_bits().checked_add(1)?).into(),
+        IpAddr::V6(gateway) => Ipv6Addr::from_bits(gateway.to_bits().checked_add(1)?).into(),
+    };
+    let towards = netlink.interface_towards(container).await.ok()?;
+    if all.iter().any(|other| Some(other.index) == towards) {
+        return None;
+    }
+
+    // A bridge that is down has no routes, and the kernel may ignore those of an empty one.
+    let name = &bridge.name;
+    let is_up = netlink.link(name).await.ok()??.up;
+    let has_containers = netlink.container_bridge(name).await.ok()??.containers_mtu.is_some();
+    if !is_up || !has_containers {
+        return None;
+    }
+
+    let interfaces = netlink.interfaces().await.ok()?;
+    let via = interfaces.iter().find(|interface| Some(interface.index) == towards);
+    if via.is_some_and(|interface| Vpn::from_interface(&interface.name).is_some()) {
+        // The check of the routes to the peers reports that, with its fix.
+        return None;
+    }
+
+    let what = format!("packets to {container} are not routed to {name}, so its containers are unreachable");
+    let fix =
+        format!("restore the route of {name} there, or remove the rule that `ip rule` shows in its way");
+    Some(Fault::new(Code::Routes, what, fix))
 }
 
 /// Returns a fault if the kernel routes to `peer` through an interface other than overlayd's uplink.

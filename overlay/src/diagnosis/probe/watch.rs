@@ -26,7 +26,6 @@ pub(crate) async fn watch(prober: Arc<Prober>) {
         let mut targets = prober.context.targets.clone();
         let mut was_alone = false;
         loop {
-            let due = blockers.due();
             tokio::select! {
                 Some(()) = changes.recv() => {
                     blockers.record_change(now());
@@ -36,9 +35,7 @@ pub(crate) async fn watch(prober: Arc<Prober>) {
                     blockers.record_change(now());
                     continue;
                 }
-                () = sleep_until(due.unwrap_or_else(now).into()), if due.is_some() => {}
-                // The kernel has no nftables.
-                else => std::future::pending().await,
+                () = sleep_until(blockers.due().into()) => {}
             }
             let peers = sample_peers(targets.borrow_and_update().as_deref().unwrap_or_default());
             was_alone = peers.is_empty();

@@ -17,6 +17,9 @@ const THROTTLED_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_QUICK_CHECKS: u32 = 5;
 /// While probes fail, the delay between checks doubles up to this limit.
 const MAX_BACKOFF: Duration = Duration::from_secs(300);
+/// The interval between checks of a clear path. The kernel announces no changes of `iptables-legacy`. Each check adds
+/// a device to the bridge, and keeps the host from counting as idle for a minute.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The result of one round of probes.
 #[derive(Debug)]
@@ -33,7 +36,7 @@ pub(crate) struct Blockers {
     /// Whether a blocker was confirmed since probes last passed.
     was_blocked: bool,
     last_check: Instant,
-    due: Option<Instant>,
+    due: Instant,
     backoff: Duration,
     /// Whether rules have changed since the last check.
     has_changed: bool,
@@ -47,15 +50,15 @@ impl Blockers {
             last_seen: BTreeSet::new(),
             was_blocked: false,
             last_check: now,
-            due: Some(now + DELAY),
+            due: now + DELAY,
             backoff: DELAY,
             has_changed: false,
             changes_in_a_row: 0,
         }
     }
 
-    /// Returns the time of the next check, or `None` if none is needed until the rules change.
-    pub(crate) fn due(&self) -> Option<Instant> {
+    /// Returns the time of the next check.
+    pub(crate) fn due(&self) -> Instant {
         self.due
     }
 
@@ -75,8 +78,7 @@ impl Blockers {
         self.changes_in_a_row =
             if now < self.last_check + THROTTLED_INTERVAL { self.changes_in_a_row + 1 } else { 0 };
         self.backoff = if self.changes_in_a_row > MAX_QUICK_CHECKS { THROTTLED_INTERVAL } else { DELAY };
-        let next = now + self.backoff;
-        self.due = Some(self.due.map_or(next, |due| due.min(next)));
+        self.due = self.due.min(now + self.backoff);
     }
 
     /// Records the result of a check. Returns whether the path was blocked and is now clear.
@@ -86,7 +88,8 @@ impl Blockers {
         let CheckResult::NotPassed(seen) = result else {
             self.confirmed.clear();
             self.last_seen.clear();
-            self.due = None;
+            self.due = now + RECHECK_INTERVAL;
+            self.backoff = DELAY;
             return std::mem::take(&mut self.was_blocked);
         };
         // Probes to a dead peer never pass, so a warning is also cleared when two consecutive checks do not
@@ -95,7 +98,7 @@ impl Blockers {
         self.confirmed.extend(seen.intersection(&self.last_seen).cloned());
         self.was_blocked |= !self.confirmed.is_empty();
         self.last_seen = seen;
-        self.due = Some(now + self.backoff);
+        self.due = now + self.backoff;
         self.backoff = (2 * self.backoff).min(MAX_BACKOFF);
         false
     }
@@ -123,7 +126,7 @@ mod tests {
         let mut reports = Vec::new();
         for second in 0..3600 {
             let now = start + Duration::from_secs(second);
-            if blockers.due().is_some_and(|due| due <= now) {
+            if blockers.due() <= now {
                 checks.push(second);
                 let before = blockers.confirmed().clone();
                 if blockers.record_check(probes(second), now) {
@@ -142,14 +145,21 @@ mod tests {
     }
 
     #[test]
-    fn clear_path_is_probed_only_at_startup_and_after_changes() {
-        assert_eq!(simulate_hour(|second| second == 100, |_| CheckResult::Passed), (vec![2, 102], vec![]));
+    fn clear_path_is_probed_at_startup_after_changes_and_otherwise_rarely() {
+        let checks = vec![2, 102, 702, 1302, 1902, 2502, 3102];
+        assert_eq!(simulate_hour(|second| second == 100, |_| CheckResult::Passed), (checks, vec![]));
+    }
+
+    #[test]
+    fn rule_that_the_kernel_does_not_announce_is_found() {
+        let probes = |second| if second < 100 { CheckResult::Passed } else { lost(&["legacy"]) };
+        assert_eq!(simulate_hour(|_| false, probes).1, ["604: {legacy}"]);
     }
 
     #[test]
     fn transient_rule_is_not_reported() {
         let probes = |second| if second < 3 { lost(&["docker"]) } else { CheckResult::Passed };
-        assert_eq!(simulate_hour(|_| false, probes), (vec![2, 4], vec![]));
+        assert_eq!(simulate_hour(|_| false, probes), (vec![2, 4, 604, 1204, 1804, 2404, 3004], vec![]));
     }
 
     /// firewalld reloads on a busy host, and opens only the tunnel's port.
@@ -175,7 +185,7 @@ mod tests {
             _ => CheckResult::Passed,
         };
         let (checks, reports) = simulate_hour(|_| false, probes);
-        assert_eq!(checks, [2, 4, 8, 16, 32, 64, 128, 256, 512, 812, 1112]);
+        assert_eq!(checks, [2, 4, 8, 16, 32, 64, 128, 256, 512, 812, 1112, 1712, 2312, 2912, 3512]);
         assert_eq!(reports, ["4: {legacy}", "1112: free"]);
     }
 

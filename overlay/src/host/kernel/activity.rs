@@ -2,7 +2,7 @@
 //!
 //! The host forwards the packets of its containers and of its published ports, including one per second of each flow on
 //! the fast path. The load balancer counts the connections of the host's own programs. overlayd's periodic probes change
-//! neither counter, but those of `cli ping-mesh` and those after a change of the firewall do.
+//! neither counter, but those of `cli ping-mesh` and the checks of the firewall do.
 
 #![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
