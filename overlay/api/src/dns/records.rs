@@ -194,8 +194,8 @@ pub fn host(key: &str, value: &str) -> Option<(LeaseName, HostContainers)> {
         services,
         restarting,
         discovery,
-        ingress,
         answered,
+        ingress,
         ..List::default()
     });
     let host = HostContainers { subnet: lease.subnet, ipv6: lease.ipv6(), hostname, list };

@@ -94,6 +94,7 @@ pub(crate) struct PathMonitor {
 }
 
 #[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(crate) struct MonitoredPath {
     pub peer: ProbeTarget,
     /// The pings of the next round.

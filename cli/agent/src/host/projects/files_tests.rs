@@ -288,7 +288,7 @@ fn update_of_release_0_5_0_can_be_rolled_back_during_and_after_it() {
         let root = tempfile::tempdir().unwrap();
         tar::Archive::new(archive).unpack(root.path()).unwrap();
         let directory = Directory::at(root.path().join("blog"));
-        assert_eq!(Vec::from_iter(Drains::load(&directory).unwrap().all().into_values()), holds);
+        assert_eq!(Drains::load(&directory).unwrap().all().into_values().collect::<Vec<_>>(), holds);
 
         let history = directory.history().unwrap();
         let services = &history.rollback_target().unwrap().services;

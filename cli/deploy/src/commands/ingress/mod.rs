@@ -161,7 +161,7 @@ async fn deactivate(session: &Session<'_>, plan: &Plan, authority: &Authority) {
     match host.request(requests::DeactivateAccount { server: server.clone(), key: key.clone() }).await {
         Ok(()) => session.screen.step(&format!("{account} is deactivated")),
         Err(error) => {
-            session.print_notes(&[format!("{account} may still be active: {}", with_causes(&error))])
+            session.print_notes(&[format!("{account} may still be active: {}", with_causes(&error))]);
         }
     }
 }
