@@ -3,6 +3,10 @@
 
 use std::ffi::OsString;
 
+use clap::CommandFactory as _;
+
+use crate::args::Cli;
+
 /// Joins pages, whose paths are relative to `docs`. A guide is followed by its reference, because a reader cannot
 /// follow links in a terminal.
 macro_rules! pages {
@@ -14,8 +18,7 @@ macro_rules! pages {
     };
 }
 
-/// The topics and their pages. A topic must not have the name of a command, because `cli help COMMAND` prints
-/// that command's help.
+/// The topics and their pages.
 const PAGES: [(&str, &str); 26] = [
     ("application", pages!("start/application.md")),
     ("authentication", pages!("guides/authentication.md", "reference/access-control.md")),
@@ -62,12 +65,16 @@ const ALIASES: [(&str, &str); 5] = [
     ("users", "authentication"),
 ];
 
-/// Returns the page if the command line is `cli help TOPIC`.
-pub(crate) fn page(argv: &[OsString]) -> Option<&'static str> {
+/// Returns the page if the command line is `cli help TOPIC`. If a command has the topic's name, its help comes first.
+pub(crate) fn page(argv: &[OsString]) -> Option<String> {
     let [_, help, topic] = argv else { return None };
     let topic = topic.to_str()?;
     let topic = ALIASES.into_iter().find(|(alias, _)| topic == *alias).map_or(topic, |(_, name)| name);
-    PAGES.into_iter().find(|(name, _)| help == "help" && topic == *name).map(|(_, page)| page)
+    let (_, page) = PAGES.into_iter().find(|(name, _)| help == "help" && topic == *name)?;
+
+    let Some(command) = Cli::command().find_subcommand(topic).cloned() else { return Some(page.to_owned()) };
+    let help = command.bin_name(format!("cli {topic}")).render_long_help();
+    Some(format!("{help}\n{page}"))
 }
 
 /// Returns the topic names on four lines, for `cli help all`.
@@ -82,16 +89,18 @@ pub(crate) fn topics() -> String {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory as _;
-
     use super::*;
-    use crate::args::Cli;
 
     #[test]
     fn a_topic_shows_its_page_and_hides_no_command() {
         for (name, text) in PAGES {
-            assert_eq!(page(&["cli", "help", name].map(OsString::from)), Some(text));
-            assert!(Cli::command().find_subcommand(name).is_none(), "{name}");
+            let shown = page(&["cli", "help", name].map(OsString::from)).unwrap_or_default();
+            if Cli::command().find_subcommand(name).is_some() {
+                assert!(shown.contains(&format!("Usage: cli {name}")), "{shown}");
+                assert!(shown.ends_with(text), "{name}");
+            } else {
+                assert_eq!(shown, text);
+            }
         }
         assert_eq!(page(&["cli", "get", "disk"].map(OsString::from)), None);
     }
