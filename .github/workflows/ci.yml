@@ -21,8 +21,8 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    # .ci/run times out after 150 minutes.
-    timeout-minutes: 160
+    # .ci/run times out after 4 hours.
+    timeout-minutes: 250
     # The tests need Debian and root: they boot machines, and start a Docker whose files cannot lie on the container's overlayfs.
     container:
       image: rust:1.95-bookworm
