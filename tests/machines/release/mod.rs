@@ -2,6 +2,7 @@
 //! roll it back, and install a cluster from the tarball.
 #![allow(clippy::print_stdout, reason = "the person who runs these tests reads the counts")]
 
+mod lookups;
 mod projects;
 mod rollback;
 mod traffic;
@@ -25,8 +26,8 @@ use self::traffic::{no_intruder_was_answered, nothing_is_lost, pauses, start_int
 /// The address of a worker host, which has no store member.
 const FOURTH: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 67);
 const UP: &str = "cluster up --yes root@192.168.31.63 root@192.168.31.65 root@192.168.31.66";
-/// The commands that must be refused while the hosts run release 0.3.0.
-const NEW_FEATURES: [&str; 2] = ["cli service add shop", "cli cluster up --yes --discovery traefik."];
+/// Commands that turn on further features in the upgraded cluster.
+const MORE_FEATURES: [&str; 2] = ["cli service add shop", "cli cluster up --yes --discovery traefik."];
 /// A capture filter for overlay packets on the underlay, with or without a VXLAN header. WireGuard uses the same port.
 const UNENCRYPTED: &str = "ip and ((udp port 8472 and udp[8] = 8) or net 172.17.0.0/16)";
 
@@ -95,7 +96,7 @@ fn upgrade(machines: &[Machine], run: &impl Fn(&str) -> Result<Output>) -> Resul
     start_traffic(&machines.iter().collect::<Vec<_>>())?;
     nothing_is_lost(machines, "before")?;
 
-    // `up` adds what a new cluster would have. For release 0.4.0, those are the reserved subnets.
+    // `up` adds what a new cluster would have.
     for (command, expected) in [
         ("upgrade", "mesh is complete: 4 hosts, 12 of 12 paths\nNow run `cli cluster up`"),
         ("up", "12 of 12 paths"),
@@ -152,11 +153,6 @@ fn upgrade_under_the_application(options: &str) -> Result<()> {
     let old = old_binaries()?;
     let fabric = Fabric::new(&HOSTS)?;
     let app = &mut Application::new(&fabric, Variant::Documented, Balancing::Dns)?;
-    // Release 0.3.0 has no built-in WireGuard.
-    for host in 0..HOSTS.len() {
-        app.upload(host, &programs::tool("wireguard-go")?)?;
-        app.machine(host)?.run("mv /root/wireguard-go /usr/bin/")?.ok()?;
-    }
     let run = |app: &Application<'_>, script: &str| app.run(&format!("old={old}\n{script}"));
     expect_success_with(&run(app, &format!("$old/cli {UP} {options}"))?, "mesh is complete: 3 hosts")?;
     app.machine(0)?.run(&format!(". /etc/profile.d/weft-cli.sh\n{USERS}"))?.ok()?;
@@ -169,32 +165,26 @@ fn upgrade_under_the_application(options: &str) -> Result<()> {
     start_traffic(&[app.machine(0)?, app.machine(1)?, app.machine(2)?])?;
     let targets = start_intruders(app, options.contains("--isolate"))?;
     let unencrypted = PacketCapture::start(&fabric.outside, "br0", UNENCRYPTED, 10)?;
-    if run(app, "$old/cli --version")?.ok()?.contains("0.3.0") {
-        for command in NEW_FEATURES {
-            let refusal = app.run(command)?;
-            ensure!(refusal.code != Some(0) && refusal.to_string().contains("upgrade"), "{refusal}");
-        }
-    }
 
     for command in block("docs/guides/upgrading.md#upgrading", 0)?.commands::<2>()? {
-        let outcome = app.under_load(|app| {
-            let done = run(app, &format!("{WRITER}\n{command} --yes"))?;
-            println!("{done}");
-            done.ok().map(drop)
+        let (outcome, dns_pause) = lookups::longest_pause_during(&fabric, || {
+            app.under_load(|app| {
+                let done = run(app, &format!("{WRITER}\n{command} --yes"))?;
+                println!("{done}");
+                done.ok().map(drop)
+            })
         })?;
-        println!("{command}: {outcome:?}");
+        println!("{command}: {outcome:?}; DNS paused for {dns_pause:.2?}");
         ensure!(outcome.misrouted == 0, "{command}: {outcome:?}");
         no_key_is_lost(&|script| run(app, script))?;
         for at in 0..HOSTS.len() {
             println!("{command}: web{}: {}", at + 1, pauses(app.machine(at)?)?);
         }
     }
-    for at in 0..HOSTS.len() {
-        println!("web{}: DNS queries waited for up to {:.1} s", at + 1, dns_pause(app.machine(at)?)?);
-    }
     app.wait_for_both_replicas()?;
-    let outcome = app.under_load(|app| NEW_FEATURES.iter().try_for_each(|it| app.run(it)?.ok().map(drop)))?;
-    println!("the new features: {outcome:?}");
+    let outcome =
+        app.under_load(|app| MORE_FEATURES.iter().try_for_each(|it| app.run(it)?.ok().map(drop)))?;
+    println!("more features: {outcome:?}");
     ensure!(outcome.misrouted == 0, "{outcome:?}");
     no_intruder_was_answered(app, targets)?;
     if options.contains("--encrypt") {
@@ -206,16 +196,6 @@ fn upgrade_under_the_application(options: &str) -> Result<()> {
         expect_success_with(&app.run("cli cluster check")?, "cluster is healthy")?;
         expect_success_with(&app.run("cli health --strict")?, "no problems")
     })
-}
-
-/// Returns the seconds between overlayd's last exit and the start of its successor's DNS server.
-fn dns_pause(machine: &Machine) -> Result<f64> {
-    let journal = machine.run("journalctl --unit overlayd --output short-unix")?;
-    let time_of = |text: &'static str| -> Result<f64> {
-        let line = journal.ok()?.lines().rfind(|line| line.contains(text)).context(text)?;
-        Ok(line.split(' ').next().unwrap_or_default().parse()?)
-    };
-    Ok(time_of("answering DNS queries")? - time_of("Exiting cleanly")?)
 }
 
 /// Checks that every acknowledged write is in the store. Other writes may have failed during a leader change.

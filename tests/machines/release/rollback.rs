@@ -5,31 +5,18 @@ use anyhow::{Context as _, Result, ensure};
 use weft_tests::command::Output;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::http_load::{self, Request};
-use weft_tests::ingress::{Ingress, PROXY_HOSTS, Variant, WEB3};
+use weft_tests::ingress::{Ingress, Variant, WEB3};
 use weft_tests::manual::block;
 use weft_tests::tcpdump::PacketCapture;
 use weft_tests::wait::{TIMEOUT, wait_for};
 
 use super::traffic::{no_intruder_was_answered, pauses, start_intruders, start_traffic};
-use super::{CLIENT, UNENCRYPTED, UP, USERS, WRITER, dns_pause, no_key_is_lost, old_binaries};
+use super::{CLIENT, UNENCRYPTED, UP, USERS, WRITER, lookups, no_key_is_lost, old_binaries};
 
 const OLD_CLI: &str = "$old/cli";
 const NEW_CLI: &str = "cli";
 /// Every host forwards this port to the application's service address.
 const PUBLISHED_PORT: u16 = 8081;
-
-/// Starts the projects as the ingress guide of release 0.4.0 does, which has no `cli deploy`.
-const START_PROJECTS: &str = r#"
-    deploy() {
-        project=$1; shift
-        $old/cli network compose --isolate --write $project
-        for host; do
-            scp -r $project root@$host:
-            ssh root@$host "cd $project && docker compose up -d --wait"
-        done
-    }
-    deploy edge web1 web2
-    deploy shop web1 web2 web3"#;
 
 #[test]
 #[ignore = "needs the binaries of the previous release in WEFT_OLD_BIN_DIR"]
@@ -43,15 +30,15 @@ fn upgrades_and_rollbacks_fail_no_request() -> Result<()> {
 
     let [replace_binaries, up] = block("docs/guides/upgrading.md#upgrading", 0)?.commands()?;
     let upgrade = format!("{replace_binaries} --yes; {up} --yes");
-    switch_release(&ingress, "the upgrade", &upgrade, NEW_CLI)?;
+    run_under_load(&ingress, "the upgrade", &upgrade, NEW_CLI)?;
 
     // The old release must cope with the records and containers that the new one leaves behind.
-    ingress.deploy("cli deploy shop")?;
+    run_under_load(&ingress, "a deployment", "cli deploy shop --recreate web --yes", NEW_CLI)?;
     let [roll_back, check] =
         block("docs/guides/upgrading.md#rolling-back", 0)?.with("OLD/cli", OLD_CLI)?.commands()?;
-    switch_release(&ingress, "the rollback", &format!("{roll_back} --yes; {check}"), OLD_CLI)?;
+    run_under_load(&ingress, "the rollback", &format!("{roll_back} --yes; {check}"), OLD_CLI)?;
 
-    switch_release(&ingress, "the second upgrade", &upgrade, NEW_CLI)?;
+    run_under_load(&ingress, "the second upgrade", &upgrade, NEW_CLI)?;
     let steps = block("docs/guides/upgrading.md#rolling-back-by-hand", 0)?;
     let by_hand = format!(
         "for host in web1 web2 web3; do
@@ -59,7 +46,7 @@ fn upgrades_and_rollbacks_fail_no_request() -> Result<()> {
             ssh root@$host 'set -e; . /etc/profile.d/weft-cli.sh; {steps}'
         done"
     );
-    switch_release(&ingress, "the rollback by hand", &by_hand, OLD_CLI)?;
+    run_under_load(&ingress, "the rollback by hand", &by_hand, OLD_CLI)?;
     no_intruder_was_answered(hosts, targets)?;
 
     // The old binaries must also boot with the new release's units and saved state.
@@ -75,31 +62,28 @@ fn run(ingress: &Ingress<'_>, script: &str) -> Result<Output> {
 
 fn start_with_the_old_release(fabric: &Fabric) -> Result<Ingress<'_>> {
     let ingress = Ingress::boot(fabric, Variant::Strict)?;
-    // The old release does not copy images between the hosts.
-    ingress.run("ssh root@web1 docker save traefik:v3.7 | ssh root@web2 docker load")?.ok()?;
-    for host in PROXY_HOSTS {
-        ingress.import_application(host, "shop")?;
-    }
-
     run(&ingress, &format!("{OLD_CLI} {UP} --encrypt --isolate --discovery traefik."))?.ok()?;
     ingress.hosts.machine(0)?.run(&format!(". /etc/profile.d/weft-cli.sh\n{USERS}"))?.ok()?;
     run(&ingress, CLIENT)?.ok()?;
 
+    run(&ingress, &format!("{OLD_CLI} deploy edge --yes; {OLD_CLI} deploy shop --yes"))?.ok()?;
     run(&ingress, &format!("{OLD_CLI} service add web.shop --publish {PUBLISHED_PORT}:8080"))?.ok()?;
-    run(&ingress, START_PROJECTS)?.ok()?;
     Ok(ingress)
 }
 
 /// Runs `script` under load, and checks that the cluster then works with the release of `cli`.
-fn switch_release(ingress: &Ingress<'_>, stage: &str, script: &str, cli: &str) -> Result<()> {
+fn run_under_load(ingress: &Ingress<'_>, stage: &str, script: &str, cli: &str) -> Result<()> {
     let [first, second] = ingress.shop_requests();
     let published = Request { server: (HOSTS[WEB3], PUBLISHED_PORT).into(), ..first };
 
     ingress.wait_for_replicas("shop.example.com", HOSTS.len())?;
-    let outcome = http_load::during(&ingress.hosts.fabric().outside, &[first, second, published], || {
-        run(ingress, &format!("{WRITER}\n{script}"))?.ok().map(drop).context(stage.to_owned())
+    let fabric = ingress.hosts.fabric();
+    let (outcome, dns_pause) = lookups::longest_pause_during(fabric, || {
+        http_load::during(&fabric.outside, &[first, second, published], || {
+            run(ingress, &format!("{WRITER}\n{script}"))?.ok().map(drop).context(stage.to_owned())
+        })
     })?;
-    println!("{stage}: failed requests: {outcome}");
+    println!("{stage}: failed requests: {outcome}; DNS paused for {dns_pause:.2?}");
     ensure!(outcome.failed == 0 && outcome.misrouted == 0, "{stage}: {outcome:?}");
     no_key_is_lost(&|script| run(ingress, script))?;
 
@@ -111,12 +95,7 @@ fn switch_release(ingress: &Ingress<'_>, stage: &str, script: &str, cli: &str) -
                 machine.run(&format!("/proc/$(systemctl show -P MainPID {unit})/exe --version 2>&1"))?;
             ensure!(running.ok()?.contains(&version), "{stage}: {unit} is not {version}: {running}");
         }
-        println!(
-            "{stage}: web{}: {}; DNS paused for {:.1} s",
-            host + 1,
-            pauses(machine)?,
-            dns_pause(machine)?
-        );
+        println!("{stage}: web{}: {}", host + 1, pauses(machine)?);
     }
 
     wait_for(&format!("a healthy cluster after {stage}"), TIMEOUT, || {
