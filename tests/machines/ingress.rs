@@ -17,7 +17,7 @@ fn traefik_and_prometheus_follow_the_replicas_of_all_hosts() -> Result<()> {
     let ingress = &mut Ingress::start(&fabric, Variant::Strict)?;
     a_floating_address_changes_nothing(ingress).context("the floating address")?;
     a_second_project_joins(ingress).context("the second project")?;
-    reused_addresses_misroute_no_request(ingress).context("the restarts")?;
+    restarts_misroute_no_request(ingress).context("the restarts")?;
     a_project_joins_through_the_proxy_network(ingress).context("the external network")?;
     prometheus_scrapes_every_replica(ingress).context("Prometheus")?;
     ordinary_users_cannot_read_labels(ingress).context("permissions")?;
@@ -158,8 +158,8 @@ fn requests_for_both_projects(ingress: &Ingress<'_>) -> Vec<Request> {
     [shop, blog].concat()
 }
 
-/// Kills two projects' replicas, and starts them with each other's addresses while Traefik is still connecting.
-fn reused_addresses_misroute_no_request(ingress: &Ingress<'_>) -> Result<()> {
+/// Kills two projects' replicas, and starts them in either order while Traefik is still connecting.
+fn restarts_misroute_no_request(ingress: &Ingress<'_>) -> Result<()> {
     for order in ["blog-web-1 shop-web-1", "shop-web-1 blog-web-1"] {
         let outcome =
             http_load::during(&ingress.hosts.fabric().outside, &requests_for_both_projects(ingress), || {
@@ -195,11 +195,16 @@ fn swapped_addresses_misroute_no_request(ingress: &mut Ingress<'_>) -> Result<()
             "docker inspect --format '{{{{.NetworkSettings.Networks.weft.IPAddress}}}}' {first}-web-1 {second}-web-1"
         )
     };
-    // The update has given the replica of `shop` another number, and an address after that of `blog`.
-    on_web3(
-        ingress,
-        "docker rename shop-web-2 shop-web-1; docker stop shop-web-1 blog-web-1; docker start shop-web-1 blog-web-1",
-    )?;
+    // The update has given the replica of `shop` another number.
+    on_web3(ingress, "docker rename shop-web-2 shop-web-1")?;
+    // Replace the fixed addresses with dynamic ones, which the containers of plain Compose have.
+    let use_dynamic_addresses = "for replica in shop-web-1 blog-web-1; do
+            docker stop $replica
+            docker network disconnect weft $replica
+            docker network connect weft $replica
+            docker start $replica
+        done";
+    on_web3(ingress, use_dynamic_addresses)?;
     ingress.wait_for_replicas("shop.example.com", HOSTS.len())?;
     ingress.wait_for_replicas("blog.example.com", 1)?;
     let before = on_web3(ingress, &addresses("shop", "blog"))?;
