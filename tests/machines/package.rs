@@ -1,6 +1,7 @@
 //! Tests the packaging scripts and systemd units, and installs the Debian package and the tarball on Debian
 //! machines as a user would.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
@@ -67,6 +68,61 @@ fn portability_check_rejects_a_newer_glibc_and_extra_libraries() -> Result<()> {
         ensure!(out.code == Some(1) && out.stderr.contains(why), "{out}");
     }
     Ok(())
+}
+
+/// `packaging/build` cannot link a function that glibc 2.17 lacks. This test finds one without that build, because glibc
+/// keeps all earlier versions of its functions.
+#[test]
+fn binaries_call_only_functions_of_the_oldest_supported_glibc() -> Result<()> {
+    /// Until glibc 2.33, these were wrappers that the linker added to the program.
+    const WRAPPERS: [&str; 4] = ["stat", "fstat", "fstatat", "lstat"];
+    const OLDEST_MINOR_VERSION: u32 = 17;
+
+    let mut available = BTreeSet::new();
+    for library in ["libc.so.6", "libm.so.6"] {
+        let path = command::run(Command::new("cc").arg(format!("-print-file-name={library}")))?;
+        let symbols = glibc_symbols(Path::new(path.ok()?.trim()))?.into_iter();
+        available.extend(symbols.filter(|it| it.minor_version <= OLDEST_MINOR_VERSION).map(|it| it.name));
+    }
+
+    for program in ["store", "overlayd", "cli"] {
+        let symbols = glibc_symbols(&programs::ours(program)?)?;
+        ensure!(
+            symbols.iter().any(|symbol| symbol.name == "malloc"),
+            "the symbols of {program} were not read"
+        );
+
+        for GlibcSymbol { name, minor_version, is_weak } in symbols {
+            let is_wrapper = WRAPPERS.contains(&name.trim_end_matches("64"));
+            ensure!(
+                is_weak || is_wrapper || minor_version <= OLDEST_MINOR_VERSION || available.contains(&name),
+                "{program} calls {name}, which needs glibc 2.{minor_version}: make the system call with rustix"
+            );
+        }
+    }
+    Ok(())
+}
+
+struct GlibcSymbol {
+    name: String,
+    minor_version: u32,
+    /// A program also runs without a weak symbol.
+    is_weak: bool,
+}
+
+fn glibc_symbols(file: &Path) -> Result<Vec<GlibcSymbol>> {
+    let listing = command::run(Command::new("nm").arg("--dynamic").arg(file))?;
+    // A line ends with the symbol's type and its name, as in `U memcpy@GLIBC_2.14`.
+    let parse = |line: &str| {
+        let mut fields = line.split_whitespace().rev();
+        let (name, version) = fields.next()?.split_once("@GLIBC_2.")?;
+        Some(GlibcSymbol {
+            name: name.trim_end_matches('@').to_owned(),
+            minor_version: version.split('.').next()?.parse().ok()?,
+            is_weak: fields.next()? == "w",
+        })
+    };
+    Ok(listing.ok()?.lines().filter_map(parse).collect())
 }
 
 /// The check must come before the build, which takes 20 minutes.

@@ -12,7 +12,7 @@ use std::{
 use anyhow::Result;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use cli_protocol::projects::image::{Login, Logins};
-use nix::sys::memfd::{MFdFlags, memfd_create};
+use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::process::Command;
@@ -53,7 +53,7 @@ pub(super) fn lend(logins: &Logins, command: &mut Command) -> Result<Option<Loan
         };
     }
 
-    let file = File::from(memfd_create(CONFIG, MFdFlags::MFD_CLOEXEC)?);
+    let file = File::from(memfd_create(CONFIG, MemfdFlags::CLOEXEC)?);
     serde_json::to_writer(&file, &config)?;
     symlink(format!("/proc/{}/fd/{}", process::id(), file.as_raw_fd()), directory.path().join(CONFIG))?;
     command.env("DOCKER_CONFIG", directory.path());
