@@ -185,7 +185,9 @@ fn projects_are_isolated(app: &mut Application<'_>) -> Result<()> {
         app.boot(2)
     })?;
     expect_blog_access(app, false)?;
-    let reach = block("docs/start/application.md#isolating-the-application", 0)?.command()?;
+    let reach = block("docs/start/application.md#isolating-the-application", 0)?
+        .with("proxy.weft-ingress", "proxy.shop")?
+        .command()?;
     wait_for("the reason", TIMEOUT, || expect_stdout(&app.run(&reach)?, "refused by the label"))?;
     let label = r#"cd shop; sed -i 's/^  redis:$/&\n    labels: {weft.allow: "shop, cache.blog:6379"}/' compose.yaml
         cli network compose --isolate --write
