@@ -31,11 +31,12 @@ Examples:
   cli cluster up root@192.168.31.67      add a host, or update a host's address
   cli cluster up root@203.0.113.7 home1 home2      a server, and machines behind NAT
   cli cluster up --store web4 --no-store web3      move a store member
-  cli cluster up --encrypt               also works on a running cluster. Omitted flags change nothing
+  cli cluster up --encrypt --restart-docker        encrypt a running cluster
   cli cluster up --metrics               enable metrics and print the Prometheus config
   cli cluster up -o json                 print the plan as JSON. Add --yes to apply it
 
-The command inspects the hosts, prints a plan, and asks for confirmation. It is safe to rerun: it does only the remaining work. \
+The command inspects the hosts, prints a plan, and asks for confirmation. It is safe to rerun: it does only the remaining work, \
+and omitted flags change nothing. \
 It connects with the system's ssh, as root or with sudo, and installs the binaries from its own directory.
 
 Exit codes: 0 done, or nothing to do; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing was changed")]
@@ -259,7 +260,7 @@ pub(crate) struct ConsentArgs {
     /// Skip the confirmation prompt. Containers are stopped only with --restart-docker
     #[arg(long, short)]
     pub(crate) yes: bool,
-    /// With --yes: restart Docker even on hosts with running containers
+    /// Restart Docker on hosts with running containers. A new MTU needs this, and with --yes, so does any other restart
     #[arg(long)]
     pub(crate) restart_docker: bool,
 }
