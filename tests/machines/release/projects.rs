@@ -1,5 +1,5 @@
 //! Upgrades a cluster on which the previous release has deployed a project with every kind of data, and rolls it back.
-//! A second project, with a job and an earlier release, is under load meanwhile.
+//! A second project, with a job and an earlier release, is under load meanwhile. A third one gets a domain in between.
 
 use std::fs;
 
@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 use weft_tests::compose_hosts::ComposeHosts;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::http_load::{self, Request};
+use weft_tests::prepared;
 use weft_tests::wait::TIMEOUT;
 
 use super::{UP, expect_success_with, old_binaries};
@@ -14,9 +15,10 @@ use super::{UP, expect_success_with, old_binaries};
 const PROJECT: &str = include_str!("../../formats/0.5.0/compose.yaml");
 const BLOG: &str = include_str!("../../formats/0.5.0/blog.yaml");
 const FILES: &str = "
-    mkdir -p blog shop/conf shop/uploads shop/image; cd shop
+    mkdir -p blog site shop/conf shop/uploads shop/image; cd shop
     echo settings >conf/site.conf; echo seed >uploads/seed; echo sample >app.db; echo key >key; : >acme.json
     printf 'FROM busybox\\nCOPY Dockerfile /\\n' >image/Dockerfile";
+const DOMAIN: &str = "site.example.com";
 const WRITTEN: &str = "/volume/rows /anonymous/rows /uploads/rows /app.db /acme.json";
 
 #[test]
@@ -37,9 +39,9 @@ fn deployed_project_keeps_its_containers_and_its_data() -> Result<()> {
 
     fs::write(hosts.directory().join("blog/compose.yaml"), BLOG)?;
     run("for page in 1 2; do PAGE=\"blog $page\" $old/cli deploy blog --yes; done")?.ok()?;
-    run("$old/cli service add web.blog --publish 80:80")?.ok()?;
+    run("$old/cli service add web.blog --publish 8080:80")?.ok()?;
     let requests = HOSTS.map(|host| Request {
-        server: (host, 80).into(),
+        server: (host, 8080).into(),
         host: "blog",
         timeout: TIMEOUT,
         expected: "blog",
@@ -48,7 +50,7 @@ fn deployed_project_keeps_its_containers_and_its_data() -> Result<()> {
     let under_load = |script: &str, page: &str| {
         let outcome = http_load::during(&fabric.outside, &requests, || run(script)?.ok().map(drop))?;
         ensure!(outcome.failed == 0, "{script}: {outcome:?}");
-        expect(&format!("curl --noproxy '*' -fsS http://{}/", HOSTS[2]), page)
+        expect(&format!("curl --noproxy '*' -fsS http://{}:8080/", HOSTS[2]), page)
     };
 
     let refused = run("cli deploy shop --yes")?;
@@ -65,10 +67,28 @@ fn deployed_project_keeps_its_containers_and_its_data() -> Result<()> {
     expect("cli undeploy shop --yes; cli deploy shop --yes", "shop is deployed")?;
     expect_data()?;
 
+    serve_a_domain(&hosts)?;
+    let refused = run("PAGE=other $old/cli deploy site --yes")?;
+    ensure!(refused.exits(3)?.contains("too old for x-domains"), "{refused}");
+
     under_load(
         "$old/cli cluster upgrade --yes --ignore version; $old/cli deploy --rollback blog --yes",
         "blog 2",
     )?;
     expect("$old/cli deploy shop --yes --recreate db", "shop is deployed")?;
-    expect_data()
+    expect_data()?;
+
+    let https = format!("curl --noproxy '*' -fksS --resolve {DOMAIN}:443:{} https://{DOMAIN}/", HOSTS[0]);
+    expect(&https, "secure page")
+}
+
+/// Deploys the project `site` behind Caddy on the first host.
+fn serve_a_domain(hosts: &ComposeHosts<'_>) -> Result<()> {
+    hosts.upload(0, &prepared::directory("caddy")?.join("image.tar"))?;
+    hosts.machine(0)?.run("docker import --change 'ENV PATH=/bin' /root/image.tar caddy:2.11")?.ok()?;
+
+    let site = BLOG.replace("    init: true\n", &format!("    init: true\n    x-domains: {DOMAIN}:80\n"));
+    fs::write(hosts.directory().join("site/compose.yaml"), site)?;
+    let deploy = "cli ingress up web1 --ca internal --yes; PAGE='secure page' cli deploy site --yes";
+    hosts.run(deploy)?.ok().map(drop)
 }

@@ -3,13 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{Result, ensure};
 use overlay_api::{
     containers::Name,
     services::{deployment::Ledger, domains::Domain, ports::PortMapping},
 };
 use serde::{Deserialize, Serialize};
 
-use crate::projects::LivePath;
+use crate::projects::{LivePath, PROTOCOL};
 
 /// The revision of the containers that `cli deploy` has not created.
 pub const ADOPTED: &str = "adopted";
@@ -249,6 +250,26 @@ impl History {
         self.has_followed_files = true;
     }
 
+    /// Refuses a `cli` that speaks an earlier protocol if it would damage the project.
+    pub fn require_protocol(&self, protocol: u32) -> Result<()> {
+        if protocol >= PROTOCOL {
+            return Ok(());
+        }
+
+        let advice = "use the release of cli that runs on the hosts";
+        ensure!(
+            !self.is_restoring,
+            "this cli is too old to complete the project's interrupted restore: {advice}"
+        );
+
+        let mut services = self.current.iter().flat_map(|release| release.services.values());
+        ensure!(
+            services.all(|service| service.domains.is_empty()),
+            "this cli is too old for x-domains, and would take the project's domains offline: {advice}"
+        );
+        Ok(())
+    }
+
     /// Returns the release that `--rollback` restores.
     pub fn rollback_target(&self) -> Option<&Release> {
         if self.is_unfinished { self.current.as_ref() } else { self.previous.as_ref() }
@@ -266,6 +287,22 @@ mod tests {
     fn release(revision: &str) -> Release {
         let service = Service { revision: revision.to_owned(), ..Service::default() };
         Release { services: [("web".to_owned(), service)].into() }
+    }
+
+    #[test]
+    fn cli_of_an_earlier_release_may_change_only_what_it_understands() -> Result<()> {
+        let plain = History { current: Some(release("a")), ..History::default() };
+        let restoring = History { is_restoring: true, ..plain.clone() };
+        let with_domain: History = serde_json::from_str(
+            r#"{"current": {"services": {"web": {"domains": {"shop.example.com": 80}}}}}"#,
+        )?;
+
+        plain.require_protocol(0)?;
+        for history in [restoring, with_domain] {
+            assert!(history.require_protocol(0).is_err(), "{history:?}");
+            history.require_protocol(PROTOCOL)?;
+        }
+        Ok(())
     }
 
     #[test]

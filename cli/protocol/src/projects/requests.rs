@@ -67,6 +67,9 @@ requests! {
         /// The operator, for the message that other commands get.
         #[serde(default)]
         holder: String,
+        /// The caller's [`super::PROTOCOL`]. Release 0.5.0 sends none.
+        #[serde(default)]
+        protocol: u32,
     } -> History;
     Unlock -> ();
     /// Inspects the project, and looks for these images, volumes and paths.

@@ -257,7 +257,10 @@ impl Agent {
 
                 // An agent that was killed, or has lost its power, could not do this itself.
                 self.clean_up().await?;
-                call.respond(self.directory()?.history()?)
+
+                let history = self.directory()?.history()?;
+                history.require_protocol(call.protocol)?;
+                call.respond(history)
             }
             Request::Survey(call) => {
                 call.respond(survey::run(self.docker()?, self.directory()?, &call).await?)

@@ -22,7 +22,7 @@ use anyhow::{Context as _, Result, ensure};
 use cli_protocol::{
     encode,
     projects::{
-        AGENT, SILENCE_TIMEOUT,
+        AGENT, PROTOCOL, SILENCE_TIMEOUT,
         requests::{self, Request},
     },
 };
@@ -51,7 +51,11 @@ pub(super) struct Guard {
 
 impl Guard {
     pub(super) fn start(directory: &Directory) -> Result<Self> {
-        let lock = requests::Lock { project: directory.project().clone(), holder: "this host".to_owned() };
+        let lock = requests::Lock {
+            project: directory.project().clone(),
+            holder: "this host".to_owned(),
+            protocol: PROTOCOL,
+        };
         let input = encode(&Request::from(requests::Describe))? + &encode(&Request::from(lock))?;
 
         let mut shell = Command::new("/bin/sh");
