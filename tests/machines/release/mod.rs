@@ -96,12 +96,10 @@ fn upgrade(machines: &[Machine], run: &impl Fn(&str) -> Result<Output>) -> Resul
     start_traffic(&machines.iter().collect::<Vec<_>>())?;
     nothing_is_lost(machines, "before")?;
 
-    // `up` adds what a new cluster would have.
-    for (command, expected) in [
-        ("upgrade", "mesh is complete: 4 hosts, 12 of 12 paths\nNow run `cli cluster up`"),
-        ("up", "12 of 12 paths"),
-        ("up", "nothing to do"),
-    ] {
+    // The previous release has installed every setting that a new cluster would have.
+    for (command, expected) in
+        [("upgrade", "mesh is complete: 4 hosts, 12 of 12 paths"), ("up", "nothing to do")]
+    {
         let done = run(&format!("{WRITER}\n$new/cli cluster {command} --yes"))?;
         println!("{done}");
         expect_success_with(&done, expected)?;
