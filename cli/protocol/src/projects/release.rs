@@ -10,10 +10,13 @@ use overlay_api::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::projects::{LivePath, PROTOCOL};
+use crate::projects::LivePath;
 
 /// The revision of the containers that `cli deploy` has not created.
 pub const ADOPTED: &str = "adopted";
+
+/// The first revision of the protocol whose `cli` knows both domains and interrupted restores.
+const DOMAINS_PROTOCOL: u32 = 2;
 
 /// Published ports, each with its service, such as `web.shop`.
 pub type Ports = BTreeSet<(Name, PortMapping)>;
@@ -252,7 +255,7 @@ impl History {
 
     /// Refuses a `cli` that speaks an earlier protocol if it would damage the project.
     pub fn require_protocol(&self, protocol: u32) -> Result<()> {
-        if protocol >= PROTOCOL {
+        if protocol >= DOMAINS_PROTOCOL {
             return Ok(());
         }
 
@@ -300,7 +303,8 @@ mod tests {
         plain.require_protocol(0)?;
         for history in [restoring, with_domain] {
             assert!(history.require_protocol(0).is_err(), "{history:?}");
-            history.require_protocol(PROTOCOL)?;
+            // Release 0.6.0 speaks revision 2.
+            history.require_protocol(2)?;
         }
         Ok(())
     }
