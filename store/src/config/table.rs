@@ -41,7 +41,7 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("listen-peer-urls", Kind::Value, "http://localhost:2380", Full, "Comma-separated list of URLs to listen on for peer traffic."),
     ("listen-client-urls", Kind::Value, "http://localhost:2379", Full, "Comma-separated list of URLs to listen on for clients; unix://PATH is a Unix socket."),
     ("listen-client-http-urls", Kind::Value, "", Full, "Comma-separated list of additional URLs to listen on for clients."),
-    ("listen-metrics-urls", Kind::Value, "", Full, "Comma-separated list of additional URLs that serve only /metrics and /health. http URLs need no certificate."),
+    ("listen-metrics-urls", Kind::Value, "", Full, "Comma-separated list of additional URLs that serve only /metrics and the health checks. http URLs need no certificate."),
     ("initial-advertise-peer-urls", Kind::Value, "http://localhost:2380", Full, "Comma-separated list of peer URLs to advertise to the other members."),
     ("advertise-client-urls", Kind::Value, "http://localhost:2379", Full, "Comma-separated list of URLs to advertise to clients."),
     ("initial-cluster", Kind::Value, "", Full, "Members of a new cluster, as name=url,name=url; this member \
