@@ -69,6 +69,27 @@ impl<'f> ComposeHosts<'f> {
         Ok(())
     }
 
+    /// Creates an image on a machine from a prepared archive, given as `RECIPE/FILE`, and Dockerfile instructions.
+    ///
+    /// # Errors
+    /// Fails if the recipe or the import fails.
+    pub fn import(&self, index: usize, archive: &str, image: &str, instructions: &[&str]) -> Result<()> {
+        let (recipe, file) = archive.split_once('/').context("the archive has no recipe")?;
+        self.upload(index, &prepared::directory(recipe)?.join(file))?;
+
+        let changes = instructions.join("' --change '");
+        let script = format!("cd /root; docker import --change '{changes}' {file} {image}; rm {file}");
+        self.machine(index)?.run(&script)?.ok().map(drop)
+    }
+
+    /// Creates the image that `cli ingress up` runs.
+    ///
+    /// # Errors
+    /// See [`Self::import`].
+    pub fn import_caddy(&self, index: usize) -> Result<()> {
+        self.import(index, "caddy/image.tar", "caddy:2.11", &["ENV PATH=/bin"])
+    }
+
     /// Creates a Weft cluster with the command from the README.
     ///
     /// # Errors

@@ -26,7 +26,6 @@ use serde_json::Value;
 use weft_tests::command::Output;
 use weft_tests::compose_hosts::ComposeHosts;
 use weft_tests::fabric::Fabric;
-use weft_tests::prepared;
 
 /// The hosts of a test, with helpers for the operator's projects.
 struct Site<'f>(ComposeHosts<'f>);
@@ -68,15 +67,6 @@ impl<'f> Site<'f> {
         Ok(site)
     }
 
-    /// Creates an image on a host, from a file such as `debian-application/image.tar` and Dockerfile instructions.
-    fn import(&self, host: usize, archive: &str, image: &str, instructions: &[&str]) -> Result<()> {
-        let (recipe, file) = archive.split_once('/').context("the archive has no recipe")?;
-        self.upload(host, &prepared::directory(recipe)?.join(file))?;
-        let changes = instructions.join("' --change '");
-        self.on(host, &format!("cd /root; docker import --change '{changes}' {file} {image}; rm {file}"))
-            .map(drop)
-    }
-
     fn import_nginx(&self, host: usize) -> Result<()> {
         self.import(
             host,
@@ -84,10 +74,6 @@ impl<'f> Site<'f> {
             "nginx",
             &[r#"CMD ["/usr/sbin/nginx", "-g", "daemon off;"]"#],
         )
-    }
-
-    fn import_caddy(&self, host: usize) -> Result<()> {
-        self.import(host, "caddy/image.tar", "caddy:2.11", &["ENV PATH=/bin"])
     }
 
     /// Runs a script on a host, and returns its output.

@@ -7,7 +7,6 @@ use anyhow::{Result, ensure};
 use weft_tests::compose_hosts::ComposeHosts;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::http_load::{self, Request};
-use weft_tests::prepared;
 use weft_tests::wait::TIMEOUT;
 
 use super::{UP, expect_success_with, old_binaries};
@@ -84,8 +83,7 @@ fn deployed_project_keeps_its_containers_and_its_data() -> Result<()> {
 
 /// Deploys the project `site` behind Caddy on the first host.
 fn serve_a_domain(hosts: &ComposeHosts<'_>) -> Result<()> {
-    hosts.upload(0, &prepared::directory("caddy")?.join("image.tar"))?;
-    hosts.machine(0)?.run("docker import --change 'ENV PATH=/bin' /root/image.tar caddy:2.11")?.ok()?;
+    hosts.import_caddy(0)?;
 
     let site = BLOG.replace("    init: true\n", &format!("    init: true\n    x-domains: {DOMAIN}:80\n"));
     fs::write(hosts.directory().join("site/compose.yaml"), site)?;
