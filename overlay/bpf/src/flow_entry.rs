@@ -12,7 +12,7 @@
 //! entry while it cannot use its own. The host's firewall then sees only the inner packets.
 
 use crate::fast_path::Settings;
-use crate::history::History;
+use crate::history::{History, low_word};
 use crate::packet::{Packet, TCP, TcpEvent};
 use crate::rewrite::Rewrite;
 use crate::sample::{NO_SAMPLE, Sample, SampleId, Validity};
@@ -158,8 +158,14 @@ impl FlowEntry {
             // specially.
             TcpEvent::Syn => Action::SlowPath,
             // Keep the flow on the slow path, so that conntrack also sees the final ACK.
-            TcpEvent::Close | TcpEvent::Reset => {
+            TcpEvent::Close => {
                 self.history.has_closed = 1;
+                self.suspend(settings, now);
+                Action::SlowPath
+            }
+            // If the receiver ignores this RST, the history must show that further packets have followed.
+            TcpEvent::Reset => {
+                self.history.reset_at = low_word(now);
                 self.suspend(settings, now);
                 Action::SlowPath
             }

@@ -20,10 +20,12 @@ pub struct History {
     pub repeat_interval: u32,
     /// The digest of the last sample's TCP header.
     digest: u32,
+    /// When the last RST entered the slow path, or 0 if none has.
+    pub reset_at: u32,
     /// Non-zero if the host has forwarded a sample of this connection, and the result could be cached.
-    pub was_cached: u32,
-    /// Non-zero if the sender has sent a FIN or a RST.
-    pub has_closed: u32,
+    pub was_cached: u16,
+    /// Non-zero if the sender has sent a FIN.
+    pub has_closed: u16,
 }
 
 /// Truncates a time in jiffies. The result wraps around after 49 days at the earliest.

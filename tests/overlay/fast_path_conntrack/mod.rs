@@ -4,6 +4,7 @@
 
 mod life;
 mod player;
+mod stray_reset;
 
 use std::collections::BTreeMap;
 use std::net::UdpSocket;

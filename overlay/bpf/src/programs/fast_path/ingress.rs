@@ -192,9 +192,11 @@ impl CpuState {
         if ingress == Ingress::Port && skb.hash() == 0 && entry.hash != 0 {
             skb.set_hash(entry.hash);
         }
-        let action = entry.decide(&self.packet, &SETTINGS, kernel::jiffies());
+        // A RST must get the same time in `reset_at` and `seen_at`, so the clock is read only once.
+        let now = kernel::jiffies();
+        let action = entry.decide(&self.packet, &SETTINGS, now);
         if action != Action::FastPath {
-            entry.history.seen_at = low_word(kernel::jiffies());
+            entry.history.seen_at = low_word(now);
             self.count_tcp_update(entry);
         }
         match action {

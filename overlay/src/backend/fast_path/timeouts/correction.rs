@@ -34,8 +34,29 @@ pub(super) fn of_known(
                 None
             }
         }
+        State::Close => reopen([senders[0]?, senders[1]?], timeouts),
         State::TimeWait => None,
     }
+}
+
+/// Reopens the entry of a connection that has outlived a RST, whose sequence number must have been wrong.
+///
+/// An end that has really aborted the connection sends nothing but further RSTs.
+fn reopen(senders: [Sender; 2], timeouts: &TcpTimeouts) -> Option<Tracking> {
+    // The host itself has closed the entry, for example with a rule that rejects packets.
+    if senders.iter().all(|sender| sender.since_reset.is_none()) {
+        return None;
+    }
+    if senders.iter().any(|sender| sender.has_aborted()) {
+        return None;
+    }
+
+    let state = match senders.map(|sender| sender.has_closed) {
+        [false, false] => State::Established,
+        [true, false] | [false, true] => State::CloseWait,
+        [true, true] => return None,
+    };
+    Some(Tracking { state, delivery: Delivery::Acknowledged, seconds_left: full_timeout(state, timeouts) })
 }
 
 /// Corrects the entry of a connection whose flow entries may have been evicted within the last `period`.
@@ -52,7 +73,9 @@ pub(super) fn of_unknown(entry: Tracking, timeouts: &TcpTimeouts) -> Option<Trac
     match entry.state {
         State::Established | State::CloseWait if !may_be_reset(entry, timeouts) => {}
         State::FinWait => return acknowledge_fin(entry, State::CloseWait, timeouts),
-        State::Established | State::CloseWait | State::LastAck | State::TimeWait => return None,
+        State::Established | State::CloseWait | State::LastAck | State::TimeWait | State::Close => {
+            return None;
+        }
     }
     let short_timeout = match entry.delivery {
         Delivery::Unacknowledged => timeouts.unacknowledged,
@@ -133,6 +156,7 @@ fn full_timeout(state: State, timeouts: &TcpTimeouts) -> u32 {
         State::CloseWait => timeouts.close_wait,
         State::LastAck => timeouts.last_ack,
         State::TimeWait => timeouts.time_wait,
+        State::Close => timeouts.close,
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Conntrack stops following a connection's sequence numbers once it has missed a window of data. From then
 //! on it keeps its last opinion on whether data is unacknowledged. It would expire an idle connection after
-//! five minutes, or keep that of a vanished peer for five days. It also misses the acknowledgement of a FIN.
+//! five minutes, or keep that of a vanished peer for five days. It also misses the acknowledgement of a FIN,
+//! and cannot tell whether a RST is valid.
 //!
 //! | file | purpose |
 //! |---|---|

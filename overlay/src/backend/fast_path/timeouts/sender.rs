@@ -20,6 +20,8 @@ pub(super) struct Sender {
     pub(super) quiet_for: Duration,
     /// If its last two samples were the same segment, the time since the first of them.
     pub(super) repeating_for: Option<Duration>,
+    /// The time since its last RST, if it has sent one.
+    pub(super) since_reset: Option<Duration>,
     /// Whether its packets may have bypassed conntrack.
     pub(super) was_cached: bool,
     pub(super) has_closed: bool,
@@ -37,11 +39,17 @@ impl Sender {
         self.was_cached && !self.has_closed && self.quiet_for <= peer.quiet_for + UNSEEN_PERIOD
     }
 
+    /// Returns whether this end's last packet was a RST.
+    pub(super) fn has_aborted(self) -> bool {
+        self.since_reset == Some(self.quiet_for)
+    }
+
     /// Combines two flow entries, whose packets differ in their TTL, traffic class or ingress device.
     fn merge(self, other: Self) -> Self {
         Self {
             quiet_for: self.quiet_for.min(other.quiet_for),
             repeating_for: self.repeating_for.into_iter().chain(other.repeating_for).min(),
+            since_reset: self.since_reset.into_iter().chain(other.since_reset).min(),
             was_cached: self.was_cached || other.was_cached,
             has_closed: self.has_closed || other.has_closed,
         }
@@ -62,6 +70,7 @@ pub(super) fn find(flows: &TcpFlows, direction: [SocketAddr; 2]) -> Option<Sende
         Sender {
             quiet_for: since(history.seen_at),
             repeating_for: is_repeating.then_some(since(history.sampled_at) + interval),
+            since_reset: (history.reset_at != 0).then_some(since(history.reset_at)),
             was_cached,
             has_closed: history.has_closed != 0,
         }

@@ -80,3 +80,31 @@ fn evicted_connection_is_extended_once_unless_it_was_judged() {
         assert_eq!(correct(unchanged), None, "{unchanged:?}");
     }
 }
+
+#[test]
+fn closed_entry_is_reopened_only_if_the_connection_has_outlived_its_resets() {
+    let end = |quiet_for, since_reset: Option<u64>| Sender {
+        quiet_for: Duration::from_secs(quiet_for),
+        repeating_for: None,
+        since_reset: since_reset.map(Duration::from_secs),
+        was_cached: true,
+        has_closed: false,
+    };
+    let with_fin = |sender| Sender { has_closed: true, ..sender };
+    let (peer, survivor, aborted) = (end(1, None), end(1, Some(3)), end(3, Some(3)));
+
+    let closed = Tracking { state: State::Close, delivery: Unacknowledged, seconds_left: 7 };
+    for (name, [client, server], state) in [
+        ("a stray reset", [survivor, peer], Some(State::Established)),
+        ("a stray reset and a FIN", [survivor, with_fin(peer)], Some(State::CloseWait)),
+        ("a stray reset and both FINs", [with_fin(survivor), with_fin(peer)], None),
+        ("a reset that has crossed the peer's data", [aborted, peer], None),
+        ("a reset that has overtaken data", [survivor, aborted], None),
+        ("a reset from the host", [peer, peer], None),
+    ] {
+        for senders in [[client, server], [server, client]] {
+            let corrected = of_known(closed, senders.map(Some), &TIMEOUTS);
+            assert_eq!(corrected.map(|entry| entry.state), state, "{name}");
+        }
+    }
+}

@@ -1,4 +1,4 @@
-//! Reads and changes the states and timeouts of conntrack's entries for open TCP connections.
+//! Reads and changes the states and timeouts of conntrack's entries for TCP connections.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,8 +7,8 @@ use netlink_sys::Socket;
 use overlay_types::Family;
 
 use super::{
-    CHANGE, ESTABLISHED, IS_ASSURED, LIBERAL, LIST, ORIGINAL, REPLY, STATE, STATUS, TIMEOUT, parse_tuple,
-    tcp_state,
+    CHANGE, CLOSE, ESTABLISHED, IS_ASSURED, LIBERAL, LIST, ORIGINAL, REPLY, STATE, STATUS, TIMEOUT,
+    parse_tuple, tcp_state,
 };
 use crate::host::kernel::bulk::{REQUEST_ACK, query};
 use crate::host::kernel::nftables::PROTOCOL;
@@ -37,6 +37,7 @@ pub(crate) enum State {
     CloseWait = 5,
     LastAck = 6,
     TimeWait = 7,
+    Close = CLOSE,
 }
 
 /// Whether an entry waits for an acknowledgement. If so, each packet gives it only a short timeout.
@@ -57,7 +58,7 @@ pub(crate) struct Tracking {
     pub seconds_left: u32,
 }
 
-/// The entry of a connection that has completed its handshake, and has not ended.
+/// The entry of a connection that has completed its handshake, and is not in `TIME_WAIT`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Connection {
     /// The source and destination with which the client's and the server's packets arrive, before NAT.
@@ -99,8 +100,8 @@ fn parse(entry: &[u8]) -> Option<Connection> {
     let integer = |kind| Some(u32::from_be_bytes(field(kind)?.try_into().ok()?));
 
     let code = tcp_state(entry)?;
-    let open_states = [State::Established, State::FinWait, State::CloseWait, State::LastAck];
-    let state = open_states.into_iter().find(|state| *state as u8 == code)?;
+    let states = [State::Established, State::FinWait, State::CloseWait, State::LastAck, State::Close];
+    let state = states.into_iter().find(|state| *state as u8 == code)?;
     if integer(STATUS)? & IS_ASSURED == 0 {
         return None;
     }
