@@ -22,12 +22,15 @@ use weft_tests::prepared;
 use crate::report::{BenchMachine, BenchReport};
 
 const LAPTOP: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 70);
+const NO_CHANGE: &str = "no change";
 /// nginx resolves every second, because Swarm has no virtual IPs on a kernel without IPVS.
 const NGINX: &str = "daemon off; events {} http { server { location / { resolver 127.0.0.11 valid=1s ipv6=off; \
     set $web web; proxy_pass http://$web; proxy_next_upstream off; } } }";
-/// Waits until every service of Swarm has all its replicas, and has completed its update.
-const CONVERGED: &str = r#"sleep 1; while docker service ls --format '{{.Replicas}}' | grep -qvE '^([1-9][0-9]*)/\1' ||
-    docker service inspect $(docker service ls -q) | grep -q '"State": "updating"'; do sleep 0.5; done"#;
+/// Waits until every service of Swarm has all its replicas, and has completed its update. Fails if
+/// Swarm has paused an update.
+const CONVERGED: &str = r#"while docker service ls --format '{{.Replicas}}' | grep -qvE '^([1-9][0-9]*)/\1' ||
+    docker service inspect $(docker service ls -q) | grep -q '"State": "updating"'; do sleep 0.5; done
+    ! docker service inspect $(docker service ls -q) | grep -q '"State": "paused"'"#;
 
 #[derive(Debug, Args)]
 pub(crate) struct ReleasesArgs {
@@ -71,7 +74,7 @@ pub(crate) fn run(args: &ReleasesArgs) -> Result<BenchReport> {
         ("first deployment", 1, 1, 2),
         ("one line of code", 2, 1, 2),
         ("a variable", 2, 2, 2),
-        ("no change", 2, 2, 2),
+        (NO_CHANGE, 2, 2, 2),
         (&format!("growing to {} services", args.services), 2, 2, args.services),
     ];
     let releases = releases.map(|(name, code, variable, services)| Release {
@@ -97,6 +100,8 @@ pub(crate) fn run(args: &ReleasesArgs) -> Result<BenchReport> {
         method: vec![
             format!("three booted hosts; an image of {} MB on each; an upload of {} Mbit/s", args.megabytes, args.rate),
             "the bytes are the operator's uploads to all hosts; nginx gets 10 requests a second, and does not retry".to_owned(),
+            "Weft relays images through the operator, whose downloads are neither limited nor counted".to_owned(),
+            "Swarm runs in dnsrr mode, and nginx resolves every second".to_owned(),
         ],
         machine: BenchMachine::with_any_build(),
         columns: ["release", "Weft kB", "s", "failed", "Swarm kB", "s", "failed", "time ratio"].map(str::to_owned).to_vec(),
@@ -241,11 +246,13 @@ fn deploy(tool: Tool, hosts: &ComposeHosts<'_>, release: &Release) -> Result<()>
         return Ok(());
     }
 
+    // Swarm reports an update only once it has begun.
+    let pause = if release.name == NO_CHANGE { "" } else { "sleep 1" };
     let image = pushed_image(release);
     let script = format!(
         "tar -C app -c . | ssh root@{LAPTOP} 'docker build -q -t {image} - && docker push -q {image}'
         ssh root@web1 docker stack deploy --resolve-image never -c - app <app/compose.yaml
-        ssh root@web1 sh <<'END'\n{CONVERGED}\nEND"
+        ssh root@web1 sh <<'END'\n{pause}\n{CONVERGED}\nEND"
     );
     hosts.run(&script)?.ok().map(drop)
 }

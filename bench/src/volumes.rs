@@ -63,7 +63,7 @@ pub(crate) fn run(args: &VolumesArgs) -> Result<BenchReport> {
             format!("head -c {}kB /dev/urandom | split -a 6 -b 1kB", args.files),
         ),
     ] {
-        seconds(&format!("cli deploy -p shop --yes; ssh root@web1 'cd {DATA} && {fill}; sync'"))?;
+        seconds(&format!("cli deploy -p shop --yes; ssh root@web1 'cd {DATA} && {fill} && sync'"))?;
         for (operation, with_weft, with_tar) in &operations {
             let tar = seconds(with_tar)?;
             seconds(&format!("rm -f plain.tar; ssh root@web2 rm -rf {COPY}; sync"))?;
@@ -72,20 +72,23 @@ pub(crate) fn run(args: &VolumesArgs) -> Result<BenchReport> {
                 format!("{operation} of {data}"),
                 format!("{weft:.1}"),
                 format!("{tar:.1}"),
-                format!("{:.2}", tar / weft),
+                format!("{:.2}", weft / tar),
             ]);
         }
         seconds(
             "cli undeploy shop --yes; for host in web1 web2; do ssh root@$host docker volume rm shop_data; done",
         )?;
+        fs::remove_file(hosts.directory().join("weft.tar"))?;
     }
 
     Ok(BenchReport {
         method: vec![
             "two booted hosts with random data; only Weft's times include the service's restart".to_owned(),
+            "Weft's backup also writes a temporary copy, and its restore deletes the previous data"
+                .to_owned(),
         ],
         machine: BenchMachine::with_any_build(),
-        columns: ["operation", "Weft s", "tar s", "speed ratio"].map(str::to_owned).to_vec(),
+        columns: ["operation", "Weft s", "tar s", "time ratio"].map(str::to_owned).to_vec(),
         rounds: json!(rows),
         rows,
     })
