@@ -11,6 +11,8 @@ use crate::host::kernel::sysctl::TcpTimeouts;
 
 /// The time within which an unacknowledged FIN is retransmitted, with a second for conntrack's rounding.
 pub(super) const QUIET_SECONDS: u32 = 3;
+/// The time within which two passes have judged a RST. An older one cannot be why an entry is closed now.
+const MAX_RESET_AGE: Duration = Duration::from_secs(70);
 
 /// Corrects the entry of a connection that has at least one flow entry.
 pub(super) fn of_known(
@@ -43,8 +45,9 @@ pub(super) fn of_known(
 ///
 /// An end that has really aborted the connection sends nothing but further RSTs.
 fn reopen(senders: [Sender; 2], timeouts: &TcpTimeouts) -> Option<Tracking> {
-    // The host itself has closed the entry, for example with a rule that rejects packets.
-    if senders.iter().all(|sender| sender.since_reset.is_none()) {
+    // Without a recent RST, the host itself has closed the entry, for example with a rule that rejects packets.
+    let since_reset = senders.iter().filter_map(|sender| sender.since_reset).min()?;
+    if since_reset > MAX_RESET_AGE {
         return None;
     }
     if senders.iter().any(|sender| sender.has_aborted()) {

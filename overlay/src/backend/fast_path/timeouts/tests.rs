@@ -101,6 +101,7 @@ fn closed_entry_is_reopened_only_if_the_connection_has_outlived_its_resets() {
         ("a reset that has crossed the peer's data", [aborted, peer], None),
         ("a reset that has overtaken data", [survivor, aborted], None),
         ("a reset from the host", [peer, peer], None),
+        ("a reset from the host, long after a stray one", [end(1, Some(3600)), peer], None),
     ] {
         for senders in [[client, server], [server, client]] {
             let corrected = of_known(closed, senders.map(Some), &TIMEOUTS);
