@@ -11,8 +11,9 @@ use overlay_api::wire::mesh::Fault;
 
 /// The delay between a firewall change and the check. It lets overlayd repair its own rules first.
 pub(crate) const DELAY: Duration = Duration::from_secs(2);
-/// The interval between checks while other programs change rules constantly.
-const THROTTLED_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval between checks while other programs change rules constantly. With the [`DELAY`] until the
+/// confirmation, a new blocker is still reported within about 10 s.
+const THROTTLED_INTERVAL: Duration = Duration::from_secs(8);
 /// How many consecutive changes are checked promptly before throttling starts.
 const MAX_QUICK_CHECKS: u32 = 5;
 /// While probes fail, the delay between checks doubles up to this limit.
@@ -78,7 +79,8 @@ impl Blockers {
         self.changes_in_a_row =
             if now < self.last_check + THROTTLED_INTERVAL { self.changes_in_a_row + 1 } else { 0 };
         self.backoff = if self.changes_in_a_row > MAX_QUICK_CHECKS { THROTTLED_INTERVAL } else { DELAY };
-        self.due = self.due.min(now + self.backoff);
+        let earliest = (self.last_check + self.backoff).max(now + DELAY);
+        self.due = self.due.min(earliest);
     }
 
     /// Records the result of a check. Returns whether the path was blocked and is now clear.
@@ -97,8 +99,11 @@ impl Blockers {
         self.confirmed.retain(|line| seen.contains(line) || self.last_seen.contains(line));
         self.confirmed.extend(seen.intersection(&self.last_seen).cloned());
         self.was_blocked |= !self.confirmed.is_empty();
+
+        // `cli health` passes until a blocker is confirmed, so that check is never throttled.
+        let delay = if seen.is_subset(&self.confirmed) { self.backoff } else { DELAY };
         self.last_seen = seen;
-        self.due = now + self.backoff;
+        self.due = now + delay;
         self.backoff = (2 * self.backoff).min(MAX_BACKOFF);
         false
     }
@@ -173,7 +178,7 @@ mod tests {
                 _ => CheckResult::Passed,
             };
             let (_, reports) = simulate_hour(|second| second == 1000 || second == 2000, probes);
-            assert_eq!(reports, ["4: {port}", "1004: {}", "1008: {forward}", "2002: free"]);
+            assert_eq!(reports, ["4: {port}", "1004: {}", "1006: {forward}", "2002: free"]);
         }
     }
 
@@ -196,11 +201,25 @@ mod tests {
     }
 
     #[test]
+    fn new_blocker_is_reported_within_ten_seconds_however_often_rules_change() {
+        for period in 1..30 {
+            for start in 600..630 {
+                let changes = |second| second % period == 0 || second == start;
+                let probes = |second| if second <= start { CheckResult::Passed } else { lost(&["new"]) };
+                let (_, reports) = simulate_hour(changes, probes);
+
+                let is_timely = (start..=start + 10).any(|second| reports == [format!("{second}: {{new}}")]);
+                assert!(is_timely, "a change every {period} s, and a blocker at {start} s: {reports:?}");
+            }
+        }
+    }
+
+    #[test]
     fn constant_rule_changes_lead_to_checks_at_a_fixed_interval() {
         for (checks, _) in
             [simulate_hour(|_| true, |_| CheckResult::Passed), simulate_hour(|_| true, |_| lost(&["port"]))]
         {
-            assert!(checks[6..].windows(2).all(|pair| pair[1] - pair[0] == 10), "{checks:?}");
+            assert!(checks[6..].windows(2).all(|pair| pair[1] - pair[0] == 8), "{checks:?}");
             assert!(checks.last() >= Some(&3590), "{checks:?}");
         }
     }
