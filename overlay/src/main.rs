@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use overlay::exports::daemon::{self, Log};
 use overlay_api::config::{self, Command, Config};
+use weft_common::allocator;
 
 /// How long the exit waits for blocking work. A DNS lookup may block for much longer.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -77,6 +78,8 @@ fn apply_firewall(config: &Config) -> anyhow::Result<()> {
 }
 
 fn run(config: Config, is_dns_only: bool) -> anyhow::Result<()> {
+    allocator::use_one_heap();
+    allocator::set_for_serving()?;
     daemon::supervise()?;
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;

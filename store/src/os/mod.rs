@@ -1,6 +1,5 @@
 //! The services of the operating system: clocks, directories and their permissions, signals, and memory.
 
-pub(crate) mod allocator;
 pub mod clock;
 pub(crate) mod dirs;
 pub(crate) mod host_memory;

@@ -24,6 +24,7 @@ use raft::eraftpb::HardState;
 use tokio::runtime;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
+use weft_common::allocator;
 
 use super::registered::Discovered;
 use super::{discovery, strict_access};
@@ -46,7 +47,6 @@ use crate::logging::throttle::Admitted;
 use crate::net::bind::{bind, bind_shared};
 use crate::net::peer_urls;
 use crate::net::socket::Listener;
-use crate::os::allocator;
 use crate::os::signals::Signals;
 use crate::peers::{self, Acceptor, Dialler, JoinedCluster, PeerTable, Peers, Spool};
 use crate::server::background::{mirror, retention};

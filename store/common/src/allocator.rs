@@ -1,23 +1,30 @@
 //! Makes the C library's allocator return freed memory to the system.
 //!
 //! glibc releases only free memory at the top of a heap, and after one large allocation not even that.
-//! Without tuning, a member would stay at its peak memory use. Other C libraries need no tuning.
+//! Without tuning, a daemon would stay at its peak memory use. Other C libraries need no tuning.
 
 use std::io;
 
 /// Makes large allocations use `mmap` until [`set_for_serving`] is called, so that they take no memory before
 /// they are written. This matters because sled allocates 20 MiB of zeros at its first use, for histograms
 /// that stay empty.
-pub(crate) fn set_for_start() {
+pub fn set_for_start() {
     #[cfg(target_env = "gnu")]
     glibc::set(nix::libc::M_MMAP_THRESHOLD, 128 << 10);
+}
+
+/// Makes all threads that start later share one heap. This suits a process whose threads rarely allocate at
+/// the same time. Otherwise each of up to eight heaps per CPU keeps free memory of its own.
+pub fn use_one_heap() {
+    #[cfg(target_env = "gnu")]
+    glibc::set(nix::libc::M_ARENA_MAX, 1);
 }
 
 /// Sets the allocator up for requests, and starts a thread that returns free memory until the process ends.
 ///
 /// # Errors
 /// The thread cannot be started.
-pub(crate) fn set_for_serving() -> io::Result<()> {
+pub fn set_for_serving() -> io::Result<()> {
     #[cfg(target_env = "gnu")]
     glibc::start()?;
     Ok(())
