@@ -5,14 +5,24 @@
 
 use std::time::Duration;
 
+use super::MIN_INTERVAL;
 use super::sender::Sender;
 use crate::host::kernel::conntrack::tcp::{Delivery, State, Tracking};
 use crate::host::kernel::sysctl::TcpTimeouts;
 
 /// The time within which an unacknowledged FIN is retransmitted, with a second for conntrack's rounding.
 pub(super) const QUIET_SECONDS: u32 = 3;
-/// The time within which two passes have judged a RST. An older one cannot be why an entry is closed now.
-const MAX_RESET_AGE: Duration = Duration::from_secs(70);
+
+/// Returns an interval that allows several passes before an entry with a wrong timeout expires.
+pub(super) fn max_interval(timeouts: &TcpTimeouts) -> Duration {
+    let shortest = timeouts.fin_wait.min(timeouts.unacknowledged).min(timeouts.max_retrans);
+    (Duration::from_secs(shortest.into()) / 4).max(MIN_INTERVAL)
+}
+
+/// Returns the time within which two passes have judged a RST. An older one cannot be why an entry is closed now.
+fn max_reset_age(timeouts: &TcpTimeouts) -> Duration {
+    2 * max_interval(timeouts) + Duration::from_secs(timeouts.close.into())
+}
 
 /// Corrects the entry of a connection that has at least one flow entry.
 pub(super) fn of_known(
@@ -47,7 +57,7 @@ pub(super) fn of_known(
 fn reopen(senders: [Sender; 2], timeouts: &TcpTimeouts) -> Option<Tracking> {
     // Without a recent RST, the host itself has closed the entry, for example with a rule that rejects packets.
     let since_reset = senders.iter().filter_map(|sender| sender.since_reset).min()?;
-    if since_reset > MAX_RESET_AGE {
+    if since_reset > max_reset_age(timeouts) {
         return None;
     }
     if senders.iter().any(|sender| sender.has_aborted()) {

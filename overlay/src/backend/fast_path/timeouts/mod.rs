@@ -65,7 +65,8 @@ pub(super) async fn keep_correcting(programs: Arc<Programs>, networks: Vec<Subne
         let unchecked_for = checked_at.map(|checked_at| began_at - checked_at);
         let pass = spawn_blocking(move || measure_cpu_time(|| corrector.correct(unchecked_for)));
         let Ok((outcome, cost)) = pass.await else { continue };
-        interval = (cost * INTERVAL_FACTOR).min(max_interval()).max(MIN_INTERVAL);
+        let max_interval = sysctl::tcp_timeouts().as_ref().map_or(MIN_INTERVAL, correction::max_interval);
+        interval = (cost * INTERVAL_FACTOR).clamp(MIN_INTERVAL, max_interval);
         match outcome {
             Ok(()) => {
                 passes_due -= 1;
@@ -74,13 +75,6 @@ pub(super) async fn keep_correcting(programs: Arc<Programs>, networks: Vec<Subne
             Err(error) => log_failure(&error),
         }
     }
-}
-
-/// Returns an interval that allows several passes before an entry with a wrong timeout expires.
-fn max_interval() -> Duration {
-    let Some(timeouts) = sysctl::tcp_timeouts() else { return MIN_INTERVAL };
-    let shortest = timeouts.fin_wait.min(timeouts.unacknowledged).min(timeouts.max_retrans);
-    Duration::from_secs(shortest.into()) / 4
 }
 
 fn log_failure(error: &io::Error) {

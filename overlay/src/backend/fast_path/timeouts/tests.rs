@@ -108,4 +108,10 @@ fn closed_entry_is_reopened_only_if_the_connection_has_outlived_its_resets() {
             assert_eq!(corrected.map(|entry| entry.state), state, "{name}");
         }
     }
+
+    // With longer timeouts, the passes may be further apart.
+    let senders = [Some(end(1, Some(100))), Some(peer)];
+    assert_eq!(of_known(closed, senders, &TIMEOUTS), None);
+    let corrected = of_known(closed, senders, &TcpTimeouts { fin_wait: 300, ..TIMEOUTS });
+    assert_eq!(corrected.map(|entry| entry.state), Some(State::Established));
 }
