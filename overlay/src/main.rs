@@ -7,6 +7,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::Context;
 use overlay::exports::daemon::{self, Log};
 use overlay_api::config::{self, Command, Config};
 use weft_common::allocator;
@@ -79,7 +80,7 @@ fn apply_firewall(config: &Config) -> anyhow::Result<()> {
 
 fn run(config: Config, is_dns_only: bool) -> anyhow::Result<()> {
     allocator::use_one_heap();
-    allocator::set_for_serving()?;
+    allocator::set_for_serving().context("cannot start the trim thread")?;
     daemon::supervise()?;
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
