@@ -91,6 +91,8 @@ const HOLD_STARTS: &str = r#"
     done
 "#;
 
+const FREEZE_HANDOVER: &str = "kill -STOP $(grep -lsx weft-handover /proc/[0-9]*/comm | cut -d/ -f3)";
+
 /// Succeeds if there is only one handover process, and it is not waiting for a successor.
 const IS_HANDED_OVER: &str =
     "[ $(grep -sx weft-handover /proc/[0-9]*/comm | wc -l) = 1 ] && ! grep weft/handover /proc/net/unix";
@@ -128,6 +130,9 @@ fn dns_and_isolation_continue_between_two_processes() -> Result<()> {
 
     for (action, next) in [
         (KILL, "overlayd"),
+        // A second kill would otherwise count as a crash loop.
+        (&format!("rm /run/overlayd.service.killed; {FREEZE_HANDOVER}; {KILL}"), "overlayd"),
+        (&format!("{FREEZE_HANDOVER}; systemctl --no-block restart overlayd"), "overlayd"),
         (
             "cp /usr/bin/overlayd /new; install /new /usr/bin/overlayd; systemctl --no-block restart overlayd",
             "overlayd",
@@ -151,6 +156,15 @@ fn dns_and_isolation_continue_between_two_processes() -> Result<()> {
         touch /run/hold; systemctl stop overlayd")?;
     host.ns.nft("delete table inet overlayd-separation-1").context("after a rollback")?;
     run("install /new /usr/bin/overlayd; rm /run/hold")?;
+
+    // A process that freezes during the handover delays its successor only for a limited time.
+    run("echo WEFT_HANDOVER_SEC=10 >>/etc/weft/overlayd.env; systemctl restart overlayd")?;
+    wait_until(IS_HANDED_OVER)?;
+    run("rm /run/held; touch /run/hold; systemctl --no-block restart overlayd")?;
+    wait_until("test -e /run/held")?;
+    run(&format!("{FREEZE_HANDOVER}; rm /run/hold"))?;
+    wait_until(&format!("systemctl is-active overlayd && {IS_HANDED_OVER}"))?;
+    wait_for("DNS and isolation after a frozen handover", TIMEOUT, check)?;
 
     // Without a successor, the tables become removable.
     run("echo WEFT_HANDOVER_SEC=1 >>/etc/weft/overlayd.env; systemctl restart overlayd

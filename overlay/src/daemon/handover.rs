@@ -9,6 +9,8 @@
 
 use std::env;
 use std::io::{self, Write as _};
+use std::mem::ManuallyDrop;
+use std::num::NonZeroU32;
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
@@ -18,8 +20,11 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use nix::libc::AF_NETLINK;
+use nix::sys::prctl;
+use nix::sys::signal::{SigEvent, SigevNotify, Signal};
 use nix::sys::socket::{MsgFlags, recv};
-use nix::unistd::alarm;
+use nix::sys::timer::{Expiration, Timer, TimerSetTimeFlags};
+use nix::time::ClockId;
 use overlay_api::config::Config;
 use overlay_datapath::kernel::shared_files::{fetch, is_trusted, receive_files, send_files};
 use overlay_types::Vni;
@@ -51,7 +56,8 @@ const OVERLAP: Duration = Duration::from_millis(300);
 
 /// Returns how long the handover process waits, or `None` if the handover is disabled.
 fn lifetime() -> Option<Duration> {
-    env::var(VARIABLE).ok()?.parse().ok().filter(|seconds| *seconds > 0).map(Duration::from_secs)
+    let seconds: NonZeroU32 = env::var(VARIABLE).ok()?.parse().ok()?;
+    Some(Duration::from_secs(seconds.get().into()))
 }
 
 fn saved_vni(config: &Config) -> Option<Vni> {
@@ -174,13 +180,15 @@ pub fn is_handover_process() -> bool {
 /// Fails if the standard input does not deliver the sockets.
 pub fn run_handover(config: &Config) -> LocalBoxFuture<'_, io::Result<()>> {
     Box::pin(async move {
-        nix::sys::prctl::set_name(&std::ffi::CString::new(PROCESS_NAME)?)?;
+        // If this process is stopped while it sleeps, it must still notice the end of its parent.
+        prctl::set_pdeathsig(Signal::SIGCONT)?;
+        prctl::set_name(&std::ffi::CString::new(PROCESS_NAME)?)?;
+
         let mut parent = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         let files = receive_until_closed(&parent)?;
 
         // No watchdog covers this process, and if it hung, no successor could change the isolation tables.
-        let deadline = lifetime().unwrap_or_default().saturating_add(2 * TIMEOUT);
-        alarm::set(deadline.as_secs().try_into().unwrap_or(u32::MAX));
+        kill_self_after(lifetime().unwrap_or_default() + 2 * TIMEOUT)?;
 
         // Listen first, because systemd may already be starting the successor.
         let Some(vni) = saved_vni(config) else { return Ok(()) };
@@ -211,6 +219,15 @@ pub fn run_handover(config: &Config) -> LocalBoxFuture<'_, io::Result<()>> {
         }
         Ok(())
     })
+}
+
+/// Has the kernel send SIGKILL, which is the only signal that ends a stopped process.
+fn kill_self_after(delay: Duration) -> io::Result<()> {
+    let kill = SigEvent::new(SigevNotify::SigevSignal { signal: Signal::SIGKILL, si_value: 0 });
+
+    // Dropping the timer would cancel it.
+    let mut timer = ManuallyDrop::new(Timer::new(ClockId::CLOCK_MONOTONIC, kill)?);
+    Ok(timer.set(Expiration::OneShot(delay.into()), TimerSetTimeFlags::empty())?)
 }
 
 /// Blocks until the parent stops or dies, and returns the last sockets that it has sent.
