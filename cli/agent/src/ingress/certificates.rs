@@ -15,7 +15,10 @@ use pki::inspect::{self, Item};
 use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-use super::files::{Files, list, modified};
+use super::{
+    files::{Files, modified},
+    stored::Stored,
+};
 
 /// Caddy renews a certificate when a third of its lifetime remains, or earlier. For one of 90 days, this share
 /// allows three days of failures.
@@ -44,15 +47,19 @@ impl Files {
     ) -> Result<BTreeMap<Domain, Status>> {
         let settings = self.settings()?.context("it has no settings for the proxy: run `cli ingress up`")?;
         let storage = self.storage(&settings.authority);
-        let issuers = list(&storage.join("certificates"))?;
+        let issuers = self.issuer_directories(&settings.authority)?;
         let errors = LazyCell::new(|| last_errors(&storage.join("errors.log")));
 
         let mut statuses = BTreeMap::new();
         for domain in domains {
-            // Caddy writes the metadata last.
-            let mut files = issuers.iter().map(|issuer| issuer.join(format!("{domain}/{domain}.crt")));
-            let file = files.find(|file| file.with_extension("json").exists());
+            let stored: Vec<Stored> = issuers.iter().map(|issuer| Stored::new(issuer, domain)).collect();
+            if stored.iter().any(Stored::is_damaged) {
+                let text = "has a damaged certificate or key: run `cli ingress up`, which replaces both";
+                statuses.insert(domain.clone(), Status::Failed(text.to_owned()));
+                continue;
+            }
 
+            let file = stored.into_iter().find(Stored::is_complete).map(|stored| stored.certificate);
             let since =
                 file.as_deref().and_then(modified).max(self.issuer_configured_at()).max(issuer_started);
             let reason = || {

@@ -27,7 +27,7 @@ use overlay_api::services::domains::Routes;
 use serde::de::DeserializeOwned;
 use weft_common::file::{Writers, replace};
 
-use super::caddy;
+use super::{caddy, stored::Stored};
 
 const SETTINGS: &str = "settings.json";
 const ROUTES: &str = "routes.json";
@@ -58,6 +58,11 @@ impl Files {
 
     pub(super) fn storage(&self, authority: &Authority) -> PathBuf {
         self.data.join(caddy::storage_directory(authority))
+    }
+
+    /// Returns the directories in which Caddy keeps a subdirectory for each domain.
+    pub(super) fn issuer_directories(&self, authority: &Authority) -> io::Result<Vec<PathBuf>> {
+        list(&self.storage(authority).join("certificates"))
     }
 
     /// Returns the time at which the issuer's list of domains has last changed.
@@ -124,6 +129,24 @@ impl Files {
             self.write(ISSUER_FILE, &issuer)?;
         }
         self.write(ROUTES, &serde_json::to_string(routes)?)
+    }
+
+    /// Deletes the certificates that Caddy cannot load. The issuer orders new ones when it has restarted.
+    pub(crate) fn delete_damaged(&self, authority: &Authority, routes: &Routes) -> Result<()> {
+        for issuer in self.issuer_directories(authority)? {
+            for domain in routes.keys() {
+                let stored = Stored::new(&issuer, domain);
+                if !stored.is_damaged() {
+                    continue;
+                }
+
+                self.write(RESTART_MARKER, "")?;
+                stored
+                    .delete()
+                    .with_context(|| format!("cannot delete the damaged certificate of {domain}"))?;
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn is_issuer_outdated(&self) -> bool {

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `caddy` | Generates Caddy's configuration | Yes |
 //! | `files` | Keeps that configuration and the routes on the disk | |
+//! | `stored` | Checks that Caddy can load a domain's files | |
 //! | `certificates` | Finds the certificates that are missing or overdue, and the reasons | |
 //! | [`authority`] | Registers and deactivates the ACME account, or creates the internal CA | |
 //! | [`https`] | Sends requests to the CA and to the proxy | |
@@ -13,6 +14,7 @@ mod caddy;
 mod certificates;
 mod files;
 pub(crate) mod https;
+mod stored;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests;

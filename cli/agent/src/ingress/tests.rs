@@ -1,4 +1,7 @@
-use std::fs;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use cli_protocol::projects::ingress::{Settings, Status};
 use overlay_api::services::domains::{Domain, Routes, Target, checksum};
@@ -25,6 +28,52 @@ fn entry_host(now: OffsetDateTime) -> (TempDir, Files, Settings) {
     files.set_routes(&settings.authority, &routes(80)).unwrap();
     files.mark_issuer_current().unwrap();
     (directory, files, settings)
+}
+
+/// Stores a certificate for 90 days as Caddy does, and returns its path.
+fn issue(storage: &Path, now: OffsetDateTime) -> PathBuf {
+    let key = KeyPair::generate().unwrap();
+    let mut leaf = CertificateParams::default();
+    (leaf.not_before, leaf.not_after) = (now, now + Duration::days(90));
+
+    let file = storage.join("certificates/local/shop.example.com/shop.example.com.crt");
+    fs::create_dir_all(file.parent().unwrap()).unwrap();
+    fs::write(file.with_extension("key"), key.serialize_pem()).unwrap();
+    fs::write(&file, leaf.self_signed(&key).unwrap().pem()).unwrap();
+    fs::write(file.with_extension("json"), "{}").unwrap();
+    file
+}
+
+#[test]
+fn only_files_that_caddy_cannot_load_are_reported_and_ordered_again() {
+    let now = OffsetDateTime::now_utc();
+    let other_key = KeyPair::generate().unwrap().serialize_pem();
+    for (name, changes, is_damaged) in [
+        ("intact files", vec![], false),
+        ("an unfinished order", vec![("json", None), ("crt", None)], false),
+        ("an unfinished order with an empty key", vec![("json", None), ("key", Some(""))], true),
+        ("a missing key", vec![("key", None)], true),
+        ("an empty key", vec![("key", Some(""))], true),
+        ("another key", vec![("key", Some(other_key.as_str()))], true),
+        ("an empty certificate", vec![("crt", Some(""))], true),
+        ("truncated metadata", vec![("json", Some("{"))], true),
+    ] {
+        let (_directory, files, settings) = entry_host(now);
+        let file = issue(&files.storage(&settings.authority), now);
+        for (extension, contents) in changes {
+            match contents {
+                Some(contents) => fs::write(file.with_extension(extension), contents).unwrap(),
+                None => fs::remove_file(file.with_extension(extension)).unwrap(),
+            }
+        }
+
+        let status = files.check([&domain()], None, now).unwrap().remove(&domain()).unwrap();
+        assert_eq!(matches!(status, Status::Failed(text) if text.contains("damaged")), is_damaged, "{name}");
+
+        files.delete_damaged(&settings.authority, &routes(80)).unwrap();
+        assert_eq!(file.parent().unwrap().exists(), !is_damaged, "{name}");
+        assert_eq!(files.is_issuer_outdated(), is_damaged, "{name}");
+    }
 }
 
 #[test]
@@ -63,13 +112,7 @@ fn certificate_is_reported_with_the_last_reason_from_its_order_to_its_expiry() {
     log(1);
     assert_eq!(status(1), failed);
 
-    let mut leaf = CertificateParams::default();
-    (leaf.not_before, leaf.not_after) = (now, now + Duration::days(90));
-    let file = storage.join("certificates/local/shop.example.com/shop.example.com.crt");
-    fs::create_dir_all(file.parent().unwrap()).unwrap();
-    fs::write(&file, leaf.self_signed(&KeyPair::generate().unwrap()).unwrap().pem()).unwrap();
-    fs::write(file.with_extension("json"), "{}").unwrap();
-
+    issue(&storage, now);
     assert_eq!(status(62), Status::Ready);
     assert!(
         matches!(status(64), Status::Overdue(text) if text.ends_with("not renewed: rateLimited - too many"))

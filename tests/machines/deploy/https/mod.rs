@@ -276,7 +276,8 @@ fn entry_hosts_fail_return_and_change() -> Result<()> {
 
     site.expect("cli ingress up web2 web3 --yes", 0, "stop serving all domains on web1")?;
     site.on(0, "cd /srv/weft/weft-ingress/caddy; test ! -e config; test ! -e data/*/acme")?;
-    the_ca_changes_only_if_it_issues_all_certificates(&site)
+    the_ca_changes_only_if_it_issues_all_certificates(&site)?;
+    a_damaged_key_is_reported_and_replaced(&site)
 }
 
 fn the_ca_changes_only_if_it_issues_all_certificates(site: &Site<'_>) -> Result<()> {
@@ -303,5 +304,20 @@ fn the_ca_changes_only_if_it_issues_all_certificates(site: &Site<'_>) -> Result<
         site.expect("cli deploy blog --yes", 0, "https://blog100.lan is served by web2 and web3").map(drop)
     })?;
     client.connect(1, "blog100.lan")?.post("I am blog")?;
+    wait_for_health(site, 0, "")
+}
+
+fn a_damaged_key_is_reported_and_replaced(site: &Site<'_>) -> Result<()> {
+    site.on(1, "truncate --size 0 /srv/weft/weft-ingress/caddy/data/*/certificates/local/blog1.lan/*.key")?;
+    wait_for_health(site, 1, "blog1.lan has a damaged certificate or key")?;
+
+    // Both containers lose the key that they had loaded, as in a reboot.
+    site.on(1, "docker restart $(docker ps --quiet --filter name=weft-ingress)")?;
+    wait_for("a crash of the issuer", TIMEOUT, || {
+        site.on(1, "docker ps --filter status=restarting | grep issuer")
+    })?;
+
+    site.expect("cli ingress up --yes", 0, "https://blog1.lan is served by web2 and web3")?;
+    Client::new(site, "root.pem")?.connect(1, "blog1.lan")?.post("I am blog")?;
     wait_for_health(site, 0, "")
 }

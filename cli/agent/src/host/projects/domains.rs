@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs::File, path::Path, time::Duration};
 use anyhow::{Context as _, Result};
 use cli_common::hosts::NETWORK_PREFIX;
 use cli_protocol::projects::{
-    Container,
+    Container, State,
     ingress::{Authority, ISSUER, Settings, Status},
     requests::{CheckDomains, CreateAuthority},
 };
@@ -41,6 +41,13 @@ async fn running(docker: &Docker<'_>) -> Result<Vec<Container>> {
     Ok(all.into_iter().filter(Container::is_running).collect())
 }
 
+/// Returns the issuer, even if it keeps crashing. Docker would then wait for up to a minute before its next start.
+async fn started_issuer(docker: &Docker<'_>) -> Result<Option<Container>> {
+    let all = containers::list(docker, Some(&INGRESS.parse()?)).await?;
+    let mut issuers = all.into_iter().filter(|container| container.service == ISSUER);
+    Ok(issuers.find(|issuer| matches!(issuer.state, State::Running | State::Restarting)))
+}
+
 pub(super) async fn create_authority(call: &CreateAuthority) -> Result<Authority> {
     match &call.server {
         Some(server) => authority::register(server, call.binding.as_ref()).await,
@@ -66,12 +73,12 @@ pub(super) async fn sync(docker: &Docker<'_>) -> Result<()> {
     let routes =
         registry::with_timeout(store::read(&registry::connect().await?, NETWORK_PREFIX)).await?.routes();
     files.set_routes(&settings.authority, &routes)?;
+    files.delete_damaged(&settings.authority, &routes)?;
     if !files.is_issuer_outdated() {
         return Ok(());
     }
 
-    let Some(issuer) = running(docker).await?.into_iter().find(|container| container.service == ISSUER)
-    else {
+    let Some(issuer) = started_issuer(docker).await? else {
         return Ok(files.mark_issuer_current()?);
     };
     docker.post(&format!("containers/{}/restart", issuer.id), None).await?;
