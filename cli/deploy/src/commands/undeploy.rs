@@ -50,7 +50,8 @@ pub(super) async fn run(ssh: &Ssh, screen: &Screen, args: &UndeployArgs) -> Resu
     }
     let text = domains::preview(&session, &plan.release, &world, &mut notes).await?
         + &describe::describe(&plan, &world, None)
-        + "  remove the service addresses, files, secrets, deployed images and build cache, and keep the volumes\n";
+        + "  remove the service addresses, files, secrets, deployed images and build cache\n"
+        + "  keep the volumes and the writable directories, with any secrets inside them\n";
     if !session.confirm(&args.change, &text, &notes)? {
         return Ok(Exit::Unchanged);
     }
