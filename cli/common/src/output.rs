@@ -200,6 +200,11 @@ pub fn to_line(text: &str) -> String {
     short(&printable(text)).into_owned()
 }
 
+/// Converts an error to one line like [`to_line`], but keeps more of it, because it may quote a program's output.
+pub fn to_error_line(text: &str) -> String {
+    short_error(&printable(text)).into_owned()
+}
+
 /// Returns the last non-empty line of a program's output, sanitized for use in an error message.
 pub fn last_line(text: &str) -> String {
     to_line(text.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or("no reason given"))

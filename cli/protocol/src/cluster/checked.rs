@@ -4,7 +4,7 @@
 //! A host may be broken or compromised. Its text must not become a path, an option, an extra line on the
 //! screen, or part of a command that the operator is advised to run.
 
-use cli_common::output::{quoted, to_line};
+use cli_common::output::{quoted, to_error_line, to_line};
 use serde::{Deserialize, Deserializer, de::Error as _};
 
 /// The maximum length of a Linux host name.
@@ -70,6 +70,10 @@ pub(crate) fn programs<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>
 
 pub(crate) fn line<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
     Ok(to_line(&String::deserialize(from)?))
+}
+
+pub(crate) fn error<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+    Ok(to_error_line(&String::deserialize(from)?))
 }
 
 pub(crate) fn lines<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {

@@ -45,7 +45,7 @@ pub enum Diagnosis {
 #[serde(rename_all = "snake_case")]
 pub enum Response<T> {
     Done(T),
-    Failed(#[serde(deserialize_with = "checked::line")] String),
+    Failed(#[serde(deserialize_with = "checked::error")] String),
 }
 
 /// A port of a host.

@@ -17,12 +17,7 @@ use cli_protocol::projects::{BUILDS, requests::Build};
 use overlay_api::containers::engine::ApiVersion;
 use serde::Deserialize;
 
-use super::{
-    compose::{self, Compose},
-    directory::Directory,
-    logins,
-    owned::Owned,
-};
+use super::{compose::Compose, directory::Directory, failure::failure, logins, owned::Owned};
 use crate::runtime_api::docker::{Docker, filter};
 
 /// The size of a project's build cache on a host, without the layers that its images need anyway.
@@ -84,7 +79,7 @@ pub(super) async fn build(
     }
 
     if !status.success() {
-        bail!(compose::failure(&record_steps(docker, directory, None).await?, status));
+        bail!(failure(&record_steps(docker, directory, None).await?, status));
     }
     let service = fields(&call.definition.document["services"]).next().map(|(name, _)| name);
     record_steps(docker, directory, service).await.map(drop)

@@ -6,7 +6,7 @@ use std::{
     fs::{self, Permissions},
     os::unix::fs::PermissionsExt as _,
     path::{Component, Path, PathBuf},
-    process::{ExitStatus, Stdio},
+    process::Stdio,
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -15,13 +15,11 @@ use cli_protocol::projects::{Config, MIRROR, Resolved};
 use overlay_api::containers::inspect::InspectedContainer;
 use tokio::{process::Command, task::spawn_blocking};
 
-use super::directory::SavedDefinition;
+use super::{directory::SavedDefinition, failure::failure};
 use crate::host::system::{docker_source, package_manager};
 
 /// The first version that understands the tags in the override file.
 const MIN_VERSION: [u32; 3] = [2, 24, 4];
-/// The number of lines of a program's output that an error message has. A failed build needs more than its last one.
-const ERROR_LINES: usize = 20;
 /// The variables with which a host's environment would change what Compose takes to be the project.
 const PROJECT_VARIABLES: [&str; 5] = [
     "COMPOSE_DISABLE_ENV_FILE",
@@ -214,22 +212,4 @@ pub(super) async fn finish(command: &mut Command) -> Result<[String; 2]> {
         return Ok([stdout, stderr]);
     }
     bail!(failure(&format!("{stdout}\n{stderr}"), output.status))
-}
-
-/// Returns the end of a failed program's messages.
-pub(super) fn failure(messages: &str, status: ExitStatus) -> String {
-    // Compose reports its progress in lines such as ` Container shop-web-1 Starting`.
-    let is_progress = |line: &str| {
-        [" Container ", " Volume ", " Network ", " Image "].iter().any(|start| line.starts_with(start))
-    };
-    let lines: Vec<&str> = messages
-        .lines()
-        .filter(|line| !line.trim().is_empty() && !line.contains("level=warning") && !is_progress(line))
-        .collect();
-    if lines.is_empty() {
-        return status.to_string();
-    }
-
-    // The operator's side escapes the line breaks in a host's error.
-    lines[lines.len().saturating_sub(ERROR_LINES)..].join("; ")
 }

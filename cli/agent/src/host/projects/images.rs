@@ -19,7 +19,8 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use super::{
-    compose::{failure, finish, output},
+    compose::{finish, output},
+    failure::failure,
     logins,
 };
 use crate::runtime_api::docker::{Docker, filter};

@@ -5,7 +5,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `facts` | Describes the host |
-//! | `compose` | Runs Compose |
+//! | `compose`, `failure` | Run Compose, and say why it has failed |
 //! | `containers`, `sockets`, `logs` | Inspect containers |
 //! | `directory` | Keeps a project's history, definitions and files |
 //! | `survey` | Finds the project's data |
@@ -32,6 +32,7 @@ mod directory;
 mod domains;
 mod drains;
 mod facts;
+mod failure;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod files_tests;
