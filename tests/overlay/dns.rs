@@ -266,8 +266,8 @@ fn records_expire_with_a_dead_host_and_survive_restarts_and_store_outages() -> R
     ensure!(after == before, "{before}, then {after}");
 
     // This host reboots while the store is down. The behaviour after 10 s is tested on virtual time, in
-    // `service.rs` and `checker/tests.rs` in `overlay/src/dns`. `tests/machines/kernel_modules.rs` tests a longer
-    // outage.
+    // `service.rs` and `checker/tests.rs` in `overlay/src/catalog`. `tests/machines/kernel_modules.rs` tests a
+    // longer outage.
     overlay.store.members[0].kill9()?;
     a.set_containers(&[("web", 2)])?;
     a.wait_for("web", &[a.address(2)])?;
@@ -403,7 +403,15 @@ fn name_resolves_only_to_reachable_undrained_replicas() -> Result<()> {
     fs::write(&leaving, "")?;
     a.wait_for("web.shop", &first)?;
     fs::remove_file(leaving)?;
+
+    // Another project takes a replica's address. The checks also reveal the replica's new address.
     b.set_containers(&[("blog/db/1", 2), ("shop/web/1", 3)])?;
+    let mut after_move = [b.address(3), k.address(2)];
+    after_move.sort_unstable();
+    a.wait_for("web.shop", &after_move)?;
+
+    // It takes the new address as well, after the replica has stopped.
+    b.set_containers(&[("blog/db/1", 2), ("blog/db/2", 3)])?;
     a.wait_for("web.shop", &second)?;
 
     // After a host has lost its v3 lease, its addresses still resolve as long as it confirms them.
