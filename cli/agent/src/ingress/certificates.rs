@@ -53,9 +53,8 @@ impl Files {
         let mut statuses = BTreeMap::new();
         for domain in domains {
             let stored: Vec<Stored> = issuers.iter().map(|issuer| Stored::new(issuer, domain)).collect();
-            if stored.iter().any(Stored::is_damaged) {
-                let text = "has a damaged certificate or key: run `cli ingress up`, which replaces both";
-                statuses.insert(domain.clone(), Status::Failed(text.to_owned()));
+            if let Some(problem) = stored.iter().find_map(problem_with_files) {
+                statuses.insert(domain.clone(), Status::Failed(problem));
                 continue;
             }
 
@@ -83,6 +82,16 @@ impl Files {
             routes: if is_complete { Some(checksum(&routes)) } else { None },
             problems: problems.take(Report::MAX_PROBLEMS).collect(),
         })
+    }
+}
+
+fn problem_with_files(stored: &Stored) -> Option<String> {
+    match stored.is_damaged() {
+        Ok(false) => None,
+        Ok(true) => {
+            Some("has a damaged certificate or key: run `cli ingress up`, which replaces both".to_owned())
+        }
+        Err(error) => Some(format!("has a file that cannot be read ({error}): check that file and its disk")),
     }
 }
 

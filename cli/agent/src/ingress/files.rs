@@ -136,7 +136,8 @@ impl Files {
         for issuer in self.issuer_directories(authority)? {
             for domain in routes.keys() {
                 let stored = Stored::new(&issuer, domain);
-                if !stored.is_damaged() {
+                // `check` reports a file that cannot be read. It must not hold up the other domains.
+                if !stored.is_damaged().unwrap_or(false) {
                     continue;
                 }
 

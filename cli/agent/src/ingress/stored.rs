@@ -5,8 +5,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use anyhow::{Result, bail};
 use overlay_api::services::domains::Domain;
-use rustls::sign::CertifiedKey;
+use rustls::{
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
+    sign::CertifiedKey,
+};
 use serde_json::{Map, Value};
 use store_client::pem;
 
@@ -32,24 +36,38 @@ impl Stored {
     }
 
     /// Returns whether Caddy cannot load these files. One such domain can keep the issuer from starting.
-    pub(super) fn is_damaged(&self) -> bool {
-        if !self.is_complete() {
+    ///
+    /// Fails if a file exists but cannot be read, because its contents may then be intact.
+    pub(super) fn is_damaged(&self) -> Result<bool> {
+        let Some(metadata) = read(&self.metadata)? else {
             // The next order reuses the key, and replaces the other files.
-            return self.key.exists() && pem::private_key(&self.key).is_err();
-        }
-
-        let metadata = fs::read(&self.metadata).unwrap_or_default();
-        if serde_json::from_slice::<Map<String, Value>>(&metadata).is_err() {
-            return true;
-        }
-
-        let (Ok(chain), Ok(key)) = (pem::certificates(&self.certificate), pem::private_key(&self.key)) else {
-            return true;
+            return Ok(read(&self.key)?.is_some_and(|key| PrivateKeyDer::from_pem_slice(&key).is_err()));
         };
-        CertifiedKey::from_der(chain, key, &pem::provider()).is_err()
+        let (Some(chain), Some(key)) = (read(&self.certificate)?, read(&self.key)?) else {
+            return Ok(true);
+        };
+
+        let has_valid_metadata = serde_json::from_slice::<Map<String, Value>>(&metadata).is_ok();
+        Ok(!has_valid_metadata || !is_pair(&chain, &key))
     }
 
     pub(super) fn delete(&self) -> io::Result<()> {
         fs::remove_dir_all(&self.directory)
     }
+}
+
+/// Returns the contents of a file, or `None` if it does not exist.
+fn read(path: &Path) -> Result<Option<Vec<u8>>> {
+    match fs::read(path) {
+        Ok(contents) => Ok(Some(contents)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => bail!("{}: {error}", path.display()),
+    }
+}
+
+/// Returns whether these PEM files hold a certificate chain and its private key.
+fn is_pair(chain: &[u8], key: &[u8]) -> bool {
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain).collect();
+    let (Ok(chain), Ok(key)) = (chain, PrivateKeyDer::from_pem_slice(key)) else { return false };
+    CertifiedKey::from_der(chain, key, &pem::provider()).is_ok()
 }

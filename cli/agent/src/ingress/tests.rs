@@ -77,6 +77,30 @@ fn only_files_that_caddy_cannot_load_are_reported_and_ordered_again() {
 }
 
 #[test]
+fn certificate_survives_a_time_in_which_its_files_cannot_be_read() {
+    let now = OffsetDateTime::now_utc();
+    for extension in ["crt", "key", "json"] {
+        let (directory, files, settings) = entry_host(now);
+        let file = issue(&files.storage(&settings.authority), now).with_extension(extension);
+        let status = || files.check([&domain()], None, now).unwrap().remove(&domain()).unwrap();
+
+        // Unlike a lack of permissions, a directory also makes root's reads fail.
+        let intact = directory.path().join("intact");
+        fs::rename(&file, &intact).unwrap();
+        fs::create_dir(&file).unwrap();
+        let expected = format!("cannot be read ({}: ", file.display());
+        assert!(matches!(status(), Status::Failed(text) if text.contains(&expected)), "{:?}", status());
+
+        files.delete_damaged(&settings.authority, &routes(80)).unwrap();
+        assert!(!files.is_issuer_outdated(), "{extension}");
+
+        fs::remove_dir(&file).unwrap();
+        fs::rename(&intact, &file).unwrap();
+        assert_eq!(status(), Status::Ready, "{extension}");
+    }
+}
+
+#[test]
 fn only_a_change_of_the_domains_restarts_the_issuer() {
     let now = OffsetDateTime::now_utc();
     let (directory, files, settings) = entry_host(now);
