@@ -205,6 +205,12 @@ pub fn to_error_line(text: &str) -> String {
     short_error(&printable(text)).into_owned()
 }
 
+/// Returns the rest of `text`, if it starts with an escape sequence that sets a colour or another text attribute.
+pub fn strip_colour(text: &str) -> Option<&str> {
+    let parameters = text.strip_prefix("\x1b[")?;
+    parameters.trim_start_matches(|letter| matches!(letter, '0'..='9' | ':' | ';')).strip_prefix('m')
+}
+
 /// Returns the last non-empty line of a program's output, sanitized for use in an error message.
 pub fn last_line(text: &str) -> String {
     to_line(text.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or("no reason given"))

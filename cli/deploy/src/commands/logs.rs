@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Result, bail};
 use cli_common::{
     exit::Exit,
-    output::{print_stderr, with_causes},
+    output::{print_stderr, strip_colour, with_causes},
 };
 use cli_protocol::projects::{Container, MAX_LOG_LINES, requests};
 use cli_ssh::ssh::Ssh;
@@ -143,10 +143,7 @@ fn write_line(out: &mut impl Write, mut line: &str, has_colours: bool) -> io::Re
         let (text, rest) = line.split_at(start);
         write!(Printable::lines(&mut *out), "{text}")?;
 
-        let parameters = rest.strip_prefix("\x1b[").unwrap_or_default();
-        let after_colour =
-            parameters.trim_start_matches(|letter| matches!(letter, '0'..='9' | ':' | ';')).strip_prefix('m');
-        line = after_colour.unwrap_or(&rest[1..]);
+        line = strip_colour(rest).unwrap_or(&rest[1..]);
         match &rest[..rest.len() - line.len()] {
             "\t" => write!(out, "\t")?,
             "\x1b" => write!(Printable::lines(&mut *out), "\x1b")?,

@@ -449,6 +449,15 @@ mod tests {
     }
 
     #[test]
+    fn host_error_is_one_line_of_bounded_length() {
+        let sent = Response::<()>::Failed("error\n".repeat(100_000));
+        let received: Response<()> = serde_json::from_value(serde_json::to_value(sent).unwrap()).unwrap();
+
+        let Response::Failed(error) = received else { panic!("the response is not an error") };
+        assert_eq!((error.lines().count(), error.chars().count()), (1, 16_000));
+    }
+
+    #[test]
     fn host_text_cannot_inject_lines_or_commands() {
         let facts = read(&json!({
             "name": "web1",

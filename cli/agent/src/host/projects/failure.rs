@@ -2,7 +2,7 @@
 
 use std::process::ExitStatus;
 
-use cli_common::output::to_line;
+use cli_common::output::{strip_colour, to_line};
 
 /// The number of lines of a program's output that an error message has. A failed build needs more than its last one.
 const MAX_LINES: usize = 20;
@@ -10,12 +10,10 @@ const MAX_LINES: usize = 20;
 const MAX_BYTES: usize = 8000;
 /// The beginnings of progress reports, such as ` Container shop-web-1 Starting`.
 const PROGRESS: [&str; 5] = [" Container ", " Volume ", " Network ", " Image ", "Sending build context "];
-/// The classic builder prints a step's standard error in red, even to a file.
-const COLOURS: [&str; 2] = ["\x1b[91m", "\x1b[0m"];
 
 /// Returns the end of a failed program's messages.
 pub(super) fn failure(messages: &str, status: ExitStatus) -> String {
-    let messages = COLOURS.iter().fold(messages.to_owned(), |text, colour| text.replace(colour, ""));
+    let messages = without_colours(messages);
     let newest_first = messages.lines().rev().filter_map(final_state).filter(|line| !is_noise(line));
 
     let mut lines = Vec::new();
@@ -36,6 +34,23 @@ pub(super) fn failure(messages: &str, status: ExitStatus) -> String {
     lines.join("; ")
 }
 
+/// The classic builder prints a step's standard error in red, even to a file, and many compilers add colours of their own.
+fn without_colours(mut text: &str) -> String {
+    let mut plain = String::new();
+    while let Some(start) = text.find('\x1b') {
+        let (before, escape) = text.split_at(start);
+        plain.push_str(before);
+
+        if let Some(rest) = strip_colour(escape) {
+            text = rest;
+        } else {
+            plain.push('\x1b');
+            text = &escape[1..];
+        }
+    }
+    plain + text
+}
+
 /// Returns the last text of a line that a progress bar has rewritten, or `None` if the line is blank.
 fn final_state(line: &str) -> Option<&str> {
     line.rsplit('\r').find(|state| !state.trim().is_empty())
@@ -48,6 +63,8 @@ fn is_noise(line: &str) -> bool {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use std::os::unix::process::ExitStatusExt as _;
+
     use cli_protocol::cluster::wire::Response;
 
     use super::*;
@@ -66,8 +83,20 @@ mod tests {
     #[test]
     fn progress_and_colours_are_omitted() {
         let upload = "Sending build context to Docker daemon  556.6kB\r".repeat(100);
-        let messages = format!("{upload}\r\n10%\r100%\r\n\x1b[91mno Makefile\n\x1b[0m{CAUSE}\n");
+        let messages =
+            format!("{upload}\r\n10%\r100%\r\n\x1b[91mno \x1b[1;4mMakefile\x1b[m\n\x1b[0m{CAUSE}\n");
         assert_eq!(received(&messages), format!("100%; no Makefile; {CAUSE}"));
+    }
+
+    #[test]
+    fn other_escape_sequences_are_made_visible() {
+        assert_eq!(received("\x1b[2Jcleared\x1b"), "\\u001b[2Jcleared\\u001b");
+    }
+
+    #[test]
+    fn silent_program_is_described_by_its_exit_status() {
+        let status = ExitStatus::from_raw(2 << 8);
+        assert_eq!(failure("\n Container shop-web-1 Starting\n\x1b[0m\n", status), "exit status: 2");
     }
 
     #[test]
