@@ -90,8 +90,8 @@ const POD_TIMEOUT: Duration = Duration::from_secs(3);
 const TICK: Duration = Duration::from_millis(inventory::GRACE_PERIOD_MS / 4);
 /// The minimum interval between two reads of the packet queue.
 const QUEUE_INTERVAL: Duration = Duration::from_millis(10);
-/// The time within which a new container is normally identified, even on a busy host.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for an empty queue. A client that keeps sending to an unused address never lets it run empty.
+const DRAIN_TIMEOUT: Duration = pending::MAX_WAIT.saturating_mul(2);
 /// The delay before a retry when the conntrack table could not be read.
 const SEARCH_RETRY: Duration = Duration::from_secs(5);
 
@@ -266,6 +266,9 @@ impl Isolation {
     /// Waits until no packet of a new container is queued, but at most for [`DRAIN_TIMEOUT`]. Call this before
     /// deleting a base chain, because the kernel then drops all queued packets.
     pub(crate) async fn drain_queue(&self) {
+        // Read the packets that have arrived since the last review.
+        self.with_enforcer(|_| ()).await;
+
         let mut packets_wait = self.0.packets_wait.subscribe();
         drop(timeout(DRAIN_TIMEOUT, packets_wait.wait_for(|packets_wait| !packets_wait)).await);
     }

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::read_to_string;
 use std::net::IpAddr;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_api::wire::mesh::{Fault, ProbeRequest, ProbeTarget};
@@ -37,7 +38,7 @@ use crate::diagnosis::rounds::frames::min_packet_length;
 use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::nftables::{DIRECT, ISOLATION, SERVICES, SOURCES};
 use crate::host::kernel::sysctl;
-use crate::host::kernel::trace::{TraceScope, Tracing};
+use crate::host::kernel::trace::TraceScope;
 use crate::host::kernel::traced::RuleId;
 use crate::netfilter::rules::sources::SPOOFED;
 use crate::problem;
@@ -120,15 +121,8 @@ impl Prober {
                 Box::pin(self.request_callbacks_to_docker0(peers)).await;
             }
         };
-        let probes = async {
-            let lost =
-                tokio::join!(self.send_probes(peers, endpoint.as_deref(), MAX_CONTAINERS), peer_wait).0;
-            // The end of the trace deletes its chains. After lost probes, there is no time to wait.
-            if !were_lost {
-                self.isolation.drain_queue().await;
-            }
-            lost
-        };
+        let probes =
+            async { tokio::join!(self.send_probes(peers, endpoint.as_deref(), MAX_CONTAINERS), peer_wait).0 };
         let conflict = async {
             if were_lost {
                 timeout(PEER_PROBE_WAIT, own_conflict(self.context.address)).await.ok()?
@@ -136,8 +130,7 @@ impl Prober {
                 None
             }
         };
-        let ((lost, mut drops), conflict) =
-            tokio::join!(self.traced(probes, endpoint.as_deref().map(ProbeEndpoint::address)), conflict);
+        let ((lost, mut drops), conflict) = tokio::join!(self.traced(probes, endpoint.clone()), conflict);
         if conflict.is_some() {
             return Findings::from_faults(conflict);
         }
@@ -221,15 +214,11 @@ impl Prober {
     pub(super) async fn find_dropping_rule(
         &self,
         kind: TrafficKind,
-        endpoint: Option<IpAddr>,
+        endpoint: Option<Arc<ProbeEndpoint>>,
         probes: impl Future,
     ) -> Option<Fault> {
         let legacy_before = rule_lookup::legacy_counters(self.me.subnet.family()).await.unwrap_or_default();
-        let probing = async {
-            probes.await;
-            self.isolation.drain_queue().await;
-        };
-        let ((), drops) = self.traced(probing, endpoint).await;
+        let drops = self.traced(probes, endpoint).await.1;
 
         for (id, kinds) in &drops {
             // Network isolation treats the probe endpoint as an unknown container.
@@ -246,9 +235,10 @@ impl Prober {
     async fn traced<T>(
         &self,
         probes: impl Future<Output = T>,
-        endpoint: Option<IpAddr>,
+        endpoint: Option<Arc<ProbeEndpoint>>,
     ) -> (T, BTreeMap<RuleId, BTreeSet<TrafficKind>>) {
         let probes = pin!(probes);
+        let address = endpoint.as_deref().map(ProbeEndpoint::address);
         let tunnel = self.context.firewall.device;
         let mut devices = vec![self.context.uplink.clone(), tunnel.as_str().to_owned()];
         if endpoint.is_some() {
@@ -259,29 +249,23 @@ impl Prober {
             family: self.me.subnet.family(),
             encapsulation: self.me.encapsulation,
             devices,
-            probe_endpoint: endpoint,
+            probe_endpoint: address,
         };
 
-        // The request's other probes run in this task, and would time out while it is blocked.
-        let started = spawn_blocking(move || Tracing::start(&scope)).await;
-        let (outcome, events) = match started.unwrap_or_else(|error| Err(error.into())) {
-            Ok(mut tracing) => {
-                let traced = tracing.during(probes).await;
-                let _ = spawn_blocking(move || drop(tracing)).await;
-                traced
-            }
-            Err(error) => {
-                debug!("cannot start nftables tracing: {error}");
-                (probes.await, Vec::new())
-            }
+        let isolation = self.isolation.clone();
+        let may_remove = async move {
+            isolation.drain_queue().await;
+            // The removal of the endpoint's device would also remove a chain's hook, so it must not happen earlier.
+            endpoint
         };
+        let (outcome, events) = self.tracer.trace(scope, probes, may_remove).await;
 
         let host = ProbingHost {
             network: self.me.network,
             subnet: self.me.subnet,
             encapsulation: self.me.encapsulation,
             underlay: Family::of(self.me.public_ip),
-            endpoint,
+            endpoint: address,
         };
         (outcome, drops(&host, &events))
     }

@@ -28,6 +28,7 @@ mod redirect;
 mod refusals;
 mod rule_lookup;
 mod tcp_check;
+mod tracer;
 mod underlay;
 pub(crate) mod watch;
 

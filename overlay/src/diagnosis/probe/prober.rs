@@ -15,6 +15,7 @@ use tokio::sync::{Mutex, Notify, watch};
 use super::encryption::Sessions;
 use super::endpoint::{Attachment, EndpointSlot};
 use super::port_check::Listeners;
+use super::tracer::Tracer;
 use super::{Identity, ProbeContext};
 use crate::diagnosis::rounds::heard::EchoCounts;
 use crate::diagnosis::rounds::keepalive::Keepalives;
@@ -40,6 +41,7 @@ pub(crate) struct Prober {
     pub(super) heard: std::sync::Mutex<EchoCounts>,
     /// Held while a path is examined, because the kernel's counters are global.
     pub(super) examining: Mutex<()>,
+    pub(super) tracer: Tracer,
     /// The keepalive state, or `None` if the backend needs no keepalives.
     pub(super) keepalives: Option<std::sync::Mutex<Keepalives>>,
     pub(super) monitor: std::sync::Mutex<PathMonitor>,
@@ -70,6 +72,7 @@ impl Prober {
             listeners: Listeners::default(),
             heard: std::sync::Mutex::default(),
             examining: Mutex::default(),
+            tracer: Tracer::default(),
             keepalives: context.keepalive_interval.map(|turn| Keepalives::new(turn).into()),
             monitor: PathMonitor::new(context.keepalive_interval.is_some(), is_id_address(me.public_ip))
                 .into(),

@@ -4,13 +4,14 @@
 //! this process crashes. On older kernels, a leftover table stays until the next table of that name is
 //! opened.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use netlink_sys::{AsyncSocket as _, TokioSocket};
 use nix::libc;
 
 use super::nftables::batch::{
-    DELETE_TABLE, NEW_CHAIN, NEW_RULE, NEW_TABLE, commit, message, nested, number, text,
+    DELETE_RULES, DELETE_TABLE, NEW_CHAIN, NEW_RULE, NEW_TABLE, commit, message, nested, number, text,
 };
 use super::nftables::{ARP, BRIDGE, INET, NETDEV, PROBE_TABLE_PREFIX, PROTOCOL};
 
@@ -30,20 +31,24 @@ pub(super) const OUT: u32 = 3;
 pub(super) struct ProbeTable {
     pub(super) socket: TokioSocket,
     table: String,
+    /// The families in which this process has created the table.
+    families: BTreeSet<u8>,
 }
 
 impl ProbeTable {
     pub(super) fn open(name: &str) -> io::Result<Self> {
         let mut socket = TokioSocket::new(PROTOCOL)?;
         socket.socket_mut().bind_auto()?;
-        let table = Self { socket, table: format!("{PROBE_TABLE_PREFIX}{name}") };
-        table.remove();
+        let table = Self { socket, table: format!("{PROBE_TABLE_PREFIX}{name}"), families: BTreeSet::new() };
+        for family in [INET, BRIDGE, ARP, NETDEV] {
+            let _ = table.change(&[message(DELETE_TABLE, family, &[text(1, &table.table)])]);
+        }
         Ok(table)
     }
 
-    /// Creates a base chain with these rules, and the table of this family if it does not exist yet.
+    /// Adds these rules to a base chain. Creates the chain and the table of this family if they do not exist yet.
     pub(super) fn install(
-        &self,
+        &mut self,
         family: u8,
         hook: u32,
         device: Option<&str>,
@@ -68,13 +73,29 @@ impl ProbeTable {
         create(OWNER).or_else(|error| match error.raw_os_error() {
             Some(libc::EOPNOTSUPP | libc::EINVAL) => create(0),
             _ => Err(error),
-        })
+        })?;
+
+        self.families.insert(family);
+        Ok(())
     }
 
-    /// Deletes the table in every family in which it exists.
-    fn remove(&self) {
-        for family in [INET, BRIDGE, ARP, NETDEV] {
-            let _ = self.change(&[message(DELETE_TABLE, family, &[text(1, &self.table)])]);
+    /// Deletes all rules, but keeps the chains.
+    pub(super) fn flush(&self) {
+        self.delete_in_all_families(DELETE_RULES);
+    }
+
+    /// Uses one transaction if possible. The kernel empties the packet queues for each deleted base chain, and on a busy
+    /// host new packets would arrive between several transactions.
+    fn delete_in_all_families(&self, kind: u16) {
+        let deletions: Vec<_> =
+            self.families.iter().map(|family| message(kind, *family, &[text(1, &self.table)])).collect();
+        if self.change(&deletions).is_ok() {
+            return;
+        }
+
+        // Another program may have deleted one of the tables, if they have no owner.
+        for deletion in deletions {
+            let _ = self.change(&[deletion]);
         }
     }
 
@@ -86,6 +107,6 @@ impl ProbeTable {
 
 impl Drop for ProbeTable {
     fn drop(&mut self) {
-        self.remove();
+        self.delete_in_all_families(DELETE_TABLE);
     }
 }

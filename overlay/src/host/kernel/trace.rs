@@ -60,7 +60,21 @@ impl Tracing {
     /// Fails if the kernel has no nftables, or this process may not change it.
     pub(crate) fn start(scope: &TraceScope) -> io::Result<Self> {
         let suffix = if scope.family == Family::V6 { "-ipv6" } else { "" };
-        let mut table = ProbeTable::open(&format!("{}{suffix}", scope.vni))?;
+        let table = ProbeTable::open(&format!("{}{suffix}", scope.vni))?;
+        Self { table }.install(scope)
+    }
+
+    /// Starts another trace of the same network and address family, without deleting any chain.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects the rules.
+    pub(crate) fn restart(self, scope: &TraceScope) -> io::Result<Self> {
+        self.table.flush();
+        self.install(scope)
+    }
+
+    fn install(mut self, scope: &TraceScope) -> io::Result<Self> {
+        let table = &mut self.table;
         let mut ip = ip_rules(scope.family, scope.encapsulation);
         ip.extend(scope.probe_endpoint.map(dns_rule));
         let mut arp = Vec::new();
@@ -83,7 +97,7 @@ impl Tracing {
         let socket = table.socket.socket_mut();
         enlarge_receive_buffer(socket, QUEUE_BYTES)?;
         socket.add_membership(GROUP)?;
-        Ok(Self { table })
+        Ok(self)
     }
 
     /// Runs `probes`, and returns its result with the events that contain packet headers or report a drop.

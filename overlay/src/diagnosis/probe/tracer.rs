@@ -1,0 +1,163 @@
+//! Runs nftables traces, and deletes their tables afterwards.
+//!
+//! When a base chain is deleted, the kernel drops all packets in the netfilter queues, including those of new containers
+//! that wait for [`crate::isolation`]. The tables therefore stay until no packet waits. That happens in the background,
+//! because a diagnosis has a deadline.
+
+use std::sync::Arc;
+
+use tokio::sync::Mutex;
+use tokio::task::{JoinSet, spawn_blocking};
+use tracing::debug;
+
+use crate::host::kernel::trace::{TraceScope, Tracing};
+use crate::host::kernel::traced::TraceEvent;
+use crate::host::system::mutex::lock;
+
+/// Runs the traces of one network and address family, one at a time.
+#[derive(Default)]
+pub(super) struct Tracer {
+    /// The last trace, if its tables still exist. The lock is held while they are deleted.
+    finished: Arc<Mutex<Option<Tracing>>>,
+    /// The tasks that wait to delete the tables. Dropping the tracer aborts them, and deletes the tables at once.
+    removals: std::sync::Mutex<JoinSet<()>>,
+}
+
+impl Tracer {
+    /// Runs `probes` with tracing on, and returns their result with the trace's events. The tables are deleted when
+    /// `may_remove` has completed, and its output is kept until then.
+    pub(super) async fn trace<T>(
+        &self,
+        scope: TraceScope,
+        probes: impl Future<Output = T> + Unpin,
+        may_remove: impl Future<Output: Send> + Send + 'static,
+    ) -> (T, Vec<TraceEvent>) {
+        let previous = self.finished.lock().await.take();
+        let start = move || match previous {
+            Some(previous) => previous.restart(&scope),
+            None => Tracing::start(&scope),
+        };
+
+        // The request's other probes run in this task, and would time out while it is blocked.
+        let mut tracing = match spawn_blocking(start).await.unwrap_or_else(|error| Err(error.into())) {
+            Ok(tracing) => tracing,
+            Err(error) => {
+                debug!("cannot start nftables tracing: {error}");
+                return (probes.await, Vec::new());
+            }
+        };
+        let traced = tracing.during(probes).await;
+
+        *self.finished.lock().await = Some(tracing);
+        self.remove_after(may_remove);
+        traced
+    }
+
+    fn remove_after(&self, may_remove: impl Future<Output: Send> + Send + 'static) {
+        let finished = Arc::clone(&self.finished);
+        let remove = async move {
+            let _kept = may_remove.await;
+
+            // There is nothing to delete if a running trace has taken over the tables. It starts a task of its own.
+            let mut finished = finished.lock().await;
+            let tracing = finished.take();
+            let _ = spawn_blocking(move || drop(tracing)).await;
+        };
+
+        let mut removals = lock(&self.removals);
+        while removals.try_join_next().is_some() {}
+        removals.spawn(remove);
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::future::pending;
+    use std::net::UdpSocket;
+    use std::pin::pin;
+    use std::process::Command;
+    use std::time::Duration;
+
+    use nix::sched::{CloneFlags, unshare};
+    use overlay_api::wire::mesh::PORT;
+    use overlay_types::{Encapsulation, Family, Vni};
+    use tokio::sync::oneshot;
+    use tokio::time::{sleep, timeout};
+    use weft_test_support::wait::TIMEOUT;
+
+    use super::*;
+    use crate::host::kernel::packet_queue::QueueSocket;
+
+    fn run(program: &str, args: &[&str]) -> String {
+        let output = Command::new(program).args(args).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    fn send_to(port: u16) {
+        UdpSocket::bind("127.0.0.1:0").unwrap().send_to(b"x", ("127.0.0.1", port)).unwrap();
+    }
+
+    /// Asks the kernel how many packets wait in the only queue.
+    fn queued_packets() -> usize {
+        let status = std::fs::read_to_string("/proc/thread-self/net/netfilter/nfnetlink_queue").unwrap();
+        status.split_whitespace().nth(2).unwrap().parse().unwrap()
+    }
+
+    /// Traces one probe, and returns the number of events.
+    async fn trace(tracer: &Tracer, may_remove: impl Future<Output: Send> + Send + 'static) -> usize {
+        let scope = TraceScope {
+            vni: Vni::DEFAULT,
+            family: Family::V4,
+            encapsulation: Encapsulation::Udp(8472),
+            devices: vec!["lo".to_owned()],
+            probe_endpoint: Some([172, 17, 5, 254].into()),
+        };
+        tracer.trace(scope, pin!(async { send_to(PORT) }), may_remove).await.1.len()
+    }
+
+    async fn check_traces() {
+        run("ip", &["link", "set", "lo", "up"]);
+        let _server = UdpSocket::bind(("127.0.0.1", PORT)).unwrap();
+        let queue = QueueSocket::open().unwrap();
+        queue.bind(1).unwrap();
+        run(
+            "iptables-nft",
+            &["-A", "INPUT", "-p", "udp", "--dport", "9", "-j", "NFQUEUE", "--queue-num", "1"],
+        );
+        let tables_before = run("nft", &["list", "tables"]);
+        send_to(9);
+
+        let tracer = Tracer::default();
+        let first_events = trace(&tracer, pending::<()>()).await;
+        let first_rules = run("nft", &["--stateless", "list", "ruleset"]);
+        assert!(first_events > 0);
+        assert_eq!(queued_packets(), 1);
+
+        let (drained, may_remove) = oneshot::channel();
+        assert_eq!(trace(&tracer, may_remove).await, first_events);
+        assert_eq!(run("nft", &["--stateless", "list", "ruleset"]), first_rules);
+        assert_eq!(queued_packets(), 1);
+
+        drained.send(()).unwrap();
+        let removed = async {
+            while run("nft", &["list", "tables"]) != tables_before {
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+        timeout(TIMEOUT, removed).await.unwrap();
+        assert_eq!(trace(&tracer, pending::<()>()).await, first_events);
+    }
+
+    #[test]
+    #[ignore = "needs root: tests/run"]
+    fn consecutive_traces_keep_queued_packets_and_leave_no_tables() {
+        let in_a_namespace = || {
+            unshare(CloneFlags::CLONE_NEWNET).expect("a namespace (these tests need root)");
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            runtime.block_on(check_traces());
+        };
+        std::thread::spawn(in_a_namespace).join().unwrap();
+    }
+}
