@@ -2,8 +2,6 @@
 //!
 //! overlayd accepts these queries in iptables, but that does not override a drop in another nftables table.
 
-use std::sync::Arc;
-
 use overlay_api::dns::ZONE;
 use overlay_api::dns::client::build_query;
 use overlay_api::wire::dns::server_address;
@@ -31,7 +29,7 @@ impl Prober {
 
             let mut is_answered = false;
             let retry = async { is_answered = endpoint.query_dns(server, &query, REPLY_TIMEOUT).await };
-            let fault = self.find_dropping_rule(TrafficKind::Dns, Some(Arc::clone(&endpoint)), retry).await;
+            let fault = self.find_dropping_rule(TrafficKind::Dns, Some(endpoint.address()), retry).await;
             if fault.is_some() && !is_answered {
                 return fault;
             }

@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::read_to_string;
 use std::net::IpAddr;
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_api::wire::mesh::{Fault, ProbeRequest, ProbeTarget};
@@ -26,7 +25,7 @@ use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use super::address_conflict::own_conflict;
-use super::endpoint::{Attachment, EndpointSlot, ProbeEndpoint};
+use super::endpoint::{EndpointSlot, ProbeEndpoint};
 use super::forwarding::{device_faults, not_forwarding, other_interface, route_override};
 use super::injector::Injector;
 use super::prober::Prober;
@@ -130,7 +129,8 @@ impl Prober {
                 None
             }
         };
-        let ((lost, mut drops), conflict) = tokio::join!(self.traced(probes, endpoint.clone()), conflict);
+        let ((lost, mut drops), conflict) =
+            tokio::join!(self.traced(probes, endpoint.as_deref().map(ProbeEndpoint::address)), conflict);
         if conflict.is_some() {
             return Findings::from_faults(conflict);
         }
@@ -214,7 +214,7 @@ impl Prober {
     pub(super) async fn find_dropping_rule(
         &self,
         kind: TrafficKind,
-        endpoint: Option<Arc<ProbeEndpoint>>,
+        endpoint: Option<IpAddr>,
         probes: impl Future,
     ) -> Option<Fault> {
         let legacy_before = rule_lookup::legacy_counters(self.me.subnet.family()).await.unwrap_or_default();
@@ -235,29 +235,23 @@ impl Prober {
     async fn traced<T>(
         &self,
         probes: impl Future<Output = T>,
-        endpoint: Option<Arc<ProbeEndpoint>>,
+        endpoint: Option<IpAddr>,
     ) -> (T, BTreeMap<RuleId, BTreeSet<TrafficKind>>) {
         let probes = pin!(probes);
-        let address = endpoint.as_deref().map(ProbeEndpoint::address);
         let tunnel = self.context.firewall.device;
-        let mut devices = vec![self.context.uplink.clone(), tunnel.as_str().to_owned()];
-        if endpoint.is_some() {
-            devices.push(Attachment::Main.device(&self.me));
-        }
+        // The bridge's hook marks the endpoint's packets. A hook on its device would disappear with it, and that would
+        // empty the packet queue.
+        let devices = vec![self.context.uplink.clone(), tunnel.as_str().to_owned()];
         let scope = TraceScope {
             vni: self.me.vni,
             family: self.me.subnet.family(),
             encapsulation: self.me.encapsulation,
             devices,
-            probe_endpoint: address,
+            probe_endpoint: endpoint,
         };
 
         let isolation = self.isolation.clone();
-        let may_remove = async move {
-            isolation.drain_queue().await;
-            // The removal of the endpoint's device would also remove a chain's hook, so it must not happen earlier.
-            endpoint
-        };
+        let may_remove = async move { isolation.drain_queue().await };
         let (outcome, events) = self.tracer.trace(scope, probes, may_remove).await;
 
         let host = ProbingHost {
@@ -265,7 +259,7 @@ impl Prober {
             subnet: self.me.subnet,
             encapsulation: self.me.encapsulation,
             underlay: Family::of(self.me.public_ip),
-            endpoint: address,
+            endpoint,
         };
         (outcome, drops(&host, &events))
     }

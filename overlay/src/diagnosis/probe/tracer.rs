@@ -25,12 +25,12 @@ pub(super) struct Tracer {
 
 impl Tracer {
     /// Runs `probes` with tracing on, and returns their result with the trace's events. The tables are deleted when
-    /// `may_remove` has completed, and its output is kept until then.
+    /// `may_remove` has completed.
     pub(super) async fn trace<T>(
         &self,
         scope: TraceScope,
         probes: impl Future<Output = T> + Unpin,
-        may_remove: impl Future<Output: Send> + Send + 'static,
+        may_remove: impl Future<Output = ()> + Send + 'static,
     ) -> (T, Vec<TraceEvent>) {
         let previous = self.finished.lock().await.take();
         let start = move || match previous {
@@ -53,10 +53,10 @@ impl Tracer {
         traced
     }
 
-    fn remove_after(&self, may_remove: impl Future<Output: Send> + Send + 'static) {
+    fn remove_after(&self, may_remove: impl Future<Output = ()> + Send + 'static) {
         let finished = Arc::clone(&self.finished);
         let remove = async move {
-            let _kept = may_remove.await;
+            may_remove.await;
 
             // There is nothing to delete if a running trace has taken over the tables. It starts a task of its own.
             let mut finished = finished.lock().await;
@@ -106,7 +106,7 @@ mod tests {
     }
 
     /// Traces one probe, and returns the number of events.
-    async fn trace(tracer: &Tracer, may_remove: impl Future<Output: Send> + Send + 'static) -> usize {
+    async fn trace(tracer: &Tracer, may_remove: impl Future<Output = ()> + Send + 'static) -> usize {
         let scope = TraceScope {
             vni: Vni::DEFAULT,
             family: Family::V4,
@@ -130,12 +130,13 @@ mod tests {
         send_to(9);
 
         let tracer = Tracer::default();
-        let first_events = trace(&tracer, pending::<()>()).await;
+        let first_events = trace(&tracer, pending()).await;
         let first_rules = run("nft", &["--stateless", "list", "ruleset"]);
         assert!(first_events > 0);
         assert_eq!(queued_packets(), 1);
 
-        let (drained, may_remove) = oneshot::channel();
+        let (drained, is_drained) = oneshot::channel();
+        let may_remove = async { is_drained.await.unwrap() };
         assert_eq!(trace(&tracer, may_remove).await, first_events);
         assert_eq!(run("nft", &["--stateless", "list", "ruleset"]), first_rules);
         assert_eq!(queued_packets(), 1);
@@ -147,7 +148,7 @@ mod tests {
             }
         };
         timeout(TIMEOUT, removed).await.unwrap();
-        assert_eq!(trace(&tracer, pending::<()>()).await, first_events);
+        assert_eq!(trace(&tracer, pending()).await, first_events);
     }
 
     #[test]

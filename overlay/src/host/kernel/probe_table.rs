@@ -33,13 +33,20 @@ pub(super) struct ProbeTable {
     table: String,
     /// The families in which this process has created the table.
     families: BTreeSet<u8>,
+    /// The table flags that the kernel has accepted.
+    flags: Option<u32>,
 }
 
 impl ProbeTable {
     pub(super) fn open(name: &str) -> io::Result<Self> {
         let mut socket = TokioSocket::new(PROTOCOL)?;
         socket.socket_mut().bind_auto()?;
-        let table = Self { socket, table: format!("{PROBE_TABLE_PREFIX}{name}"), families: BTreeSet::new() };
+        let table = Self {
+            socket,
+            table: format!("{PROBE_TABLE_PREFIX}{name}"),
+            families: BTreeSet::new(),
+            flags: None,
+        };
         for family in [INET, BRIDGE, ARP, NETDEV] {
             let _ = table.change(&[message(DELETE_TABLE, family, &[text(1, &table.table)])]);
         }
@@ -68,13 +75,18 @@ impl ProbeTable {
             let rule =
                 |rule: &Vec<u8>| message(NEW_RULE, family, &[table.clone(), text(2, &chain), rule.clone()]);
             all.extend(rules.iter().map(rule));
-            self.change(&all)
+            self.change(&all).map(|()| flags)
         };
-        create(OWNER).or_else(|error| match error.raw_os_error() {
-            Some(libc::EOPNOTSUPP | libc::EINVAL) => create(0),
-            _ => Err(error),
-        })?;
+        let flags = match self.flags {
+            // A transaction that fails in an existing table removes its new hook again, which empties the packet queues.
+            Some(flags) => create(flags)?,
+            None => create(OWNER).or_else(|error| match error.raw_os_error() {
+                Some(libc::EOPNOTSUPP | libc::EINVAL) => create(0),
+                _ => Err(error),
+            })?,
+        };
 
+        self.flags = Some(flags);
         self.families.insert(family);
         Ok(())
     }
