@@ -31,6 +31,11 @@ fn serve(mut stream: &TcpStream) -> io::Result<()> {
                 return Ok(());
             }
         }
+        if request.starts_with("POST /early") {
+            respond_before_reading(&mut reader, stream)?;
+            continue;
+        }
+
         let length = request.lines().find_map(|line| line.strip_prefix("Content-Length: ")?.parse().ok());
         (&mut reader).take(length.unwrap_or(0)).read_to_string(&mut request)?;
 
@@ -54,4 +59,19 @@ fn serve(mut stream: &TcpStream) -> io::Result<()> {
             format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes(),
         )?;
     }
+}
+
+/// Begins the response, and only then counts the letters `x` in the request body. That must end as a chunked body does.
+fn respond_before_reading(reader: &mut BufReader<&TcpStream>, mut stream: &TcpStream) -> io::Result<()> {
+    stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n6\r\nfirst\n\r\n")?;
+
+    let mut body = String::new();
+    while !body.ends_with("\r\n0\r\n\r\n") {
+        if reader.read_line(&mut body)? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+
+    let text = format!("I have read {} letters.", body.matches('x').count());
+    stream.write_all(format!("{:x}\r\n{text}\r\n0\r\n\r\n", text.len()).as_bytes())
 }

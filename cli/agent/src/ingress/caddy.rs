@@ -13,6 +13,8 @@ use serde_json::{Value, json};
 
 /// The proxy asks itself at this address whether it may use a domain's certificate.
 const PERMISSION_ADDRESS: &str = "127.0.0.1:2020";
+/// An HTTP/1.1 request body is buffered if its `Content-Length` has at most this many digits.
+const BUFFERED_LENGTH_DIGITS: u32 = 5;
 /// Applications trust these headers of a proxy, but Caddy would pass a client's on. CGI takes `_` for `-`.
 const PROXY_HEADERS: [&str; 9] = [
     "Forwarded",
@@ -207,5 +209,30 @@ fn forward() -> Value {
         },
         "headers": {"request": {"set": {"X-Real-Ip": ["{http.request.remote.host}"]}, "delete": PROXY_HEADERS}},
     });
-    only_if(&parse_targets, &reverse_proxy)
+    only_if(&parse_targets, &protect_request_body(&reverse_proxy))
+}
+
+/// Returns a handler that runs `reverse_proxy` without its race for the request body (caddyserver/caddy#5431).
+///
+/// When a response begins on an HTTP/1.1 connection that stays open, Caddy's server discards the rest of the request
+/// body. If the proxy has not yet read to its end, the request or the response is cut off. Small bodies are therefore
+/// read first, and the others end their connection. With `enable_full_duplex`, Caddy would instead close the
+/// connection without notice after a response that leaves a body unread (golang/go#68560).
+fn protect_request_body(reverse_proxy: &Value) -> Value {
+    let has_header = |name: &str, pattern: &str| {
+        let header = json!({name: {"pattern": pattern}});
+        json!({"protocol": "http/1.1", "header_regexp": header})
+    };
+    let is_small = has_header("Content-Length", &format!(r"^\d{{1,{BUFFERED_LENGTH_DIGITS}}}$"));
+    let has_body = [has_header("Content-Length", "."), has_header("Transfer-Encoding", "chunked")];
+
+    let mut buffering_proxy = reverse_proxy.clone();
+    buffering_proxy["request_buffers"] = 10_u32.pow(BUFFERED_LENGTH_DIGITS).into();
+    let close = json!({"handler": "headers", "response": {"set": {"Connection": ["close"]}}});
+
+    json!({"handler": "subroute", "routes": [
+        route(&is_small, &buffering_proxy),
+        {"match": has_body, "handle": [close]},
+        {"handle": [reverse_proxy]},
+    ]})
 }

@@ -86,9 +86,13 @@ impl Connection {
         Some(self.stream.get_ref().conn.peer_certificates()?.first()?.to_vec())
     }
 
+    pub(super) fn send(&mut self, bytes: &[u8]) -> Result<()> {
+        Ok(self.stream.get_mut().write_all(bytes)?)
+    }
+
     /// Sends text, and reads lines until the response ends with `end`.
     pub(super) fn exchange(&mut self, text: &str, end: &str) -> Result<String> {
-        self.stream.get_mut().write_all(text.as_bytes())?;
+        self.send(text.as_bytes())?;
         let mut response = String::new();
         while !response.ends_with(end) {
             ensure!(

@@ -3,6 +3,7 @@
 pub(super) mod client;
 mod pebble;
 
+use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -77,6 +78,7 @@ fn releases_domains_and_renewals_fail_no_request() -> Result<()> {
     client.fails_no_request(&[0, 1], "I am shop", || {
         site.play(&[
             ("requests", requests_arrive_as_documented),
+            ("bodies", an_early_response_cuts_no_request_body),
             ("secrets", only_the_named_port_is_open_and_the_key_is_private),
             ("domains", domains_come_and_go_without_closing_a_connection),
             ("releases", releases_keep_the_domain),
@@ -133,6 +135,37 @@ fn requests_arrive_as_documented(site: &Site<'_>) -> Result<()> {
 
     let request = format!("GET /stream HTTP/1.1\r\nHost: {SHOP}\r\n\r\n");
     client(site)?.connect(0, SHOP)?.exchange(&request, "first\n").map(drop)
+}
+
+fn an_early_response_cuts_no_request_body(site: &Site<'_>) -> Result<()> {
+    const END: &str = "\r\n0\r\n\r\n";
+
+    for (length, is_chunked, stays_open) in
+        [(99_999, false, true), (100_000, false, false), (99_999, true, false)]
+    {
+        let letters = "x".repeat(length - END.len());
+        let framing = if is_chunked {
+            format!("Transfer-Encoding: chunked\r\n\r\n{:x}\r\n", letters.len())
+        } else {
+            format!("Content-Length: {length}\r\n\r\n")
+        };
+
+        // The client is slow, so the replica responds while most of the body is on its way.
+        let mut connection = client(site)?.connect(0, SHOP)?;
+        connection.send(format!("POST /early HTTP/1.1\r\nHost: {SHOP}\r\n{framing}").as_bytes())?;
+        for part in letters.as_bytes().chunks(5_000) {
+            connection.send(part)?;
+            thread::sleep(Duration::from_millis(50));
+        }
+
+        let response = connection.exchange(END, END).with_context(|| framing.clone())?;
+        ensure!(response.contains(&format!("I have read {} letters.", letters.len())), "{response}");
+        ensure!(response.contains("Connection: close") != stays_open, "{framing}: {response}");
+        if stays_open {
+            connection.post("I am shop")?;
+        }
+    }
+    Ok(())
 }
 
 fn only_the_named_port_is_open_and_the_key_is_private(site: &Site<'_>) -> Result<()> {
