@@ -90,6 +90,11 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
         return Decision::Reply(query.reply_with_name(&format!("{container}.{ZONE}")));
     }
 
+    // The wait for the client's entry in the list is over. A guess could lead it to another project's database.
+    if table.is_ambiguous(relative_name(query), client) {
+        return Decision::Reply(query.reply_with_code(RCODE::ServerFailure));
+    }
+
     // A health check that connects to its container's own name must test that container.
     if let Some((usage, own)) = table.own_name(relative_name(query), client) {
         let others = if usage == OwnName::First { table.lookup(relative_name(query), client) } else { None };

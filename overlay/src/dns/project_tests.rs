@@ -8,7 +8,7 @@ use simple_dns::rdata::RData;
 use simple_dns::{Packet, TYPE};
 
 use super::answer::{Decision, decide, should_wait_for_address, should_wait_for_list};
-use super::tests::{container, ip, lease, query, replica, resolve, resolve_a, services_of, table};
+use super::tests::{container, ip, lease, published, query, replica, resolve, resolve_a, services_of, table};
 use crate::catalog::table::{Origin, Table, Upstream};
 
 const HOST: &str = "10.1.1.1";
@@ -165,4 +165,29 @@ fn service_that_runs_only_in_a_private_network_keeps_its_private_address() {
     let mut table = table(&[client, db], vec![]);
     register(&mut table, json!({"services": {"db.shop": {"addresses": ["10.1.0.2"]}}}));
     expect(&table, CLIENT, "db db.shop", "172.19.0.3");
+}
+
+#[test]
+fn unlisted_client_gets_no_guess_for_a_name_that_two_projects_use() {
+    let mut cache = replica("blog", "cache", 1, "10.1.2.2");
+    cache.networks[0].aliases = ["db", "sql"].map(|it| it.parse().unwrap()).into();
+
+    for other in [cache, container("db", &["10.1.2.2"])] {
+        let running = table(&[client()], vec![(2, vec![other.clone()]), (3, vec![db(3)])]);
+        let mut stopped = table(&[client()], vec![]);
+        let mut records = services_of(3, vec![db(3)]);
+        records.extend(published(2, vec![other.clone()]));
+        stopped.set_records(&records);
+
+        for table in [&running, &stopped] {
+            expect(table, UNLISTED, "db db.weft-short.internal db.weft.internal", "ServerFailure");
+            expect(table, UNLISTED, other.id.as_str(), "10.1.2.2");
+        }
+        expect(&running, CLIENT, "db", "10.1.3.3");
+        expect(&running, UNLISTED, "db.shop", "10.1.3.3");
+        expect(&stopped, HOST, "db", "10.1.2.2");
+    }
+
+    let alone = table(&[], vec![(3, vec![db(3)])]);
+    expect(&alone, UNLISTED, "sql", "10.1.3.3");
 }

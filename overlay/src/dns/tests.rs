@@ -47,7 +47,7 @@ pub(crate) fn lease(host: u8) -> LeaseName {
     LeaseName::parse(&format!("10.1.{host}.0-24&fd00:{host}::-64")).unwrap()
 }
 
-fn published(host: u8, containers: Vec<Container>) -> Records {
+pub(super) fn published(host: u8, containers: Vec<Container>) -> Records {
     records::for_host(&lease(host), "web", Some(&List::new(containers, vec![])))
 }
 

@@ -25,7 +25,7 @@ impl Counts {
         self.0.contains_key(name)
     }
 
-    pub fn has_any(&self, range: (Bound<&str>, Bound<&str>)) -> bool {
-        self.0.range::<str, _>(range).next().is_some()
+    pub fn range(&self, range: (Bound<&str>, Bound<&str>)) -> impl Iterator<Item = &str> + use<'_> {
+        self.0.range::<str, _>(range).map(|(name, _)| name.as_str())
     }
 }

@@ -243,8 +243,8 @@ impl KnownNames {
         self.services.has(name) || replica_parts.is_some_and(|(_, name)| self.services.has(name))
     }
 
-    pub fn has_any(&self, range: (Bound<&str>, Bound<&str>)) -> bool {
-        self.services.has_any(range)
+    pub fn services_in(&self, range: (Bound<&str>, Bound<&str>)) -> impl Iterator<Item = &str> + use<'_> {
+        self.services.range(range)
     }
 
     pub fn has_project(&self, name: &str) -> bool {

@@ -6,6 +6,8 @@ use std::net::IpAddr;
 use std::ops::Bound;
 
 use overlay_api::containers::health_check::OwnName;
+use overlay_api::containers::{Name, Text};
+use overlay_api::dns::known::project_of;
 use overlay_api::dns::{ZONE, strip_domain};
 
 use super::scopes::TASKS;
@@ -234,17 +236,42 @@ impl Table {
             return false;
         }
 
+        self.services_under(name).next().is_some()
+    }
+
+    /// Returns whether `name` has addresses for an unlisted container in the overlay, although they could belong to
+    /// another project than its own. That is the case if a second project, or a container without one, uses the name.
+    pub fn is_ambiguous(&self, name: &str, client: IpAddr) -> bool {
+        if name.contains('.') || !self.is_own(client) || !self.is_unknown(client) {
+            return false;
+        }
+        if self.lookup(name, client).is_none_or(|found| found.addresses.is_empty()) {
+            return false;
+        }
+
+        let owners = self.known.owners(name).map(|(service, _)| service.as_str());
+        let of_services = self.services_under(name).chain(owners).map(|service| Some(project_of(service)));
+        let of_containers = self.targets(name).map(|target| target.project().map(Text::as_str));
+
+        let projects = of_services.chain(of_containers).map(|project| project.map(str::to_ascii_lowercase));
+        projects.collect::<BTreeSet<_>>().len() > 1
+    }
+
+    /// Returns the services whose qualified names start with `name` and a dot, whether they run or not.
+    fn services_under(&self, name: &str) -> impl Iterator<Item = &str> + use<'_> {
         // `/` follows `.` in ASCII, so this range covers all names that start with `name.`.
         let from = format!("{name}.");
         let to = format!("{name}/");
         let range = (Bound::Included(from.as_str()), Bound::Excluded(to.as_str()));
-        let longer =
-            [&self.local, &self.remote].into_iter().flat_map(|index| index.names.range::<str, _>(range));
-        longer.flat_map(|(_, targets)| targets).any(|target| target.is_service)
-            || self.known.has_any(range)
-            || self.local_services.range::<str, _>(range).next().is_some()
-            || self.remote_services.has_any(range)
-            || self.service_names(range).next().is_some()
+
+        let longer = self.local.names.range::<str, _>(range).chain(self.remote.names.range::<str, _>(range));
+        let running = longer.filter(|(_, targets)| targets.iter().any(|target| target.is_service));
+        running
+            .map(|(name, _)| name.as_str())
+            .chain(self.known.services_in(range))
+            .chain(self.local_services.range::<str, _>(range).map(Name::as_str))
+            .chain(self.remote_services.range(range))
+            .chain(self.service_names(range).map(Name::as_str))
     }
 
     /// Returns whether the containers of some project or service get another answer for `name` than other
