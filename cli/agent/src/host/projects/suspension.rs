@@ -5,7 +5,7 @@
 //! | The operator's command ends or is killed | The agent, when its input ends |
 //! | The agent is killed | A guard process, which then runs another agent |
 //! | The operator's machine goes silent | The same, because the agent exits |
-//! | The host loses power | Docker, because their restart policy is `always` meanwhile |
+//! | The host loses power | Docker, because their restart policy, if they have one, is `always` meanwhile |
 //!
 //! A *held* container is the exception. Its data is being replaced, so only the command may start it.
 
@@ -40,6 +40,10 @@ struct Suspended {
     /// The time of the container's last start, once it has stopped.
     started_at: Option<String>,
     is_held: bool,
+}
+
+fn never_restarts(policy: &Value) -> bool {
+    matches!(policy["Name"].as_str(), None | Some("" | "no"))
 }
 
 /// Watches over the agent while it has suspended containers.
@@ -100,6 +104,18 @@ impl Replicas<'_> {
     }
 
     async fn set_policy(&self, id: &str, policy: &Value) -> Result<()> {
+        // Docker 20.10 has an empty name for no policy, and ignores an update to that name. A container
+        // therefore keeps it for as long as it needs no other.
+        let mut policy = policy.clone();
+        if never_restarts(&policy) {
+            let container = self.docker.container(&id.to_owned().try_into()?).await?;
+            let settings = container.and_then(|container| container.host_config);
+            if settings.is_some_and(|settings| never_restarts(&settings.restart_policy)) {
+                return Ok(());
+            }
+            policy = json!({"Name": "no"});
+        }
+
         let settings = json!({"RestartPolicy": policy});
         self.docker.post(&format!("containers/{id}/update"), Some(&settings)).await.context("Docker")
     }
@@ -144,8 +160,10 @@ impl Replicas<'_> {
         }
         self.directory.write(FILE, &all)?;
 
-        for id in ids {
-            self.set_policy(id, &json!({"Name": if is_held { "no" } else { "always" }})).await?;
+        for suspended in all.iter().filter(|suspended| ids.contains(&suspended.id)) {
+            // A container without a policy would not have survived a power cut anyway.
+            let survives = !is_held && !never_restarts(&suspended.restart_policy);
+            self.set_policy(&suspended.id, &json!({"Name": if survives { "always" } else { "no" }})).await?;
         }
         self.stop_all(ids).await?;
 
