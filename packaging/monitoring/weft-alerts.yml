@@ -111,6 +111,13 @@ groups:
         annotations:
           summary: The service {{ $labels.service }} lacks {{ $value }} of its replicas.
           description: Run `cli health`, and read the logs of the service's containers.
+      - alert: WeftVolumeBackupFails
+        expr: max by (cluster, project) (overlayd_volume_backup_failing) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The scheduled backup of the project {{ $labels.project }} has failed, or is overdue.
+          description: Run `cli health`, which names the host and the cause.
       - alert: WeftProtectionEnded
         expr: overlayd_problems{code="protection-ended"} > 0
         for: 1m

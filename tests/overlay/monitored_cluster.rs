@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 use overlay_api::containers::List;
 use overlay_api::containers::file::Writer;
-use serde_json::Value;
+use serde_json::{Value, json};
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::command::Output;
 use weft_tests::fabric::{Container, Fabric, HOSTS};
@@ -130,9 +130,9 @@ impl<'f> MonitoredCluster<'f> {
     /// Lists replicas of `web.shop` on each of the three hosts, which share one list.
     pub(crate) fn list_replicas(&mut self, running: u32, restarting: usize) -> Result<()> {
         let replica = |number| {
-            let compose = serde_json::json!({"project": "shop", "service": "web", "replica": number});
-            let networks = serde_json::json!([{"name": "host", "addresses": []}]);
-            serde_json::from_value(serde_json::json!({
+            let compose = json!({"project": "shop", "service": "web", "replica": number});
+            let networks = json!([{"name": "host", "addresses": []}]);
+            serde_json::from_value(json!({
                 "id": format!("web{number}"),
                 "runtime": "docker",
                 "compose": compose,
@@ -141,6 +141,18 @@ impl<'f> MonitoredCluster<'f> {
         };
         let list = List::new((1..=running).map(replica).collect::<Result<_, _>>()?, Vec::new());
         let list = list.with_restarting(vec!["web.shop".parse()?; restarting]);
+        Ok(self.list.as_mut().context("no list")?.write(&list)?)
+    }
+
+    /// Gives the project `shop` data on the faulty host, and reports the outcome of its backup.
+    pub(crate) fn report_backup(&mut self, failure: Option<&str>) -> Result<()> {
+        let ledger =
+            json!({"version": 1, "data": {"shop_data": {"current": {HOSTS[FAULTY].to_string(): ""}}}});
+        let key = "/coreos.com/network/names/+registry/+deployment/shop";
+        self.put(key, &json!({"ledger": ledger}).to_string())?;
+
+        let status = json!({"host": HOSTS[FAULTY].to_string(), "due_s": i64::MAX, "failure": failure});
+        let list = serde_json::from_value(json!({"containers": [], "backups": {"shop": status}}))?;
         Ok(self.list.as_mut().context("no list")?.write(&list)?)
     }
 

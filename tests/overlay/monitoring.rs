@@ -117,6 +117,13 @@ const FAULTS: &[Fault] = &[
         fix: Fix::Do(|cluster| cluster.list_replicas(0, 0)),
     },
     Fault {
+        name: "a failed backup of volumes",
+        inject: |cluster| cluster.report_backup(Some("the disk is full")),
+        alert: "WeftVolumeBackupFails",
+        finding: Some(("volume-backup-failed", &[HOST, "the disk is full"])),
+        fix: Fix::Do(|cluster| cluster.report_backup(None)),
+    },
+    Fault {
         name: "disabled forwarding",
         inject: |cluster| cluster.paste("sysctl -w net.ipv4.ip_forward=0"),
         alert: "WeftProblem",

@@ -15,6 +15,7 @@ use overlay_api::{
 use serde::Serialize;
 
 use super::{
+    backups::VolumeBackups,
     capacity, discovery, domains, ineffective,
     inventory::{Entry, Host, Inventory, is_attached_to},
     replicas,
@@ -25,7 +26,7 @@ use crate::problem::{Code, Problems};
 /// The maximum number of notes in the text output. The JSON output contains all notes.
 const MAX_NOTES: usize = 20;
 
-#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub(crate) struct Findings {
     in_overlay: usize,
     outside: usize,
@@ -39,6 +40,9 @@ pub(crate) struct Findings {
     /// The services that lack replicas only because Docker runs no container on these hosts.
     #[serde(skip)]
     pub(crate) on_idle_hosts: BTreeMap<String, Vec<String>>,
+    /// A section of its own in `cli health`.
+    #[serde(skip)]
+    pub(crate) backups: Option<VolumeBackups>,
 }
 
 impl Findings {
@@ -68,6 +72,7 @@ impl Findings {
             problems,
             on_silent_hosts: replicas::on_silent_hosts(inventory),
             on_idle_hosts: replicas::on_idle_hosts(inventory),
+            backups: None,
             notes: [
                 group_by_finding(shadowed(inventory, &entries)),
                 group_by_finding(inventory.hosts.iter().filter_map(drained_note)),

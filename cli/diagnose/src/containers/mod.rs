@@ -9,12 +9,14 @@
 //! - [`shadowed`] finds DNS names that resolve to the wrong container.
 //! - [`discovery`] finds conflicts between the labels that proxies read.
 //! - [`domains`] finds missing routes and certificates.
+//! - [`backups`] checks the scheduled backups of the projects.
 //! - [`ineffective`] finds labels and options that have no effect.
 //! - [`forget`] selects the services that `--forget` removes.
 //! - [`show`] prints the result.
 //! - [`service`] implements `cli service`.
 //! - [`drain`] implements `cli drain`, and [`reach`] implements `cli reach` for containers.
 
+pub(crate) mod backups;
 mod capacity;
 mod discovery;
 mod domains;
@@ -47,6 +49,7 @@ use cli_common::{
 };
 use overlay_api::{containers::Name, dns::published, keys::Keys, wire::lease::Lease};
 use store_client::{Printable, v3::Client};
+use time::OffsetDateTime;
 
 use self::{findings::Findings, inventory::Inventory};
 use crate::problem::Code;
@@ -147,5 +150,6 @@ pub(crate) async fn check(
             format!("cannot check the service addresses: no answer within {timeout:?}"),
         ),
     }
+    findings.backups = backups::evaluate(&inventory, OffsetDateTime::now_utc().unix_timestamp());
     Some(findings)
 }

@@ -4,6 +4,7 @@
 use std::io::{self, Write};
 
 use cli_common::{backup::rotation::BackupRecord, hosts::Host, output::short};
+use overlay_api::services::backups::format_age;
 use serde::Serialize;
 use time::OffsetDateTime;
 
@@ -66,12 +67,7 @@ impl Backups {
 
     pub(super) fn print_text(&self, out: &mut dyn Write) -> io::Result<()> {
         let heading = self.newest.as_ref().zip(self.age_s).map_or("none".to_owned(), |(newest, age_s)| {
-            let age = match age_s / 3600 {
-                0 => format!("{} min", age_s / 60),
-                hours @ 1..48 => format!("{hours} h"),
-                hours => format!("{} days", hours / 24),
-            };
-            format!("the newest is {age} old ({})", short(&newest.location))
+            format!("the newest is {} old ({})", format_age(age_s), short(&newest.location))
         });
         self.problems.print_section(out, &format!("backups (without volumes): {heading}"))
     }

@@ -186,6 +186,7 @@ async fn collect(args: &HealthArgs, store: &v3::Client, has_quorum: bool) -> (Ve
         }
         if !leases.is_empty() {
             sections.containers = containers::check(store, &keys, &prefix, leases, &roster, timeout).await;
+            sections.volume_backups = sections.containers.as_mut().and_then(|found| found.backups.take());
             match query::request_reports(&keys, &prefix, leases, connect::report_timeout(&args.store)).await {
                 Ok(reports) => collected.reports = Some(reports),
                 Err(error) => sections.nodes = Some(nodes::query_failed(&prefix, &error)),

@@ -29,7 +29,7 @@ use super::{
     overlay::{self, OverlayReport},
 };
 use crate::{
-    containers::findings::Findings,
+    containers::{backups::VolumeBackups, findings::Findings},
     problem::{Code, Problems, findings},
 };
 
@@ -53,11 +53,23 @@ pub(super) struct ExtraSections {
     pub(super) disks: Option<Disks>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) backups: Option<Backups>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) volume_backups: Option<VolumeBackups>,
 }
 
 impl ExtraSections {
     pub(super) fn problems(&self) -> impl Iterator<Item = &Problems> {
-        let Self { overlay, nodes, containers, certificates, client_auth, clocks, disks, backups } = self;
+        let Self {
+            overlay,
+            nodes,
+            containers,
+            certificates,
+            client_auth,
+            clocks,
+            disks,
+            backups,
+            volume_backups,
+        } = self;
         let others = [
             containers.as_ref().map(|section| &section.problems),
             certificates.as_ref().map(|section| &section.problems),
@@ -65,6 +77,7 @@ impl ExtraSections {
             clocks.as_ref().map(|section| &section.problems),
             disks.as_ref().map(|section| &section.problems),
             backups.as_ref().map(|section| &section.problems),
+            volume_backups.as_ref().map(|section| &section.problems),
         ];
         let nodes = nodes.iter().flat_map(HostSection::all_problems);
         overlay.iter().map(|section| &section.problems).chain(nodes).chain(others.into_iter().flatten())
@@ -82,7 +95,17 @@ impl ExtraSections {
     }
 
     pub(super) fn print(&self, out: &mut dyn Write) -> io::Result<()> {
-        let Self { overlay, nodes, containers, certificates, client_auth, clocks, disks, backups } = self;
+        let Self {
+            overlay,
+            nodes,
+            containers,
+            certificates,
+            client_auth,
+            clocks,
+            disks,
+            backups,
+            volume_backups,
+        } = self;
         overlay.iter().try_for_each(|overlay| overlay::print_text(out, overlay))?;
         nodes.iter().try_for_each(|nodes| nodes::print_text(out, nodes))?;
         containers.iter().try_for_each(|containers| containers.print(out))?;
@@ -90,6 +113,7 @@ impl ExtraSections {
         client_auth.iter().try_for_each(|section| client_auth::print_text(out, section))?;
         clocks.iter().try_for_each(|clocks| clocks::print_text(out, clocks))?;
         backups.iter().try_for_each(|backups| backups.print_text(out))?;
+        volume_backups.iter().try_for_each(|section| section.print(out))?;
         disks.iter().try_for_each(|disks| disks::print_text(out, disks))
     }
 }

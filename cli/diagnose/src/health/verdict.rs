@@ -9,9 +9,11 @@ use crate::problem::{Code, Problems, Severity};
 ///
 /// A missing report is among them because flanneld never sends one. A host that should have reported counts
 /// as silent.
-const RISKS: [Code; 9] = [
+const RISKS: [Code; 11] = [
     Code::SlowDisk,
     Code::BackupOld,
+    Code::VolumeBackupFailed,
+    Code::VolumeBackupOverdue,
     Code::Certificate,
     Code::Clock,
     Code::ConfigUnknownKey,

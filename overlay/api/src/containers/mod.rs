@@ -123,6 +123,9 @@ pub struct List {
     /// The state of the routes and certificates, if this is an entry host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress: Option<Box<crate::services::domains::Report>>,
+    /// The state of the projects' scheduled backups.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub backups: crate::services::backups::Statuses,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::containers::discovery::Summary;
 use crate::containers::{Container, List, ListVersion, MAX_SERVICES, Name, Runtime, Text};
+use crate::services::backups::Statuses;
 use crate::services::domains::Report;
 use crate::wire::lease::LeaseName;
 
@@ -79,6 +80,8 @@ struct HostRecord {
     discovery: Option<Box<Summary>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     ingress: Option<Box<Report>>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    backups: Statuses,
 }
 
 /// Returns the records that the host with this subnet lease should publish.
@@ -126,6 +129,7 @@ pub fn for_host(lease: &LeaseName, hostname: &str, list: Option<&List>) -> Recor
         answered: list.map(|list| list.answered.clone()).unwrap_or_default(),
         discovery: list.and_then(summary),
         ingress: list.and_then(|list| list.ingress.clone()),
+        backups: list.map(|list| list.backups.clone()).unwrap_or_default(),
     };
     records.insert(lease.to_string(), json(&host));
     records
@@ -186,6 +190,7 @@ pub fn host(key: &str, value: &str) -> Option<(LeaseName, HostContainers)> {
         restarting,
         discovery,
         ingress,
+        backups,
     } = serde_json::from_str(value).ok()?;
     let list = has_list.then_some(List {
         version,
@@ -197,6 +202,7 @@ pub fn host(key: &str, value: &str) -> Option<(LeaseName, HostContainers)> {
         discovery,
         answered,
         ingress,
+        backups,
         ..List::default()
     });
     let host = HostContainers { subnet: lease.subnet, ipv6: lease.ipv6(), hostname, list };

@@ -10,10 +10,12 @@
 //! | [`deployment`] | the replicas that `cli deploy` wants | yes |
 //! | [`domains`] | the routes of `x-domains` | yes |
 //! | [`availability`] | the replicas that each service lacks | yes |
+//! | [`backups`] | the state of scheduled backups | yes |
 //! | [`hosts`] | the facts that each host contributes | yes |
 //! | [`store`] | reads and changes the records in the store | no |
 
 pub mod availability;
+pub mod backups;
 pub mod deployment;
 pub mod domains;
 pub mod hosts;

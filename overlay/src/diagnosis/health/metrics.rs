@@ -119,6 +119,16 @@ pub(crate) fn add_unavailable_replicas(page: &mut Page, services: &BTreeMap<Name
     page.add("service_replicas_unavailable", help, samples);
 }
 
+/// Appends the projects whose scheduled backups do not work. Every host exports them too.
+pub(crate) fn add_backup_problems(page: &mut Page, problems: &BTreeSet<(Name, Code)>) {
+    let samples = problems.iter().map(|(name, code)| (format!("{{project=\"{name}\",code=\"{code}\"}}"), 1));
+    page.add(
+        "volume_backup_failing",
+        "The projects whose scheduled backup has failed or is overdue.",
+        samples,
+    );
+}
+
 /// Appends the state and the packet counters of the eBPF fast path.
 fn add_fast_path(page: &mut Page, report: &FastPathReport) {
     page.value("shortcut_on", "Whether the eBPF fast path is enabled.", u8::from(report.on));

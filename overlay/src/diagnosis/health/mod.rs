@@ -7,7 +7,7 @@
 
 mod metrics;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
@@ -20,6 +20,8 @@ use hyper::{Response, StatusCode};
 use overlay_api::containers::Name;
 use overlay_api::dns::records;
 use overlay_api::services::availability::{self, Availability};
+use overlay_api::services::backups;
+use overlay_api::wire::problem::Code;
 use overlay_datapath::status::Source;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -27,8 +29,8 @@ use tokio::task::spawn_blocking;
 use tracing::debug;
 
 use self::metrics::{
-    add_certificate, add_failing_paths, add_problems, add_refusals, add_unavailable_replicas, render,
-    render_times,
+    add_backup_problems, add_certificate, add_failing_paths, add_problems, add_refusals,
+    add_unavailable_replicas, render, render_times,
 };
 use super::Reporter;
 use crate::catalog::table::{Origin, Table};
@@ -37,6 +39,13 @@ use crate::problem::{self, stats};
 
 /// The time at which the health server first started. A restart within the process does not change it.
 static STARTED: LazyLock<SystemTime> = LazyLock::new(SystemTime::now);
+
+/// The state of the projects in the whole cluster.
+#[derive(Default)]
+struct Projects {
+    replicas: BTreeMap<Name, Availability>,
+    backup_problems: BTreeSet<(Name, Code)>,
+}
 
 pub(crate) struct Health {
     listener: TcpListener,
@@ -107,8 +116,9 @@ async fn metrics(
         add_refusals(&mut page, reporter.isolation.refused().await);
     }
     if let Some(table) = table {
-        let replicas = spawn_blocking(move || count_replicas(&table)).await.unwrap_or_default();
-        add_unavailable_replicas(&mut page, &replicas);
+        let projects = spawn_blocking(move || check_projects(&table)).await.unwrap_or_default();
+        add_unavailable_replicas(&mut page, &projects.replicas);
+        add_backup_problems(&mut page, &projects.backup_problems);
     }
     let codes = match reporter {
         Some(reporter) => {
@@ -126,16 +136,29 @@ async fn metrics(
 
 /// Counts the replicas in the store's records. It parses a copy, so that it does not delay updates of the
 /// table.
-fn count_replicas(table: &watch::Receiver<Table>) -> BTreeMap<Name, Availability> {
+fn check_projects(table: &watch::Receiver<Table>) -> Projects {
     let table = table.borrow();
     if table.origin() != Origin::Store {
-        return BTreeMap::new();
+        return Projects::default();
     }
 
     let registry = Arc::clone(table.registry());
     let stored = table.records().clone();
     drop(table);
-    availability::count(&registry, &records::hosts(&stored))
+
+    let hosts = records::hosts(&stored);
+    let lists = hosts.iter().filter_map(|host| {
+        let list = host.list.as_ref()?;
+        let name = list.backups.values().find_map(|status| Some(status.host.as_ref()?.as_str()));
+        Some((name.unwrap_or(host.hostname.as_str()), list))
+    });
+    let now_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed();
+
+    let mut backup_problems = BTreeSet::new();
+    for project in backups::projects(&registry, &lists.collect()) {
+        backup_problems.extend(project.problems(now_s).map(|(.., code)| (project.name.clone(), code)));
+    }
+    Projects { replicas: availability::count(&registry, &hosts), backup_problems }
 }
 
 fn respond(path: &str, ready: bool) -> Response<Full<Bytes>> {
