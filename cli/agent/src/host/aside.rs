@@ -12,7 +12,7 @@ use cli_protocol::cluster::files;
 /// The entries that a member creates in its data directory.
 const MEMBER_ENTRIES: [&str; 2] = ["member", "fixtures"];
 /// The entries of `/var/lib/weft`, except the member's data directory.
-const STATE_ENTRIES: [&str; 3] = ["overlay", "cni", "network"];
+const STATE_ENTRIES: [&str; 4] = ["overlay", "cni", "network", "backups"];
 /// The name of the directory in which restored data is kept until it is used.
 const STAGED: &str = "weft-restored";
 

@@ -27,7 +27,7 @@ use time::OffsetDateTime;
 
 use super::{
     aside::{self, Mounts},
-    docker, prefix,
+    docker, prefix, projects,
     services::{self, systemctl},
     system,
 };
@@ -83,6 +83,7 @@ pub(super) fn use_backup() -> Result<()> {
 
 /// Stops the services, removes the network, and renames all of the cluster's files.
 pub(super) async fn tear_down() -> Result<PartialFailures> {
+    projects::remove_backup_timers().await?;
     services::disable_member().await?;
     systemctl(&["disable", "--now", "overlayd", "store"]).await?;
     // The fallback DNS server would restore the load balancer and network isolation, unless it starts without

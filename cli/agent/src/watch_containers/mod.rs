@@ -10,7 +10,9 @@
 //! | [`cni`] | watches the state files of Weft's CNI plugin |
 //! | [`discovery`] | adds the labels that the administrator has chosen to share |
 //! | [`ingress`] | adds the state of an entry host's routes and certificates |
+//! | [`backups`] | adds the state of the scheduled backups |
 
+mod backups;
 mod cni;
 mod discovery;
 mod engine;
@@ -32,7 +34,7 @@ use nix::time::ClockId;
 use overlay_api::{
     config::DEFAULT_CONTAINER_LIST,
     containers::{Container, List, ListVersion, Name, Runtime, Text, discovery::Metadata, file::Writer},
-    services::domains::Report,
+    services::{backups::Statuses, domains::Report},
 };
 use tokio::{
     sync::watch,
@@ -118,6 +120,7 @@ async fn run_async(args: &WatchContainersArgs) -> Result<Infallible> {
     let writer = Writer::new(&args.list).with_context(failed)?;
     let (sender, states) = watch::channel(RuntimeStates::default());
     let (reporter, reports) = watch::channel(None);
+    let (backups_sender, backups) = watch::channel(Statuses::new());
     let follow = |index: usize, path: &str| {
         let sender = &sender;
         let path = PathBuf::from(path);
@@ -132,8 +135,9 @@ async fn run_async(args: &WatchContainersArgs) -> Result<Infallible> {
         never = follow(2, &args.cni_state) => Ok(never),
         never = network::reconcile_while_enabled(Path::new(&args.docker)) => Ok(never),
         never = ingress::follow(reporter) => Ok(never),
+        never = backups::follow(backups_sender) => Ok(never),
         never = report_progress() => Ok(never),
-        written = write(writer, LabelSharing::new(Path::new(&args.settings)), states, reports) => {
+        written = write(writer, LabelSharing::new(Path::new(&args.settings)), states, reports, backups) => {
             written.with_context(failed)
         }
     }
@@ -164,6 +168,7 @@ async fn write(
     mut sharing: LabelSharing,
     mut states: watch::Receiver<RuntimeStates>,
     mut reports: watch::Receiver<Option<Report>>,
+    mut backups: watch::Receiver<Statuses>,
 ) -> Result<Infallible> {
     let _ = timeout(FIRST_LIST_TIMEOUT, states.wait_for(|states| states.iter().all(Option::is_some))).await;
     let mut left_out = 0;
@@ -172,6 +177,7 @@ async fn write(
         let mut list =
             List { has_wide_range: network::has_wide_range(), ..merge(&states.borrow_and_update()) };
         list.ingress = reports.borrow_and_update().clone().map(Box::new);
+        list.backups = backups.borrow_and_update().clone();
         list.version = previous.version;
         if list.version.is_none() || list.containers != previous.containers {
             list.version = new_version();
@@ -190,6 +196,7 @@ async fn write(
         tokio::select! {
             changed = states.changed() => changed?,
             changed = reports.changed() => changed?,
+            changed = backups.changed() => changed?,
             () = sharing.changed() => {}
         }
     }

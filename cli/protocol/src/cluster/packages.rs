@@ -27,6 +27,7 @@ pub enum Software {
     FirewallTool,
     Docker,
     CniPlugins,
+    Restic,
 }
 
 impl PackageManager {
@@ -60,6 +61,7 @@ impl Software {
             (Self::CniPlugins, Some(Apt | Dnf | Yum | RpmOstree)) => "containernetworking-plugins",
             (Self::CniPlugins, Some(_)) => "cni-plugins",
             (Self::CniPlugins, None) => "the standard CNI plugins in /opt/cni/bin",
+            (Self::Restic, _) => "restic",
         };
         match manager {
             Some(RpmOstree) => format!("rpm-ostree install {package} && reboot"),

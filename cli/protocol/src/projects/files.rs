@@ -127,3 +127,12 @@ pub fn format_size(bytes: u64) -> String {
     }
     format!("{bytes} B")
 }
+
+/// Data that a restore or a move has replaced, and has kept beside its successor.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptCopy {
+    /// The volume or path that it was.
+    pub name: String,
+    pub path: String,
+    pub bytes: u64,
+}

@@ -9,10 +9,12 @@
 //! | [`mounts`] | Decides which mounts hold data | Yes |
 //! | [`listing`] | Merges the operator's changes into files that containers can write to | Yes |
 //! | [`image`] | Identifies and exports images | |
+//! | [`backups`] | Describes schedules and snapshots, and runs restic | |
 //! | [`section`] | Frames and verifies a volume in an archive | Yes |
 //! | [`stream`], [`blocks`] | Compress transfers, and leave out what a host has | |
 //! | [`tree`], [`ignore`], [`hash`], [`paths`] | List, hash and archive files | |
 
+pub mod backups;
 pub mod blocks;
 mod config;
 mod files;
@@ -91,6 +93,12 @@ pub struct Facts {
     /// Whether the agent knows [`requests::ProbeReplica`] and [`requests::ProbeProxy`], unlike release 0.6.0.
     #[serde(default)]
     pub can_probe: bool,
+    /// Whether the agent knows the requests about schedules, snapshots and old copies, unlike release 0.6.0.
+    #[serde(default)]
+    pub can_schedule: bool,
+    /// The reason why the host cannot run restic, with its fix.
+    #[serde(default)]
+    pub restic_problem: Option<String>,
     /// The kernel's hostname, under which overlayd publishes the host's containers.
     pub hostname: String,
     /// The path of the host's `cli`.

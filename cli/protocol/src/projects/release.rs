@@ -92,6 +92,9 @@ pub struct Service {
     pub is_in_overlay: bool,
     /// Whether the service is known to run to completion.
     pub is_job: bool,
+    /// Whether the job must run again, because the project's data has been restored since its last run.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_due: bool,
     /// Whether nothing in the service's settings says that it keeps running, so that it may turn out to be a
     /// job.
     pub may_be_job: bool,
@@ -312,8 +315,10 @@ impl History {
     /// Records that `release` now runs.
     pub fn complete(&mut self, release: Release) {
         let replaced = self.current.take().filter(|current| !current.is_equivalent(&release));
-        if replaced.is_some() {
-            self.previous = replaced;
+        if let Some(mut replaced) = replaced {
+            // Whether a job is due depends on the data, and a rollback leaves that as it is.
+            replaced.services.values_mut().for_each(|service| service.is_due = false);
+            self.previous = Some(replaced);
         }
         self.current = Some(release);
         self.is_unfinished = false;

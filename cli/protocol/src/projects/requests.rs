@@ -7,11 +7,15 @@ use std::{
     time::Duration,
 };
 
-use overlay_api::{containers::Name, services::domains::Domain};
+use overlay_api::{
+    containers::Name,
+    services::{backups::Status, domains::Domain},
+};
 
 use super::{
-    ClusterState, Container, Definition, Facts, Hold, Launch, LogLine, Measurement, Parcel, Provenance,
-    RegistryChange, Resolved, Secret,
+    ClusterState, Container, Definition, Facts, Hold, KeptCopy, Launch, LogLine, Measurement, Parcel,
+    Provenance, RegistryChange, Resolved, Secret,
+    backups::{self, Assignment, Repository},
     blocks::Block,
     image::{Image, Logins},
     ingress::{self, AcmeServer, Authority},
@@ -42,6 +46,19 @@ requests! {
     Choices { addresses: BTreeSet<IpAddr> } -> super::Choices;
     /// Measures those of the volumes and paths that exist.
     Measure { names: BTreeSet<String> } -> BTreeMap<String, Measurement>;
+    /// Returns whether data is or contains a mount point. Its writers must be stopped before [`ImportData`].
+    IsMounted { name: String } -> bool;
+    /// Finds the copies that restores and moves have kept of these volumes and paths.
+    KeptCopies { names: BTreeSet<String> } -> Vec<KeptCopy>;
+    /// Reads this host's copy of a project's schedule, and the state of its backups.
+    ReadSchedule { project: Name } -> (Option<Assignment>, Option<Status>);
+    /// Lists a project's snapshots. With `is_for_writing`, the repository must be outside this host.
+    ListSnapshots { project: Name, repository: Repository, is_for_writing: bool } -> backups::Listing;
+    CreateRepository { project: Name, repository: Repository } -> ();
+    /// Returns the manifest of a snapshot, as JSON.
+    ReadManifest { project: Name, repository: Repository, snapshot: String } -> String;
+    /// Starts the service of a project's timer, and waits for the outcome. The caller must not hold the lock.
+    BackUpNow { project: Name } -> Status;
     /// Shows that the operator is still there. See [`super::SILENCE_TIMEOUT`].
     Heartbeat -> ();
     /// Removes the container of this name and its anonymous volumes when the connection ends.
@@ -181,10 +198,18 @@ requests! {
     /// Begins an incoming stream with one section, which is unpacked beside the data that it is going to
     /// replace.
     ImportData(Parcel) -> ();
+    /// Works like [`ImportData`] for each section of a snapshot that has a parcel.
+    ImportSnapshot { repository: Repository, snapshot: String, parcels: Vec<Option<Parcel>> } -> ();
     /// Replaces the data with all that was imported. Returns the paths at which previous data is kept.
     CommitData { keeps_previous: bool } -> Vec<String>;
     /// Deletes what was imported, spooled or replaced. The agent also does that when the connection ends.
     DiscardData -> ();
+    /// Deletes one of the copies that [`KeptCopies`] has found.
+    DeleteKept(KeptCopy) -> ();
+    /// Deletes a volume, or a path in the project's directory, unless a container in any state mounts it.
+    DeleteData { name: String } -> ();
+    /// Replaces this host's copy of the schedule, and its timer. Returns why its backups would fail.
+    Assign { assignment: Option<Assignment> } -> Option<String>;
     /// Ends the drains and holds that this connection has left. The agent also does that when the connection
     /// ends.
     EndDrains -> ();
@@ -210,7 +235,11 @@ requests! {
 impl Protocol for Request {
     fn timeout(&self) -> Duration {
         let minutes = match self {
+            Self::BackUpNow(_) | Self::ImportSnapshot(_) => 24 * 60,
             Self::Measure(_)
+            | Self::KeptCopies(_)
+            | Self::DeleteKept(_)
+            | Self::DeleteData(_)
             | Self::Spool(_)
             | Self::CommitData(_)
             | Self::DiscardData(_)

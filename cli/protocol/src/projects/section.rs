@@ -15,6 +15,9 @@ const BLOCK_BYTES: usize = 512;
 pub const END: [u8; 2 * BLOCK_BYTES] = [0; 2 * BLOCK_BYTES];
 /// The last entry of a section. It has the CRC-32 of all bytes before its contents.
 const CHECKSUM: &str = ".weft/checksum";
+/// The only file in the first section of a backup.
+pub const MANIFEST: &str = ".weft/backup.json";
+const MAX_MANIFEST_BYTES: u64 = 256 << 20;
 const DAMAGED: &str = "the archive is damaged or incomplete";
 
 pub struct Output<'a> {
@@ -91,6 +94,28 @@ pub fn read(
         return Ok(());
     }
     bail!(DAMAGED)
+}
+
+/// Reads the first section of a backup, and returns its manifest.
+pub fn read_manifest(input: &mut dyn Read) -> Result<String> {
+    let mut text = String::new();
+    let verified = read(input, &mut io::sink(), |entry| {
+        ensure!(text.is_empty() && *entry.path_bytes() == *MANIFEST.as_bytes());
+        entry.take(MAX_MANIFEST_BYTES).read_to_string(&mut text)?;
+        Ok(())
+    });
+
+    ensure!(
+        !text.is_empty(),
+        "it is not a backup of `cli volume backup`. If another program than gzip or zstd has compressed it, \
+         decompress it first"
+    );
+    verified.map(|()| text)
+}
+
+/// Reads and verifies one section, and discards it.
+pub fn skip(source: &mut dyn Read) -> Result<()> {
+    read(source, &mut io::sink(), |_| Ok(()))
 }
 
 /// Checks that the end marker follows. A backup that has failed has none.

@@ -6,7 +6,7 @@ use anyhow::Result;
 use cli_common::{hosts, output::with_causes};
 use cli_protocol::{
     cluster::files,
-    projects::{DockerFacts, Facts, PROTOCOL},
+    projects::{DockerFacts, Facts, PROTOCOL, backups::restic},
 };
 use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
 use overlay_api::containers::{NETWORK, UNIT, engine::ApiVersion};
@@ -34,6 +34,8 @@ pub(super) async fn describe(docker: &Result<Docker<'_>>, compose: &Result<Compo
     Facts {
         protocol: PROTOCOL,
         can_probe: true,
+        can_schedule: true,
+        restic_problem: restic::require_installed().err().as_ref().map(with_causes),
         program: std::env::current_exe().unwrap_or_default().to_string_lossy().into_owned(),
         hostname: hostname(),
         addresses: getifaddrs()

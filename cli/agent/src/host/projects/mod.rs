@@ -18,6 +18,7 @@
 //! | `replicas`, `addresses` | Start and remove containers |
 //! | `hooks`, `one_off` | Run a service's hooks, and the container of `cli run` |
 //! | `volumes`, `suspension` | Copy and replace data, and stop its users meanwhile |
+//! | `schedules` | Keeps the timers of scheduled backups |
 //! | `drains` | Keeps traffic away from containers |
 //! | `domains` | Updates and checks the routes of an entry host |
 //! | `probes` | Requests the front pages of domains |
@@ -50,6 +51,7 @@ mod probes;
 mod received;
 mod registry;
 mod replicas;
+mod schedules;
 mod sockets;
 mod survey;
 mod suspension;
@@ -70,8 +72,10 @@ use cli_protocol::{
     cluster::wire::Response,
     decode,
     projects::{
+        backups::{self, restic::Restic},
         image::export,
         requests::{Define, Request},
+        section,
         stream::Chunks,
     },
 };
@@ -80,7 +84,6 @@ use serde_json::Value;
 use tempfile::NamedTempFile;
 use tokio::io::AsyncBufReadExt as _;
 
-pub(super) use self::one_off::exec_compose;
 use self::{
     compose::Compose,
     directory::Directory,
@@ -90,8 +93,9 @@ use self::{
     replicas::Replicas,
     suspension::Guard,
     transfers::Transfers,
-    volumes::{Spool, staging},
+    volumes::{Spool, kept, snapshots, staging},
 };
+pub(super) use self::{one_off::exec_compose, schedules::remove_backup_timers};
 use super::{Input, greet, respond, send};
 use crate::{
     ingress,
@@ -234,6 +238,21 @@ impl Agent {
             }
             Request::Choices(call) => call.respond(drains::choices(&call.addresses)?),
             Request::Measure(call) => call.respond(volumes::measure(self.docker()?, &call.names).await?),
+            Request::IsMounted(call) => call.respond(volumes::is_mounted(self.docker()?, &call.name).await?),
+            Request::KeptCopies(call) => call.respond(kept::find(self.docker()?, &call.names).await?),
+            Request::ReadSchedule(call) => {
+                let assignment = backups::files::read_assignment(&call.project)?;
+                call.respond((assignment, backups::files::read_status(&call.project)))
+            }
+            Request::ListSnapshots(call) => call.respond(snapshots::list(&call)?),
+            Request::CreateRepository(call) => {
+                call.respond(Restic::for_writing(&call.repository, &call.project)?.init()?)
+            }
+            Request::ReadManifest(call) => {
+                let restic = Restic::new(&call.repository, &call.project)?;
+                call.respond(restic.read(&call.snapshot, section::read_manifest)?)
+            }
+            Request::BackUpNow(call) => call.respond(schedules::back_up_now(&call.project).await?),
             Request::Heartbeat(call) => call.respond(()),
             Request::RemoveAtEnd(call) => {
                 self.one_off = Some(call.name.clone());
@@ -368,6 +387,16 @@ impl Agent {
                 let fill = staging::begin(self.docker()?, self.directory()?, &call.0).await?;
                 self.transfers.receive(fill);
                 call.respond(())
+            }
+            Request::ImportSnapshot(call) => {
+                call.respond(snapshots::import(self.docker()?, self.directory()?, &call).await?)
+            }
+            Request::DeleteKept(call) => call.respond(kept::delete_copy(self.docker()?, &call.0).await?),
+            Request::DeleteData(call) => {
+                call.respond(kept::delete_data(self.docker()?, self.directory()?, &call.name).await?)
+            }
+            Request::Assign(call) => {
+                call.respond(schedules::assign(self.directory()?.project(), call.assignment.as_ref()).await?)
             }
             Request::CommitData(call) => {
                 call.respond(staging::commit(self.directory()?, call.keeps_previous)?)

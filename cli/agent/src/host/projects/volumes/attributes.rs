@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use base64::{Engine as _, prelude::BASE64_STANDARD_NO_PAD as BASE64};
 use rustix::{
     buffer::spare_capacity,
-    fs::{XattrFlags, lgetxattr, llistxattr, lsetxattr},
+    fs::{XattrFlags, lgetxattr, llistxattr, lremovexattr, lsetxattr},
     io::Errno,
 };
 
@@ -22,15 +22,27 @@ const MAX_BYTES: usize = 64 << 10;
 
 pub(super) type Records = Vec<(String, Vec<u8>)>;
 
-pub(super) fn read(path: &Path) -> Result<Records> {
-    let mut names = Vec::with_capacity(MAX_BYTES);
-    match llistxattr(path, spare_capacity(&mut names)) {
+fn names(path: &Path) -> Result<Vec<Vec<u8>>> {
+    let mut list = Vec::with_capacity(MAX_BYTES);
+    match llistxattr(path, spare_capacity(&mut list)) {
         Ok(_) | Err(Errno::NOTSUP) => {}
         Err(error) => return Err(error.into()),
     }
 
+    let names = list.split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != SELINUX);
+    Ok(names.map(<[u8]>::to_vec).collect())
+}
+
+pub(super) fn clear(path: &Path) -> Result<()> {
+    for name in names(path)? {
+        lremovexattr(path, &name[..])?;
+    }
+    Ok(())
+}
+
+pub(super) fn read(path: &Path) -> Result<Records> {
     let mut records = Records::new();
-    for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != SELINUX) {
+    for name in names(path)?.iter().map(Vec::as_slice) {
         let mut value = Vec::with_capacity(MAX_BYTES);
         lgetxattr(path, name, spare_capacity(&mut value))?;
 

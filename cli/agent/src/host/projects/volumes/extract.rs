@@ -4,6 +4,7 @@
 //! replaces anything. No path therefore leads through a symbolic link, or out of the root.
 
 use std::{
+    collections::BTreeMap,
     fs::{self, Permissions},
     io::{self, Read},
     os::unix::fs::{PermissionsExt as _, lchown, symlink},
@@ -19,22 +20,28 @@ use super::attributes::{self, Records};
 
 const OUTSIDE: &str = "it is outside its volume, so the archive is damaged or not from Weft";
 
+/// The parts of the data that are on other disks: their paths inside the data, each with its own new root.
+pub(super) type Elsewhere = BTreeMap<PathBuf, PathBuf>;
+
 struct Extractor<'a> {
     root: &'a Path,
     prefix: &'a Path,
+    elsewhere: &'a Elsewhere,
     /// The directories around the last entry. They get their attributes after their contents.
     open: Vec<Created>,
 }
 
 struct Created {
+    /// The name in the archive.
+    name: PathBuf,
     path: PathBuf,
     header: Header,
     records: Records,
 }
 
 /// Creates `root`, whose path must have no symbolic links, from the entries below `prefix`.
-pub(super) fn extract(input: &mut dyn Read, prefix: &Path, root: &Path) -> Result<()> {
-    let mut extractor = Extractor { root, prefix, open: Vec::new() };
+pub(super) fn extract(input: &mut dyn Read, prefix: &Path, root: &Path, elsewhere: &Elsewhere) -> Result<()> {
+    let mut extractor = Extractor { root, prefix, elsewhere, open: Vec::new() };
     section::read(input, &mut io::sink(), |mut entry| {
         let name = entry.path()?.into_owned();
         extractor.add(&name, &mut entry).with_context(|| format!("cannot create {}", name.display()))
@@ -49,12 +56,18 @@ impl Extractor<'_> {
     fn place(&self, name: &Path) -> Result<PathBuf> {
         let inner = name.strip_prefix(self.prefix).ok().context(OUTSIDE)?;
         ensure!(inner.components().all(|part| matches!(part, Component::Normal(_))), OUTSIDE);
+
+        for (part, root) in self.elsewhere.iter().rev() {
+            if let Ok(rest) = inner.strip_prefix(part) {
+                return Ok(join(root, rest));
+            }
+        }
         Ok(join(self.root, inner))
     }
 
     fn add(&mut self, name: &Path, entry: &mut Entry<'_, impl Read>) -> Result<()> {
         let path = self.place(name)?;
-        while let Some(complete) = self.open.pop_if(|directory| Some(&*directory.path) != path.parent()) {
+        while let Some(complete) = self.open.pop_if(|directory| Some(&*directory.name) != name.parent()) {
             complete.finish()?;
         }
         ensure!(path == self.root || !self.open.is_empty(), OUTSIDE);
@@ -65,7 +78,7 @@ impl Extractor<'_> {
             records.push((record.key()?.to_owned(), record.value_bytes().to_vec()));
         }
 
-        let created = Created { path, header: entry.header().clone(), records };
+        let created = Created { name: name.to_owned(), path, header: entry.header().clone(), records };
         let path = &created.path;
         match created.header.entry_type() {
             EntryType::Directory => {
@@ -103,7 +116,7 @@ impl Created {
     /// Sets the attributes. The owner comes first, because its change clears the setuid bit and the
     /// capabilities.
     fn finish(&self) -> Result<()> {
-        let Self { path, header, records } = self;
+        let Self { path, header, records, .. } = self;
         lchown(path, Some(header.uid()?.try_into()?), Some(header.gid()?.try_into()?))?;
         attributes::write(path, records)?;
         if header.entry_type() != EntryType::Symlink {

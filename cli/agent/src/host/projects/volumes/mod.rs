@@ -6,10 +6,16 @@
 //! | `pack`, `extract` | Convert between files and a section of an archive |
 //! | `attributes` | Converts between extended attributes and their records |
 //! | [`staging`] | Keeps new data beside the old until all of it is complete |
+//! | `in_place` | Swaps data that is or contains a mount point |
+//! | [`kept`] | Finds and deletes replaced and unused data |
+//! | [`snapshots`] | Reads the snapshots of scheduled backups |
 
 mod attributes;
 mod extract;
+mod in_place;
+pub(super) mod kept;
 mod pack;
+pub(super) mod snapshots;
 pub(super) mod staging;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
@@ -84,6 +90,12 @@ pub(super) async fn measure(
         found.insert(name.clone(), Measurement { bytes: pack::disk_usage(&path)?, labels });
     }
     Ok(found)
+}
+
+/// Returns whether data is or contains a mount point.
+pub(super) async fn is_mounted(docker: &Docker<'_>, name: &str) -> Result<bool> {
+    let Some(live) = locate(docker, name).await? else { return Ok(false) };
+    Ok(!in_place::roots(&live)?.is_empty())
 }
 
 /// Fails if a running container of any project mounts the data, or a part of it.

@@ -12,17 +12,22 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use cli_protocol::projects::{
     Parcel, format_size, hash, is_copy,
     listing::Content,
+    requests::CheckUnused,
     tree::{self, Tree},
 };
 use nix::unistd::syncfs;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{RESERVE_BYTES, extract::extract, free_bytes, locate};
+use super::{
+    RESERVE_BYTES, check_unused,
+    extract::{Elsewhere, extract},
+    free_bytes, in_place, kept, locate,
+};
 use crate::{
     host::projects::{directory::Directory, received::Received},
     runtime_api::docker::Docker,
@@ -40,13 +45,16 @@ struct Journal {
     created_volumes: Vec<String>,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Swap {
     pub(super) live: PathBuf,
     pub(super) staging: PathBuf,
     /// Whether the data is a path outside the project's directory, which may not be the project's alone.
     pub(super) is_foreign: bool,
     pub(super) kept_as: Option<PathBuf>,
+    /// For a swap [in place](in_place), the mount points inside `live`, which have swaps of their own.
+    #[serde(default)]
+    pub(super) holes: Option<Vec<PathBuf>>,
 }
 
 /// Returns the innermost directory around a path that exists.
@@ -57,27 +65,33 @@ fn existing_parent(path: &Path) -> Result<PathBuf> {
 
 pub(in crate::host::projects) async fn check_room(docker: &Docker<'_>, parcels: &[Parcel]) -> Result<()> {
     let new_volume = Path::new(&docker.data_root().await?).join("volumes").join(NEW);
-    let mounts = String::from_utf8_lossy(&fs::read("/proc/self/mounts")?).into_owned();
-    let mounts: Vec<String> =
-        mounts.lines().filter_map(|line| Some(line.split(' ').nth(1)?.replace("\\040", " "))).collect();
 
-    let mut disks = BTreeMap::new();
+    let mut needs = BTreeMap::new();
     for Parcel { name, measurement, .. } in parcels {
         let live = locate(docker, name).await?.unwrap_or_else(|| new_volume.clone());
-        ensure!(
-            !mounts.iter().any(|mount| Path::new(mount).starts_with(&live)),
-            "{name} is or contains a mount point, which cannot be swapped: keep the data in a directory \
-             inside that file system"
-        );
+        let mut places = in_place::roots(&live)?;
+        if let Some(file) = places.iter().find(|root| !root.is_dir()) {
+            bail!("{} is a mounted file, which cannot be replaced: unmount it", file.display());
+        }
+        if places.is_empty() {
+            places.push(existing_parent(&live)?);
+        }
 
-        let parent = existing_parent(&live)?;
-        let needed: &mut u64 = disks.entry(parent.metadata()?.dev()).or_default();
+        // It is not known how data is divided among several disks. If one fills up, the unpacking fails.
+        let mut disks = BTreeMap::new();
+        for place in &places {
+            disks.insert(place.metadata()?.dev(), free_bytes(place)?);
+        }
+        let free = disks.values().fold(0, |sum: u64, free| sum.saturating_add(*free));
+
+        let needed: &mut u64 = needs.entry(places[0].metadata()?.dev()).or_default();
         *needed = needed.saturating_add(measurement.bytes);
-        let (needed, free) = (needed.saturating_add(RESERVE_BYTES.min(*needed / 10)), free_bytes(&parent)?);
+        let needed = needed.saturating_add(RESERVE_BYTES.min(*needed / 10));
         ensure!(
             needed <= free,
-            "the disk of {} has {} free, but the data needs {}: make room there",
-            parent.display(),
+            "the disk of {} has {} free, but the data needs {}: make room there. `cli volume list` shows the \
+             old copies",
+            places[0].display(),
             format_size(free),
             format_size(needed)
         );
@@ -100,23 +114,55 @@ pub(in crate::host::projects) async fn begin(
     }
 
     let live = locate(docker, &name).await?.with_context(|| format!("{name} is gone"))?;
-    let staging =
-        existing_parent(&live)?.join(format!(".weft-{}", hash::of_json(&json!([directory.project(), name]))));
     let is_foreign = name.starts_with('/') && !Path::new(&name).starts_with(directory.path());
-    journal.swaps.push(Swap { live: live.clone(), staging: staging.clone(), is_foreign, kept_as: None });
+    let swaps = plan_swaps(&live, &hash::of_json(&json!([directory.project(), name])), is_foreign)?;
+    if swaps.iter().any(|swap| swap.holes.is_some()) {
+        // A container that could change the staging directory could redirect our writes to any path.
+        let writers = CheckUnused { names: vec![name], allows_readers: true, except: Vec::new() };
+        check_unused(docker, &writers).await?;
+    }
+    journal.swaps.extend(swaps.iter().cloned());
     directory.write(FILE, &journal)?;
 
-    delete_staging(&staging)?;
-    DirBuilder::new().mode(0o700).create(&staging).with_context(|| staging.display().to_string())?;
-    check_renamable(&live, &staging)?;
-    // The files must not inherit an ACL that they did not have.
-    let _ = rustix::fs::removexattr(&staging, "system.posix_acl_default");
+    swaps.iter().try_for_each(Swap::prepare)?;
+    Ok(move |input: &mut dyn Read| fill(input, Path::new(&prefix), &swaps))
+}
 
-    Ok(move |input: &mut dyn Read| {
-        let disk = File::open(&staging)?;
-        extract(input, Path::new(&prefix), &staging.join(NEW))?;
-        Ok(syncfs(disk)?)
-    })
+/// Returns the swap of some data, followed by those of the disks that are mounted inside it.
+pub(super) fn plan_swaps(live: &Path, id: &str, is_foreign: bool) -> Result<Vec<Swap>> {
+    let roots = in_place::roots(live)?;
+    if roots.is_empty() {
+        let staging = existing_parent(live)?.join(format!(".weft-{id}"));
+        return Ok(vec![Swap { live: live.to_owned(), staging, is_foreign, kept_as: None, holes: None }]);
+    }
+
+    let swap = |root: &PathBuf| {
+        let inner = roots.iter().filter(|other| *other != root);
+        let holes = inner.filter_map(|other| Some(other.strip_prefix(root).ok()?.to_owned())).collect();
+        let staging = root.join(format!("{}{id}", in_place::STAGING_PREFIX));
+        Swap { live: root.clone(), staging, is_foreign, kept_as: None, holes: Some(holes) }
+    };
+    Ok(roots.iter().map(swap).collect())
+}
+
+/// Unpacks a section into the staging directories of its swaps.
+pub(super) fn fill(input: &mut dyn Read, prefix: &Path, swaps: &[Swap]) -> Result<()> {
+    let (outer, inner) = swaps.split_first().context("the data has no place")?;
+    let mut elsewhere = Elsewhere::new();
+    for swap in inner {
+        elsewhere.insert(swap.live.strip_prefix(&outer.live)?.to_owned(), swap.staging.join(NEW));
+    }
+
+    // A write error is reported only to those who had the disk open at the time.
+    let disks = swaps.iter().map(|swap| File::open(&swap.staging)).collect::<Result<Vec<_>, _>>()?;
+    extract(input, prefix, &outer.staging.join(NEW), &elsewhere)?;
+    for (swap, disk) in swaps.iter().zip(disks) {
+        if let Some(holes) = &swap.holes {
+            in_place::complete_frame(&swap.staging.join(NEW), &swap.live, holes)?;
+        }
+        syncfs(disk)?;
+    }
+    Ok(())
 }
 
 /// Fails if the file system would refuse the swap, which could not be given up once it has begun.
@@ -168,13 +214,16 @@ pub(in crate::host::projects) fn commit(directory: &Directory, keeps_previous: b
     let mut journal: Journal = directory.read(FILE)?;
     let mut kept = Vec::new();
     for swap in &mut journal.swaps {
+        let mut has_contents = swap.has_contents()?;
         if is_copy(&swap.live) {
+            // A file that no container has written to is only the operator's version.
+            has_contents &= Received::load(directory)?.is_written(&swap.live);
             mark_written(directory, swap)?;
-        } else if (keeps_previous || swap.is_foreign) && !Tree::new(swap.live.clone()).is_empty() {
-            let mut names = (1..u32::MAX).map(|number| format!("{}.old{number}", swap.live.display()));
-            let name = names.find(|name| fs::symlink_metadata(name).is_err());
-            swap.kept_as = name.as_ref().map(PathBuf::from);
-            kept.extend(name);
+        }
+
+        if has_contents && (keeps_previous || swap.is_foreign) {
+            swap.kept_as = kept::free_path(&swap.live, swap.holes.is_some());
+            kept.extend(swap.kept_as.iter().map(|path| path.display().to_string()));
         }
     }
 
@@ -232,6 +281,30 @@ pub(in crate::host::projects) async fn settle(
 }
 
 impl Swap {
+    /// Creates an empty staging directory, and checks that the swap will be possible.
+    pub(super) fn prepare(&self) -> Result<()> {
+        let Self { live, staging, .. } = self;
+        delete_staging(staging)?;
+        DirBuilder::new().mode(0o700).create(staging).with_context(|| staging.display().to_string())?;
+
+        let renamed = match &self.holes {
+            Some(holes) => in_place::movable(live, holes)?.iter().map(|path| live.join(path)).collect(),
+            None => vec![live.clone()],
+        };
+        renamed.iter().try_for_each(|path| check_renamable(path, staging))?;
+
+        // The files must not inherit an ACL that they did not have.
+        let _ = rustix::fs::removexattr(staging, "system.posix_acl_default");
+        Ok(())
+    }
+
+    fn has_contents(&self) -> Result<bool> {
+        match &self.holes {
+            Some(holes) => Ok(!in_place::movable(&self.live, holes)?.is_empty()),
+            None => Ok(!Tree::new(self.live.clone()).is_empty()),
+        }
+    }
+
     /// Puts the new data in its place. This can be repeated after an interruption at any point.
     pub(super) fn complete(&self) -> Result<()> {
         let new = self.staging.join(NEW);
@@ -239,8 +312,12 @@ impl Swap {
             return Ok(());
         }
 
-        let parent = self.live.parent().context("the path has no directory")?;
         let aside = self.kept_as.clone().unwrap_or_else(|| self.staging.join(OLD));
+        if let Some(holes) = &self.holes {
+            return in_place::swap(&self.live, holes, &new, &aside);
+        }
+
+        let parent = self.live.parent().context("the path has no directory")?;
         fs::create_dir_all(parent)?;
         // After an interruption, Docker may have created an empty directory, which the next rename replaces.
         if self.live.exists() && !aside.exists() {

@@ -9,9 +9,9 @@ use tar::{EntryType, Header};
 
 use super::{
     attributes,
-    extract::extract,
+    extract::{Elsewhere, extract},
     pack::{disk_usage, pack},
-    staging::{NEW, Swap, check_renamable},
+    staging::{NEW, Swap, check_renamable, fill, plan_swaps},
 };
 
 const FILES: &str = r#"
@@ -42,7 +42,7 @@ fn copy_has_all_that_the_original_has() {
 
     let mut archive = Vec::new();
     pack(&source, Path::new("web1/data"), &mut archive).unwrap();
-    extract(&mut &archive[..], Path::new("web1/data"), &copy).unwrap();
+    extract(&mut &archive[..], Path::new("web1/data"), &copy, &Elsewhere::new()).unwrap();
     fs::write(root.path().join("archive"), [&archive[..], &section::END].concat()).unwrap();
     shell(root.path(), "tar --xattrs -xpf archive");
 
@@ -93,7 +93,8 @@ fn no_entry_leaves_its_volume() {
         });
         written.unwrap();
 
-        let extracted = extract(&mut &archive[..], Path::new("data"), &root.path().join("volume"));
+        let extracted =
+            extract(&mut &archive[..], Path::new("data"), &root.path().join("volume"), &Elsewhere::new());
         assert_eq!(extracted.is_ok(), is_accepted, "{name} {target}: {extracted:?}");
         assert_eq!(shell(root.path(), "ls -ld outside outside/*"), before);
     }
@@ -117,7 +118,75 @@ fn swap_completes_after_an_interruption_at_any_point() {
         shell(root.path(), &format!("mkdir -p live/a staging/{NEW}/b; {progress}"));
 
         let [live, staging, kept] = ["live", "staging", "kept"].map(|name| root.path().join(name));
-        Swap { live, staging, is_foreign: false, kept_as: Some(kept) }.complete().unwrap();
+        Swap { live, staging, is_foreign: false, kept_as: Some(kept), holes: None }.complete().unwrap();
         assert_eq!(shell(root.path(), "echo */*"), "kept/a live/b\n", "{progress}");
     }
+}
+
+#[test]
+fn swap_in_place_completes_after_an_interruption_at_any_point() {
+    let steps = [
+        "mkdir -p live/.weft-old1/pg",
+        "mv live/a live/.weft-old1",
+        "mv live/pg/b live/.weft-old1/pg",
+        ": >$staging/emptied",
+        "mv $staging/new/a live",
+        "mv $staging/new/pg/c live/pg",
+        "chmod 750 live; mv $staging/new $staging/done",
+    ];
+    for progress in 0..=steps.len() {
+        let root = tempfile::tempdir().unwrap();
+        let before =
+            "staging=live/.weft-staging-1; mkdir -p live/pg/wal $staging/new/pg; chmod 750 $staging/new
+            echo old | tee live/a live/pg/b live/pg/wal/d; echo new | tee $staging/new/a $staging/new/pg/c";
+        shell(root.path(), &format!("{before}\n{}", steps[..progress].join("\n")));
+
+        let live = root.path().join("live");
+        let [staging, kept] = [".weft-staging-1", ".weft-old1"].map(|name| live.join(name));
+        let holes = Some(vec!["pg/wal".into()]);
+        Swap { live, staging, is_foreign: false, kept_as: Some(kept), holes }.complete().unwrap();
+
+        let after = shell(root.path(), "cd live; stat -c %a .; grep -r . | LC_ALL=C sort | xargs");
+        assert_eq!(after, "750\n.weft-old1/a:old .weft-old1/pg/b:old a:new pg/c:new pg/wal/d:old\n");
+    }
+}
+
+/// Unmounts the disks of a test, also if it fails.
+struct Disks<'a>(&'a Path);
+
+impl Drop for Disks<'_> {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--recursive").arg(self.0).status();
+    }
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
+fn data_on_its_own_disks_is_restored_exactly() {
+    let root = tempfile::tempdir().unwrap();
+    let live = root.path().join("source");
+    let _disks = Disks(&live);
+    let mounted = "mkdir source; mount -t tmpfs -o mode=700 outer source";
+    shell(root.path(), &FILES.replacen("mkdir -m 700 source", mounted, 1));
+    shell(&live, "mkdir -p pg/wal; mount -t tmpfs -o mode=750,uid=70 inner pg/wal; echo 1 >pg/wal/segment");
+    let saved = shell(&live, DESCRIPTION);
+
+    let mut archive = Vec::new();
+    pack(&live, Path::new("web1/data"), &mut archive).unwrap();
+    shell(&live, "chmod 777 . pg pg/wal; rm setuid; echo 2 | tee later pg/later pg/wal/segment");
+
+    let mut swaps = plan_swaps(&live, "1", true).unwrap();
+    swaps.iter().try_for_each(Swap::prepare).unwrap();
+    fill(&mut &archive[..], Path::new("web1/data"), &swaps).unwrap();
+    for swap in &mut swaps {
+        swap.kept_as = Some(swap.live.join(".weft-old1"));
+        swap.complete().unwrap();
+    }
+    assert_eq!(shell(&live, "cat .weft-old1/pg/later pg/wal/.weft-old1/segment"), "2\n2\n");
+
+    // The next backup has neither the staging directories nor the kept copies.
+    let (mut again, copy) = (Vec::new(), root.path().join("copy"));
+    pack(&live, Path::new("web1/data"), &mut again).unwrap();
+    extract(&mut &again[..], Path::new("web1/data"), &copy, &Elsewhere::new()).unwrap();
+    assert_eq!(shell(&copy, DESCRIPTION), saved);
 }

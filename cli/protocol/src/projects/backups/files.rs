@@ -1,0 +1,78 @@
+//! A host's files about scheduled backups.
+//!
+//! The schedules are below `/etc/weft`, so a host that leaves its cluster stops making backups, and loses the
+//! credentials with its other keys.
+
+use std::{
+    fs::{self, DirBuilder},
+    io::ErrorKind,
+    os::unix::fs::DirBuilderExt as _,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, Result};
+use cli_common::replace::write_durably;
+use overlay_api::{
+    containers::Name,
+    services::backups::{Status, Statuses},
+};
+
+use super::Assignment;
+
+const SCHEDULES: &str = "/etc/weft/backups";
+/// The states are apart from the secrets, because `cli watch-containers` publishes them.
+pub const STATUSES: &str = "/var/lib/weft/backups";
+
+pub fn assignment_path(project: &Name) -> PathBuf {
+    format!("{SCHEDULES}/{project}.json").into()
+}
+
+fn status_path(project: &Name) -> PathBuf {
+    format!("{STATUSES}/{project}.json").into()
+}
+
+pub fn read_assignment(project: &Name) -> Result<Option<Assignment>> {
+    let path = assignment_path(project);
+    let json = match fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        read => read.with_context(|| path.display().to_string())?,
+    };
+
+    // serde's message is omitted, because it may quote a secret.
+    let assignment = serde_json::from_slice(&json).ok();
+    assignment.map(Some).with_context(|| format!("{} is unreadable: delete it", path.display()))
+}
+
+pub fn write_assignment(project: &Name, assignment: Option<&Assignment>) -> Result<()> {
+    let path = assignment_path(project);
+    let Some(assignment) = assignment else { return remove(&path) };
+
+    DirBuilder::new().recursive(true).mode(0o700).create(SCHEDULES).context(SCHEDULES)?;
+    write_durably(&path, 0o600, &serde_json::to_vec(assignment)?).context(SCHEDULES)
+}
+
+pub fn read_status(project: &Name) -> Option<Status> {
+    serde_json::from_slice(&fs::read(status_path(project)).ok()?).ok()
+}
+
+pub fn read_statuses() -> Statuses {
+    let read = |path: PathBuf| {
+        let project: Name = path.file_name()?.to_str()?.strip_suffix(".json")?.parse().ok()?;
+        let status = read_status(&project)?;
+        Some((project, status))
+    };
+    fs::read_dir(STATUSES).into_iter().flatten().flatten().filter_map(|entry| read(entry.path())).collect()
+}
+
+pub fn write_status(project: &Name, status: Option<&Status>) -> Result<()> {
+    let path = status_path(project);
+    let Some(status) = status else { return remove(&path) };
+    write_durably(&path, 0o600, &serde_json::to_vec(status)?).context(STATUSES)
+}
+
+fn remove(path: &Path) -> Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed.with_context(|| path.display().to_string()),
+    }
+}
