@@ -15,7 +15,9 @@ use cli_protocol::projects::MAX_LOG_LINES;
 use overlay_api::containers::Name;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-pub(crate) use self::volume::{BackupArgs, RestoreArgs, VolumeCommand};
+pub(crate) use self::volume::{
+    BackupArgs, PruneArgs, RestoreArgs, RunScheduleArgs, ScheduleArgs, SnapshotsArgs, VolumeCommand,
+};
 
 const CHANGE_CODES: &str =
     "Exit codes: 0 done, or nothing to do; 1 incomplete; 2 usage; 3 nothing was changed";
@@ -89,7 +91,7 @@ The local port stays open during a deployment, a host's reboot or a lost connect
 
 Exit codes: 1 no replica listens on the port, or the local one is taken; 2 usage")]
     PortForward(ForwardArgs),
-    /// List, back up and restore the data of projects
+    /// List, back up, restore and delete the data of projects
     #[command(subcommand)]
     Volume(VolumeCommand),
     /// Serve the domains of services over HTTPS

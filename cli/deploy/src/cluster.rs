@@ -1,5 +1,6 @@
 //! Finds a cluster's hosts, and keeps one connection to the agent on each of them for the whole command.
 
+mod local;
 mod login;
 
 use std::{
@@ -49,6 +50,8 @@ pub(crate) struct Cluster {
     pub(crate) listed: Vec<hosts::Host>,
     /// The service registry, or the reason why the store cannot be read.
     pub(crate) registry: Result<Registry, String>,
+    /// The registry to use if the store cannot be read. Only a command that changes nothing there has one.
+    saved_registry: Option<Registry>,
     pub(crate) inventory: Inventory,
     fingerprints: Fingerprints,
 }
@@ -132,6 +135,7 @@ impl Cluster {
             skipped: skip.to_vec(),
             listed,
             registry,
+            saved_registry: None,
             inventory,
             fingerprints,
         };
@@ -209,13 +213,13 @@ impl Cluster {
         let state = match self.through_store_host(requests::ReadCluster).await {
             Ok(state) => state,
             Err(error) => {
-                self.registry = Err(with_causes(&error));
+                self.registry = self.saved_registry.clone().ok_or_else(|| with_causes(&error));
                 return Ok(None);
             }
         };
 
-        self.registry =
-            if state.has_quorum { Ok(state.registry) } else { Err("it has no quorum".to_owned()) };
+        let registry = if state.has_quorum { Some(state.registry) } else { self.saved_registry.clone() };
+        self.registry = registry.ok_or_else(|| "it has no quorum".to_owned());
         state
             .roster
             .map(|json| Roster::parse(&json).context("the store's list of hosts is invalid"))

@@ -182,6 +182,11 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
+    /// Returns the ledger with the facts of all surveys.
+    pub(crate) fn ledger(&self) -> Ledger {
+        self.ledger.borrow().clone()
+    }
+
     pub(crate) fn service_name(&self, service: &str) -> Result<Name> {
         Ok(format!("{service}.{}", self.project).parse()?)
     }

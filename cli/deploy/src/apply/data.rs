@@ -48,8 +48,9 @@ pub(crate) async fn commit(session: &Session<'_>, keeps_previous: bool) -> Resul
     let commits = session.cluster.docker_hosts().map(async |host| {
         for path in host.request(requests::CommitData { keeps_previous }).await? {
             session.print_notes(&[format!(
-                "{} keeps its previous data as {path}, which you can delete",
-                host.name()
+                "{} keeps its previous data as {path}, until you run `cli volume prune {}`",
+                host.name(),
+                session.project
             )]);
         }
         Ok(())

@@ -5,6 +5,7 @@
 //! | [`images`], `logins` | Pull and build images |
 //! | `layers`, `uploads`, [`transfer`] | Copy the parts of images and files that a host lacks |
 //! | [`data`], [`suspension`] | Move data, and stop its users meanwhile |
+//! | [`schedules`] | Keeps the backup schedule where the data is |
 //! | [`ports`] | Publishes the ports of `x-publish` |
 //! | [`domains`] | Shows and checks the URLs of `x-domains` |
 //! | [`prepare`] | Gives the hosts everything else that the new replicas need, without touching a container |
@@ -26,6 +27,7 @@ pub(crate) mod prepare;
 mod readiness;
 pub(crate) mod responses;
 pub(crate) mod rollout;
+pub(crate) mod schedules;
 pub(crate) mod suspension;
 pub(crate) mod transfer;
 mod uploads;

@@ -20,7 +20,10 @@ use overlay_api::{containers::Name, services::domains::INGRESS};
 
 use super::release::{Settings, finish_without_steps, roll_out};
 use crate::{
-    apply::{data, domains, images, merges::Merges, ports, prepare, responses, suspension::with_heartbeats},
+    apply::{
+        data, domains, images, merges::Merges, ports, prepare, responses, schedules,
+        suspension::with_heartbeats,
+    },
     args::DeployArgs,
     cluster::{Cluster, Host},
     planning,
@@ -46,7 +49,7 @@ pub(super) async fn run(ssh: &Ssh, screen: &Screen, args: &DeployArgs) -> Result
         let name = rollback_project(&cluster, args).await?;
         let mut session = lock(cluster, screen, name, args).await?;
         let exit = roll_back(&mut session, args).await?;
-        return Ok(announce(&session, exit).await);
+        return Ok(conclude(&session, exit).await);
     }
 
     screen.progress("reading the project");
@@ -55,14 +58,16 @@ pub(super) async fn run(ssh: &Ssh, screen: &Screen, args: &DeployArgs) -> Result
     let source = Source::read(resolver(&cluster)?, args, &special_networks.collect()).await?;
     let mut session = lock(cluster, screen, source.name.clone(), args).await?;
     let exit = deploy(&mut session, &source, args).await?;
-    Ok(announce(&session, exit).await)
+    Ok(conclude(&session, exit).await)
 }
 
-/// Prints the URLs of a release that runs. One that does not work makes the command fail.
-async fn announce(session: &Session<'_>, exit: Exit) -> Exit {
+/// Lets the backups follow a release that runs, and prints its URLs. One that does not work makes the command
+/// fail.
+async fn conclude(session: &Session<'_>, exit: Exit) -> Exit {
     if exit != Exit::Success {
         return exit;
     }
+    schedules::follow(session, None).await;
 
     let hosts = session.registry.entry_hosts().cloned().collect();
     domains::announce(session, &hosts, &session.routes()).await

@@ -59,6 +59,18 @@ async fn run_async(command: &Command) -> Result<ExitCode> {
         Command::Volume(VolumeCommand::Restore(args)) => {
             with_screen(&args.change, async |screen| volume::restore::run(ssh, screen, args).await).await
         }
+        Command::Volume(VolumeCommand::Schedule(args)) => {
+            with_screen(&args.change, async |screen| volume::schedule::run(ssh, screen, args).await).await
+        }
+        Command::Volume(VolumeCommand::Prune(args)) => {
+            with_screen(&args.change, async |screen| volume::prune::run(ssh, screen, args).await).await
+        }
+        Command::Volume(VolumeCommand::Snapshots(args)) => {
+            volume::repository::list(ssh, args).await.map(ExitCode::from)
+        }
+        Command::Volume(VolumeCommand::RunSchedule(args)) => {
+            volume::scheduled::run(args).await.map(ExitCode::from)
+        }
         Command::Volume(VolumeCommand::List(args)) => volume::list::run(ssh, args).await.map(ExitCode::from),
         Command::Ingress(IngressCommand::Up(args)) => {
             with_screen(&args.change, async |screen| Box::pin(ingress::up(ssh, screen, args)).await).await

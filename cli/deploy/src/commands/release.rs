@@ -14,7 +14,7 @@ use time::OffsetDateTime;
 
 use super::restore::restore;
 use crate::{
-    apply::{merges::Merges, ports, rollout::Rollout, suspension::Users},
+    apply::{merges::Merges, ports, rollout::Rollout, schedules, suspension::Users},
     args::Timing,
     planning::{
         Plan, World,
@@ -51,6 +51,8 @@ pub(super) async fn roll_out(
     }
     session.add_addresses(&plan.release, world).await?;
     session.save_history().await?;
+    // The data may arrive on a new host even if this command is interrupted.
+    schedules::follow(session, Some(&plan.release)).await;
     ports::take_over(session, &plan.release, world).await?;
 
     let timing = settings.timing;

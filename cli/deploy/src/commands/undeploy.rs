@@ -10,7 +10,7 @@ use cli_ssh::{screen::Screen, ssh::Ssh};
 use overlay_api::services::domains::INGRESS;
 
 use crate::{
-    apply::{domains, rollout::Rollout},
+    apply::{domains, rollout::Rollout, schedules},
     args::{Timing, UndeployArgs},
     cluster::Cluster,
     planning::{Plan, World, describe, steps, steps::Purpose},
@@ -50,6 +50,9 @@ pub(super) async fn run(ssh: &Ssh, screen: &Screen, args: &UndeployArgs) -> Resu
             "all domains stop working, and the key of the ACME account or the internal CA is deleted"
                 .to_owned(),
         );
+    }
+    if schedules::read(&session.cluster, project).await?.newest.schedule.is_some() {
+        notes.push(format!("the scheduled backups go on until `cli volume schedule {project} --off`"));
     }
     let text = domains::preview(&session, &plan.release, &world, &mut notes).await?
         + &describe::describe(&plan, &world, None)

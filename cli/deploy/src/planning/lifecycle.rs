@@ -77,7 +77,9 @@ pub(crate) fn notes(involved: &Names, started: &Names, world: &World) -> Vec<Str
     let mut notes = Vec::new();
     for name in involved {
         let Some(service) = world.current_service(name) else { continue };
-        if service.is_job {
+        if service.is_due {
+            notes.push(format!("{name} has not run on the restored data: `cli deploy` runs it"));
+        } else if service.is_job {
             notes.push(format!("{name} does not run again, because only a deployment runs a job"));
         } else if !started.contains(name) && service.total_replicas() > 0 {
             notes.push(format!("{name} stays stopped, because the command does not name it"));

@@ -9,6 +9,8 @@
 //! | [`adoption`] | Where a project that was started by hand has its data |
 //! | `data` | Whether a service would start without its data |
 //! | [`moves`], [`volumes`] | Which data a move, a backup or a restore copies |
+//! | [`snapshots`], [`restored`] | Which snapshots a restore reads, and which release runs afterwards |
+//! | [`unused`] | Which data may be deleted |
 //! | [`steps`] | Which containers start and stop, and in which order |
 //! | `layer` | Which of those steps run together |
 //! | [`lifecycle`] | Which services `start`, `restart` and `run` start |
@@ -39,13 +41,16 @@ mod notes;
 mod placement;
 pub(crate) mod records;
 pub(crate) mod restore;
+pub(crate) mod restored;
 pub(crate) mod rollback;
 mod routes;
 mod shell;
+pub(crate) mod snapshots;
 pub(crate) mod steps;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests;
+pub(crate) mod unused;
 pub(crate) mod usage;
 pub(crate) mod volumes;
 mod world;

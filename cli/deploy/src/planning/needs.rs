@@ -7,8 +7,8 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cli_protocol::projects::release::{History, Service};
-use overlay_api::services::deployment::Deployment;
+use cli_protocol::projects::release::{History, Release, Service};
+use overlay_api::services::deployment::{Deployment, Ledger};
 
 use super::{
     World,
@@ -136,6 +136,19 @@ pub(crate) fn of_data(world: &World) -> Needs {
         }
     }
     needs
+}
+
+/// Returns the hosts that have data according to the ledger, or on which one of the releases can write some.
+pub(crate) fn hosts_with_data<'a>(
+    ledger: &Ledger,
+    releases: impl Iterator<Item = &'a Release>,
+) -> BTreeSet<String> {
+    let services = releases.flat_map(|release| release.services.values());
+    let writers = services.filter(|service| service.has_local_data() || can_write_files(service));
+    let replicas = writers.flat_map(|service| &service.replicas).filter(|(_, count)| **count > 0);
+
+    let recorded = volumes::items(ledger).into_iter().map(|item| item.host);
+    recorded.chain(replicas.map(|(host, _)| host.clone())).collect()
 }
 
 /// Returns the hosts with the project's data, and those to which the `saved` data may go instead. `chosen` is

@@ -10,23 +10,43 @@ use time::{OffsetDateTime, macros::format_description};
 
 /// Returns the first lines of a rollback's plan: the time of the release, and the image of each service.
 pub(crate) fn describe_target(project: &str, target: &Release, current: Option<&Release>) -> String {
-    let format = format_description!("[year]-[month]-[day] [hour]:[minute]:[second] UTC");
-    let time = target.deployed_at.and_then(|seconds| OffsetDateTime::from_unix_timestamp(seconds).ok());
-    let mut text = match time.and_then(|time| time.format(format).ok()) {
+    let mut text = match deployed_at(target) {
         Some(time) => format!("  return to the release of {time}\n"),
         None => "  return to the previous release, whose time is not recorded\n".to_owned(),
     };
-
-    for (name, service) in &target.services {
-        let _ = write!(text, "    {name} has the image {}", shown(project, &service.image));
-
-        let later = current.and_then(|current| current.services.get(name)).map(|later| &later.image);
-        if let Some(later) = later.filter(|later| later.tag != service.image.tag) {
-            let _ = write!(text, " instead of {}", shown(project, later));
-        }
-        text.push('\n');
+    for name in target.services.keys() {
+        let _ = writeln!(text, "    {}", describe_image(project, name, target, current));
     }
     text
+}
+
+/// Names a release by its time, and by those of its images that the `current` one does not have.
+pub(crate) fn summary(project: &str, release: &Release, current: Option<&Release>) -> String {
+    let differs = |name: &&String| {
+        let Some(current) = current else { return true };
+        current.services.get(*name).is_some_and(|later| later.image.tag != release.services[*name].image.tag)
+    };
+    let names = release.services.keys().filter(differs);
+    let images: Vec<String> = names.map(|name| describe_image(project, name, release, current)).collect();
+
+    let name = deployed_at(release).map_or("a release".to_owned(), |time| format!("the release of {time}"));
+    if images.is_empty() { name } else { format!("{name}, in which {}", images.join(", and ")) }
+}
+
+fn deployed_at(release: &Release) -> Option<String> {
+    let format = format_description!("[year]-[month]-[day] [hour]:[minute]:[second] UTC");
+    OffsetDateTime::from_unix_timestamp(release.deployed_at?).ok()?.format(format).ok()
+}
+
+fn describe_image(project: &str, name: &str, release: &Release, current: Option<&Release>) -> String {
+    let image = &release.services[name].image;
+    let text = format!("{name} has the image {}", shown(project, image));
+
+    let later = current.and_then(|current| current.services.get(name)).map(|later| &later.image);
+    match later.filter(|later| later.tag != image.tag) {
+        Some(later) => format!("{text} instead of {}", shown(project, later)),
+        None => text,
+    }
 }
 
 /// Returns an image's name with the hash from its pinned tag, because a name such as `latest` changes its

@@ -239,7 +239,10 @@ impl<'a> Planner<'a> {
     fn is_forced(&self, name: &str, service: &Service) -> bool {
         let Purpose::Deploy { recreate, .. } = self.purpose else { return false };
         let mut restarting = service.depends_on.iter().filter(|(_, dependency)| dependency.restarts);
-        recreate.contains(name) || restarting.any(|(needed, _)| self.replaced.contains(needed.as_str()))
+        let is_due = self.world.current_service(name).is_some_and(|current| current.is_due);
+        is_due
+            || recreate.contains(name)
+            || restarting.any(|(needed, _)| self.replaced.contains(needed.as_str()))
     }
 
     fn group(&self, name: &'a str, host: &'a str, state: &'a HostState, is_forced: bool) -> ReplicaGroup<'a> {

@@ -283,6 +283,15 @@ fn check_ownership(item: &Item, world: &World) -> Result<()> {
     Ok(())
 }
 
+/// Returns the data on the responding hosts that a restore of `items` leaves as it is.
+pub(crate) fn untouched(items: &[Item], world: &World) -> Vec<Item> {
+    let is_restored =
+        |own: &Item| items.iter().any(|item| item.host == own.host && is_within(&own.name, &item.name));
+    let mut own = self::items(&world.ledger);
+    own.retain(|own| world.hosts.contains_key(&own.host) && !is_restored(own));
+    own
+}
+
 /// Records that restored items are the current data. The next survey adds their identities.
 pub(crate) fn record_restore(items: &[Item], saved: &Ledger, world: &World) -> Ledger {
     let mut ledger = world.ledger.clone();

@@ -22,9 +22,9 @@ use cli_protocol::projects::{
 };
 use cli_ssh::{screen::Screen, ssh::Ssh};
 use tempfile::TempPath;
-use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+use time::OffsetDateTime;
 
-use super::{BUFFER_BYTES, FORMAT, Manifest};
+use super::{BUFFER_BYTES, FORMAT, Manifest, format_time};
 use crate::{
     apply::{
         data,
@@ -68,8 +68,8 @@ impl Output {
         Ok(Self { file, paths: Some((partial, path)) })
     }
 
-    fn finish(mut self) -> Result<()> {
-        self.file.write_all(&section::END)?;
+    fn finish(self) -> Result<()> {
+        end(&self.file)?;
         if self.file.metadata()?.is_file() {
             self.file.sync_all()?;
         }
@@ -89,7 +89,9 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &BackupArgs) -> Result
         access::lock(ssh, cluster, screen, &args.project, &BTreeSet::new(), needed).await?;
     let session = &session;
 
-    let manifest = describe(session, &world, &args.exclude).await?;
+    let mut manifest = describe(session, &world)?;
+    manifest.items = manifest.without(&args.exclude)?;
+    inspect(session, &mut manifest, &world).await?;
     let writers = Users::new(volumes::users(&manifest.items, &world, false), &world).active();
     writers.check_others(session, &manifest.items, true).await?;
 
@@ -128,19 +130,23 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &BackupArgs) -> Result
     Ok(Exit::Success)
 }
 
-/// Returns the manifest, unless the backup could lack something.
-async fn describe(session: &Session<'_>, world: &World, excluded: &[String]) -> Result<Manifest> {
+/// Returns the manifest of all of the project's data, without the details that [`inspect`] adds.
+pub(super) fn describe(session: &Session<'_>, world: &World) -> Result<Manifest> {
     session.require_complete_restore()?;
     volumes::require_adopted(world)?;
-    let mut manifest = Manifest {
+    Ok(Manifest {
         format: FORMAT,
         project: session.project.clone(),
-        time: OffsetDateTime::now_utc().replace_nanosecond(0)?.format(&Rfc3339)?,
+        time: String::new(),
         items: volumes::items(&world.ledger),
         ledger: world.ledger.clone(),
-    };
-    manifest.items = manifest.without(excluded)?;
+        release: world.current.clone().filter(|_| !session.history.is_unfinished),
+        excluded: Vec::new(),
+    })
+}
 
+/// Completes the manifest, unless the backup could lack something.
+pub(super) async fn inspect(session: &Session<'_>, manifest: &mut Manifest, world: &World) -> Result<()> {
     for item in &manifest.items {
         if let Some(doubt) = volumes::doubt(item, world) {
             let shown = manifest.shown(item);
@@ -159,10 +165,11 @@ async fn describe(session: &Session<'_>, world: &World, excluded: &[String]) -> 
         }
     }
     data::measure(session, &mut manifest.items).await?;
-    Ok(manifest)
+    manifest.time = format_time(OffsetDateTime::now_utc().unix_timestamp());
+    Ok(())
 }
 
-fn omissions(world: &World) -> Vec<String> {
+pub(super) fn omissions(world: &World) -> Vec<String> {
     let mut notes: Vec<String> =
         world.containers().flat_map(|(host, container)| volumes::omission_notes(host, container)).collect();
     for mount in world.containers().flat_map(|(_, container)| &container.mounts) {
@@ -173,7 +180,20 @@ fn omissions(world: &World) -> Vec<String> {
     notes
 }
 
-async fn save(session: &Session<'_>, manifest: &Manifest, writers: &Users, mut file: &File) -> Result<()> {
+async fn save(session: &Session<'_>, manifest: &Manifest, writers: &Users, file: &File) -> Result<()> {
+    let is_spooled = pause(session, manifest, writers, file).await?;
+    export(session, manifest, file).await?;
+    if is_spooled { Ok(()) } else { writers.check_others(session, &manifest.items, true).await }
+}
+
+/// Begins the archive, and stops the writers. Returns whether they run again, because the hosts have made
+/// temporary copies.
+pub(super) async fn pause(
+    session: &Session<'_>,
+    manifest: &Manifest,
+    writers: &Users,
+    mut file: &File,
+) -> Result<bool> {
     let items = &manifest.items;
     manifest.write(&mut file)?;
     writers.suspend(session, false).await?;
@@ -198,8 +218,12 @@ async fn save(session: &Session<'_>, manifest: &Manifest, writers: &Users, mut f
             ]);
         }
     }
+    Ok(is_spooled)
+}
 
-    for item in items {
+/// Appends the sections of all items to the archive.
+pub(super) async fn export(session: &Session<'_>, manifest: &Manifest, file: &File) -> Result<()> {
+    for item in &manifest.items {
         let host = session.cluster.host(&item.host)?;
         host.request(requests::ExportData(item.parcel())).await?;
 
@@ -216,6 +240,10 @@ async fn save(session: &Session<'_>, manifest: &Manifest, writers: &Users, mut f
         }
         writer.finish().await?;
     }
+    Ok(())
+}
 
-    if is_spooled { Ok(()) } else { writers.check_others(session, items, true).await }
+/// Marks the archive as complete.
+pub(super) fn end(mut file: &File) -> Result<()> {
+    Ok(file.write_all(&section::END)?)
 }

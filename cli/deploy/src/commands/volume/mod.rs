@@ -1,28 +1,35 @@
-//! `cli volume`: lists, saves and restores the data of projects.
+//! `cli volume`: lists, saves, restores and deletes the data of projects.
 //!
 //! A backup is a tar archive of [sections](section): the manifest, and then one for each of its items, in
-//! their order.
+//! their order. A scheduled backup consists of one such archive for each host, in a restic repository.
 
 pub(super) mod backup;
 pub(super) mod list;
+pub(super) mod prune;
+pub(super) mod repository;
 pub(super) mod restore;
+pub(super) mod schedule;
+pub(super) mod scheduled;
+mod source;
 
-use std::io::{self, Read, Write};
+use std::io::Write;
 
 use anyhow::{Context as _, Result, ensure};
-use cli_protocol::projects::{project_dir, section};
-use overlay_api::{containers::Name, services::deployment::Ledger};
+use cli_protocol::projects::{project_dir, release::Release, section};
+use overlay_api::{
+    containers::Name,
+    services::deployment::{DataKey, Ledger},
+};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use crate::planning::volumes::{self, Item};
 
-const MANIFEST: &str = ".weft/backup.json";
 const FORMAT: u64 = 1;
-const MAX_MANIFEST_BYTES: u64 = 256 << 20;
 const BUFFER_BYTES: usize = 256 << 10;
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 struct Manifest {
     format: u64,
     project: Name,
@@ -30,36 +37,52 @@ struct Manifest {
     time: String,
     items: Vec<Item>,
     ledger: Ledger,
+    /// The release that has written the data. It is unknown during an unfinished deployment, and release 0.6.0
+    /// has not recorded it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    release: Option<Release>,
+    /// The data that the schedule leaves out on every host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    excluded: Vec<String>,
+}
+
+fn format_time(seconds: i64) -> String {
+    let time = OffsetDateTime::from_unix_timestamp(seconds).ok();
+    time.and_then(|time| time.format(&Rfc3339).ok()).unwrap_or_default()
 }
 
 impl Manifest {
     fn write(&self, out: &mut dyn Write) -> Result<()> {
-        section::write_file(out, MANIFEST, &serde_json::to_vec_pretty(self)?)
+        section::write_file(out, section::MANIFEST, &serde_json::to_vec_pretty(self)?)
     }
 
-    fn read(input: &mut dyn Read) -> Result<Self> {
-        let mut text = Vec::new();
-        let read = section::read(input, &mut io::sink(), |entry| {
-            ensure!(text.is_empty() && *entry.path_bytes() == *MANIFEST.as_bytes());
-            entry.take(MAX_MANIFEST_BYTES).read_to_end(&mut text)?;
-            Ok(())
-        });
-        ensure!(
-            !text.is_empty(),
-            "it is not a backup of `cli volume backup`. If it is compressed, decompress it first"
-        );
-        read?;
-
-        let manifest: Value = serde_json::from_slice(&text).context("its manifest is invalid")?;
+    /// Parses the manifest of a backup of `project`.
+    fn parse(text: &str, project: &Name) -> Result<Self> {
+        let manifest: Value = serde_json::from_str(text).context("its manifest is invalid")?;
         ensure!(
             manifest["format"] == FORMAT,
             "it has a later format: restore it with the `cli` that has made it"
         );
-        serde_json::from_value(manifest).context("its manifest is invalid")
+
+        let manifest: Self = serde_json::from_value(manifest).context("its manifest is invalid")?;
+        ensure!(
+            manifest.project == *project,
+            "it is a backup of the project {}, not of {project}",
+            manifest.project
+        );
+        Ok(manifest)
+    }
+
+    fn time_s(&self) -> Option<i64> {
+        OffsetDateTime::parse(&self.time, &Rfc3339).ok().map(OffsetDateTime::unix_timestamp)
     }
 
     fn shown(&self, item: &Item) -> String {
-        volumes::shown(&item.key, &self.ledger, &format!("{}/", project_dir(&self.project)))
+        self.shown_key(&item.key)
+    }
+
+    fn shown_key(&self, key: &DataKey) -> String {
+        volumes::shown(key, &self.ledger, &format!("{}/", project_dir(&self.project)))
     }
 
     /// Returns the items that `--exclude` does not name.

@@ -2,79 +2,96 @@
 //!
 //! The hosts unpack and verify everything while the services still run. Those stop only for the swap. If the
 //! swap is interrupted, they stay stopped, because the hosts may then have data from different times.
+//! [`restored`] decides which release starts afterwards.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
-    fs::File,
-    io::{self, BufReader},
-    os::fd::AsFd as _,
-    path::Path,
-    sync::Arc,
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{exit::Exit, output::with_causes, section::english_list};
-use cli_protocol::projects::{format_size, requests, section, stream::Chunks};
+use cli_protocol::projects::{format_size, requests};
 use cli_ssh::{screen::Screen, ssh::Ssh};
-use tokio::sync::Mutex;
 
-use super::{BUFFER_BYTES, Manifest};
+use super::{Manifest, repository::Reader, source::Source};
 use crate::{
     apply::{
         data,
         merges::Merges,
+        schedules,
         suspension::{Users, with_heartbeats},
-        transfer::{Meter, Sender},
     },
-    args::RestoreArgs,
-    commands::access,
+    args::{RestoreArgs, Timing},
+    cluster::Cluster,
+    commands::{
+        access,
+        release::{Settings, roll_out},
+    },
     planning::{
-        World, is_within, needs,
+        World, needs,
+        restored::{self, Restoring, Sequel},
         volumes::{self, Item},
     },
     session::{Refusal, Session},
 };
 
+/// The hosts of `--host`. See [`volumes::destinations`].
+type Targets = BTreeMap<Option<String>, String>;
+
+struct Restore {
+    source: Source,
+    saved: Vec<Item>,
+    /// The places of the `saved` items, in the same order.
+    items: Vec<Item>,
+    sequel: Sequel,
+    /// The containers that are stopped for the swap.
+    users: Users,
+    /// Those of them that are stopped for the unpacking too, because it happens inside their data.
+    early: Users,
+    notes: Vec<String>,
+}
+
 pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Result<Exit, Refusal> {
-    let (manifest, input) = open(args).with_context(|| args.file.display().to_string())?;
-    let saved = manifest.without(&args.exclude)?;
+    let open = |path: &std::path::PathBuf| {
+        Source::from_archive(path, &args.project).with_context(|| path.display().to_string())
+    };
+    let archive = args.file.as_ref().map(open).transpose()?;
     let cluster = access::connect(ssh, &args.change.cluster, &args.change.skip).await?;
+    let targets = targets(&cluster, args)?;
 
-    let mut hosts = BTreeMap::new();
-    for choice in &args.host {
-        let (old, new) =
-            choice.split_once('=').map_or((None, choice.as_str()), |(old, new)| (Some(old.to_owned()), new));
-        hosts.insert(old, cluster.resolve(new)?);
-    }
+    let source = if let Some(archive) = archive {
+        archive
+    } else {
+        screen.progress("reading the repository");
+        let file = args.restic_env.as_deref();
+        let reader = Reader::open(&cluster, &args.project, file, &targets.values().collect()).await?;
+        Source::from_snapshots(reader, args.snapshot.as_deref()).await?
+    };
 
+    let saved = source.manifest.without(&args.exclude)?;
     let names = saved.iter().flat_map(|item| [item.name.clone(), item.key.to_string()]).collect();
-    let needed = |_: &Session<'_>, world: &World| Ok(needs::of_restore(&saved, &hosts, world));
+    let needed = |session: &Session<'_>, world: &World| {
+        let mut needs = restoring(session, &source.manifest, args).needs();
+        needs.extend(needs::of_restore(&saved, &targets, world));
+        Ok(needs)
+    };
     let (mut session, world) = access::lock(ssh, cluster, screen, &args.project, &names, needed).await?;
-    volumes::require_adopted(&world)?;
-    let items = volumes::destinations(&saved, &hosts, &world)?;
-    let users = Users::new(volumes::users(&items, &world, true), &world);
-    users.check_others(&session, &items, false).await?;
-    data::check_room(&session, &items).await?;
 
-    if !session.confirm(
-        &args.change,
-        &describe(&manifest, &items, &users, &world)?,
-        &notes(&manifest, &items, &world),
-    )? {
+    let restore = Restore::plan(&session, source, saved, &targets, args, &world).await?;
+    if !session.confirm(&args.change, &restore.describe(&session, &world)?, &restore.notes)? {
         return Ok(Exit::Unchanged);
     }
 
-    let staged = async {
-        stage(&session, &manifest, &saved, &items, input).await?;
-        users.active().check_others(&session, &items, false).await
-    };
-    if let Err(error) = staged.await {
+    if let Err(error) = with_heartbeats(&session.cluster, restore.stage(&session)).await {
         data::discard(&session).await;
+        if let Err(error) = restore.early.resume(&session).await {
+            screen.fail(&with_causes(&error));
+        }
         return Err(error.context("no data was replaced").into());
     }
 
-    if let Err(error) = swap(&mut session, &manifest, &items, &users, &world).await {
+    if let Err(error) = restore.swap(&mut session, &world).await {
         screen.fail(&format!(
             "{}. The services may be stopped until you run the same command again",
             with_causes(&error)
@@ -83,62 +100,196 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Resul
     }
     screen.step(&format!("the data of {} is restored", args.project));
 
-    let started = async { users.resume(&session).await?.verify(&session).await };
-    if let Err(error) = with_heartbeats(&session.cluster, started).await {
+    let exit = restore.start(&mut session, args.timing).await.unwrap_or_else(|error| {
         screen.fail(&with_causes(&error));
-    }
-
-    screen.progress("deleting the previous data");
-    data::discard(&session).await;
-    Ok(Exit::Success)
+        Exit::Failure
+    });
+    schedules::follow(&session, None).await;
+    Ok(exit)
 }
 
-fn open(args: &RestoreArgs) -> Result<(Manifest, BufReader<File>)> {
-    let file = if args.file == Path::new("-") {
-        io::stdin().as_fd().try_clone_to_owned()?.into()
-    } else {
-        File::open(&args.file)?
-    };
-    let mut input = BufReader::with_capacity(BUFFER_BYTES, file);
-    let manifest = Manifest::read(&mut input)?;
-    ensure!(
-        manifest.project == args.project,
-        "it is a backup of the project {}, not of {}",
-        manifest.project,
-        args.project
-    );
-    Ok((manifest, input))
+fn targets(cluster: &Cluster, args: &RestoreArgs) -> Result<Targets> {
+    let mut hosts = Targets::new();
+    for choice in &args.host {
+        let (old, new) =
+            choice.split_once('=').map_or((None, choice.as_str()), |(old, new)| (Some(old.to_owned()), new));
+        hosts.insert(old, cluster.resolve(new)?);
+    }
+    Ok(hosts)
 }
 
-fn describe(manifest: &Manifest, items: &[Item], users: &Users, world: &World) -> Result<String> {
-    let mut text = String::new();
-    for item in items {
-        let verb =
-            if world.hosts[&item.host].survey.data.contains(&item.name) { "replace" } else { "create" };
-        let size = format_size(item.measurement.bytes);
-        writeln!(
-            text,
-            "  {verb} {} on {} with the data of {} ({size})",
-            manifest.shown(item),
-            item.host,
-            manifest.time
-        )?;
+fn restoring<'a>(session: &'a Session<'_>, manifest: &'a Manifest, args: &RestoreArgs) -> Restoring<'a> {
+    Restoring {
+        project: session.project.as_str(),
+        saved: manifest.release.as_ref(),
+        history: &session.history,
+        keeps_release: args.keep_release,
     }
-
-    let running = users.active().services();
-    if !running.is_empty() {
-        writeln!(text, "  restart {}", english_list(running))?;
-    }
-    Ok(text)
 }
 
-fn notes(manifest: &Manifest, items: &[Item], world: &World) -> Vec<String> {
-    let mut notes = Vec::new();
-    for own in volumes::items(&world.ledger).iter().filter(|own| world.hosts.contains_key(&own.host)) {
-        if !items.iter().any(|item| item.host == own.host && is_within(&own.name, &item.name)) {
-            let shown = volumes::shown(&own.key, &world.ledger, &world.project_dir);
-            notes.push(format!("{shown} on {} is not restored, and stays as it is", own.host));
+impl Restore {
+    async fn plan(
+        session: &Session<'_>,
+        source: Source,
+        mut saved: Vec<Item>,
+        targets: &Targets,
+        args: &RestoreArgs,
+        world: &World,
+    ) -> Result<Self> {
+        volumes::require_adopted(world)?;
+        if args.missing && !session.history.is_restoring {
+            saved = restored::missing(&saved, world);
+            ensure!(!saved.is_empty(), "{} has all data of the backup: see `cli volume list`", args.project);
         }
+
+        let items = volumes::destinations(&saved, targets, world)?;
+        if args.missing
+            && !session.history.is_restoring
+            && let Some(intact) = restored::first_intact(&items, world)
+        {
+            bail!(
+                "{} on {} is another replica's copy, which --missing must not replace. Deploy the new \
+                 replica with --accept-data, and then restore with --host OLD=NEW",
+                source.manifest.shown(intact),
+                intact.host
+            );
+        }
+
+        let hosts = || session.cluster.docker_hosts();
+        source.check_hosts(hosts().filter(|host| items.iter().any(|item| item.host == host.name())))?;
+        let (sequel, mut notes) = restoring(session, &source.manifest, args).decide(&items, world);
+        let users = Users::new(sequel.users(&items, world), world);
+        users.check_others(session, &items, false).await?;
+        data::check_room(session, &items).await?;
+
+        let mounted = on_own_disks(session, &items).await?;
+        let early = Users::new(volumes::users(&mounted, world, false), world).active();
+        if !early.services().is_empty() {
+            let services = english_list(early.services());
+            notes.push(format!(
+                "the data is on its own disk, so {services} must also stop while it is unpacked"
+            ));
+        }
+
+        notes.extend(source.notes.iter().cloned().chain(data_notes(&source.manifest, &items, world)));
+        Ok(Self { source, saved, items, sequel, users, early, notes })
+    }
+
+    fn describe(&self, session: &Session<'_>, world: &World) -> Result<String> {
+        let mut text = String::new();
+        let mut replaces = false;
+        for (saved, item) in self.saved.iter().zip(&self.items) {
+            let exists = world.hosts[&item.host].survey.data.contains(&item.name);
+            replaces |= exists;
+            writeln!(
+                text,
+                "  {} {} on {} with the data of {} ({})",
+                if exists { "replace" } else { "create" },
+                self.source.manifest.shown(item),
+                item.host,
+                self.source.origin(saved),
+                format_size(item.measurement.bytes)
+            )?;
+        }
+        if replaces {
+            writeln!(text, "  keep the replaced data until you run `cli volume prune {}`", session.project)?;
+        }
+
+        let running = self.users.active().services();
+        if !running.is_empty() {
+            writeln!(text, "  restart {}", english_list(running))?;
+        }
+        Ok(text + &self.sequel.describe(session.project.as_str(), world))
+    }
+
+    async fn stage(&self, session: &Session<'_>) -> Result<()> {
+        self.early.suspend(session, false).await?;
+        self.source.stage(session, &self.saved.iter().zip(&self.items).collect::<Vec<_>>()).await?;
+        self.users.active().check_others(session, &self.items, false).await
+    }
+
+    async fn swap(&self, session: &mut Session<'_>, world: &World) -> Result<()> {
+        let running = self.users.active();
+        with_heartbeats(&session.cluster, running.suspend(session, false)).await?;
+
+        session.history.is_restoring = true;
+        session.save_history().await?;
+        session.screen.step("swapping the data");
+
+        let release = match &self.sequel {
+            Sequel::Return(target) => Some(target),
+            Sequel::Restart | Sequel::RunJobs => world.current.as_ref(),
+        };
+        let swapped = async {
+            running.suspend(session, true).await?;
+            data::commit(session, true).await?;
+            data::discard(session).await;
+
+            // The deployed files inside the data belong to the release, and not to the time of the backup.
+            let mut merges = Merges::new(&release.cloned().unwrap_or_default(), None, world)?;
+            merges.restrict_to_restored(|host, path| {
+                let mut on_host = self.items.iter().filter(|item| item.host == host);
+                on_host.find_map(|item| item.received.get(path).cloned())
+            });
+            merges.apply(session).await
+        };
+        with_heartbeats(&session.cluster, swapped).await?;
+
+        // The release changes together with the data. If it then fails to start, nothing returns to the images
+        // that would convert that data.
+        if let Sequel::Return(target) = &self.sequel {
+            session.history.complete(target.clone());
+            session.history.is_unfinished = true;
+        }
+        session.history.current.iter_mut().for_each(restored::mark_jobs_due);
+        session.history.is_restoring = false;
+        session
+            .replace_ledger(volumes::record_restore(&self.items, &self.source.manifest.ledger, world))
+            .await
+    }
+
+    async fn start(&self, session: &mut Session<'_>, timing: Timing) -> Result<Exit> {
+        if self.sequel == Sequel::Restart {
+            let started = async { self.users.resume(session).await?.verify(session).await };
+            return with_heartbeats(&session.cluster, started).await.map(|()| Exit::Success);
+        }
+
+        // The rollout starts or replaces each of them.
+        self.users.halt(session).await?;
+        let mut world = session.survey(&BTreeSet::new(), &BTreeSet::new()).await?;
+        let refused = |problems: Vec<String>| {
+            anyhow!("{}. The services stay stopped until you run `cli deploy`", problems.join(". "))
+        };
+
+        let plan = self.sequel.plan(&self.items, &mut world).map_err(refused)?;
+        let merges = match self.sequel {
+            Sequel::Return(_) => Merges::new(&plan.release, None, &world)?,
+            Sequel::Restart | Sequel::RunJobs => Merges::default(),
+        };
+        let settings = Settings { timing, is_rollback: true, ..Settings::default() };
+        roll_out(session, plan, &merges, &world, &settings)
+            .await
+            .map_err(|Refusal(problems)| refused(problems))
+    }
+}
+
+/// Returns the items that are or contain a mount point.
+async fn on_own_disks(session: &Session<'_>, items: &[Item]) -> Result<Vec<Item>> {
+    let mut found = Vec::new();
+    for item in items {
+        let host = session.cluster.host(&item.host)?;
+        if host.facts.can_schedule && host.request(requests::IsMounted { name: item.name.clone() }).await? {
+            found.push(item.clone());
+        }
+    }
+    Ok(found)
+}
+
+fn data_notes(manifest: &Manifest, items: &[Item], world: &World) -> Vec<String> {
+    let mut notes = Vec::new();
+    for own in volumes::untouched(items, world) {
+        let shown = volumes::shown(&own.key, &world.ledger, &world.project_dir);
+        notes.push(format!("{shown} on {} is not restored, and stays as it is", own.host));
     }
 
     for item in items.iter().filter(|item| volumes::users(std::slice::from_ref(item), world, true).is_empty())
@@ -150,68 +301,4 @@ fn notes(manifest: &Manifest, items: &[Item], world: &World) -> Vec<String> {
         ));
     }
     notes
-}
-
-/// Reads the whole archive, and sends each of the `saved` items to its place in `items`.
-async fn stage(
-    session: &Session<'_>,
-    manifest: &Manifest,
-    saved: &[Item],
-    items: &[Item],
-    input: BufReader<File>,
-) -> Result<()> {
-    let input = Arc::new(Mutex::new(input));
-    for original in &manifest.items {
-        let mut input = Arc::clone(&input).lock_owned().await;
-        let Some((_, item)) = saved
-            .iter()
-            .zip(items)
-            .find(|(saved, _)| saved.host == original.host && saved.name == original.name)
-        else {
-            section::read(&mut *input, &mut io::sink(), |_| Ok(()))?;
-            continue;
-        };
-
-        let (host, shown) = (session.cluster.host(&item.host)?, manifest.shown(item));
-        host.request(requests::ImportData(original.parcel_as(&item.name))).await?;
-        let chunks = Chunks::spawn(move |out| section::read(&mut *input, out, |_| Ok(())));
-        Sender::Local(chunks)
-            .send(&[host], Meter::new(session.screen, &shown, Some(item.measurement.bytes)))
-            .await?;
-        host.request(requests::EndStream).await?;
-        session.screen.step(&format!("{} has unpacked and verified {shown}", item.host));
-    }
-    section::read_end(&mut *input.lock().await)
-}
-
-async fn swap(
-    session: &mut Session<'_>,
-    manifest: &Manifest,
-    items: &[Item],
-    users: &Users,
-    world: &World,
-) -> Result<()> {
-    let running = users.active();
-    with_heartbeats(&session.cluster, running.suspend(session, false)).await?;
-
-    session.history.is_restoring = true;
-    session.save_history().await?;
-    session.screen.step("swapping the data");
-
-    let swapped = async {
-        running.suspend(session, true).await?;
-        data::commit(session, false).await?;
-
-        // The deployed files inside the data belong to the current release, and not to the time of the
-        // backup.
-        let mut merges = Merges::new(&world.current.clone().unwrap_or_default(), None, world)?;
-        merges.restrict_to_restored(|host, path| {
-            items.iter().filter(|item| item.host == host).find_map(|item| item.received.get(path).cloned())
-        });
-        merges.apply(session).await
-    };
-    with_heartbeats(&session.cluster, swapped).await?;
-
-    session.history.is_restoring = false;
-    session.replace_ledger(volumes::record_restore(items, &manifest.ledger, world)).await
 }

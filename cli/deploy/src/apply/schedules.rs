@@ -1,0 +1,104 @@
+//! Keeps a project's backup schedule on the hosts that have its data.
+//!
+//! The store hosts have a copy too, so that the schedule outlives a host with data. It contains secrets, so
+//! no other host gets it, and neither does the store.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::Result;
+use cli_common::output::with_causes;
+use cli_protocol::projects::{
+    backups::{Assignment, Versioned},
+    release::Release,
+    requests,
+};
+use overlay_api::{containers::Name, services::backups::Status};
+
+use crate::{
+    cluster::{Cluster, Host, all},
+    planning::needs,
+    session::Session,
+};
+
+/// What the responding hosts know of a project's backups.
+pub(crate) struct Copies {
+    pub(crate) newest: Versioned,
+    pub(crate) statuses: BTreeMap<String, Status>,
+}
+
+fn capable_hosts(cluster: &Cluster) -> impl Iterator<Item = &Host> {
+    cluster.docker_hosts().filter(|host| host.facts.can_schedule)
+}
+
+pub(crate) async fn read(cluster: &Cluster, project: &Name) -> Result<Copies> {
+    let read = async |host: &Host| host.request(requests::ReadSchedule { project: project.clone() }).await;
+    let answers = all(capable_hosts(cluster).map(read)).await?;
+
+    let mut copies = Copies { newest: Versioned::default(), statuses: BTreeMap::new() };
+    for (host, (assignment, status)) in capable_hosts(cluster).zip(answers) {
+        if let Some(newer) = assignment.filter(|own| own.versioned.version > copies.newest.version) {
+            copies.newest = newer.versioned;
+        }
+        copies.statuses.extend(status.map(|status| (host.name().to_owned(), status)));
+    }
+    Ok(copies)
+}
+
+/// Returns the hosts that have the project's data, or get some with the `upcoming` release.
+pub(crate) fn data_hosts(session: &Session<'_>, upcoming: Option<&Release>) -> BTreeSet<String> {
+    needs::hosts_with_data(&session.ledger(), session.history.current.iter().chain(upcoming))
+}
+
+/// Gives the schedule to the hosts that need it, and takes it from the others. Returns the reasons why a
+/// host's backups would fail.
+pub(crate) async fn distribute(
+    session: &Session<'_>,
+    versioned: &Versioned,
+    data_hosts: &BTreeSet<String>,
+) -> Result<Vec<String>> {
+    let (holders, others): (Vec<&Host>, Vec<&Host>) = capable_hosts(&session.cluster)
+        .partition(|host| host.listed.is_store || data_hosts.contains(host.name()));
+
+    let assign = async |host: &&Host| {
+        let name = host.name().to_owned();
+        let has_data = data_hosts.contains(&name);
+        let assignment = Some(Assignment { versioned: versioned.clone(), host: name.clone(), has_data });
+        Ok(host.request(requests::Assign { assignment }).await?.map(|why| format!("{name}: {why}")))
+    };
+    let mut obstacles: Vec<String> = all(holders.iter().map(assign)).await?.into_iter().flatten().collect();
+
+    // The last copy must not be deleted.
+    if !holders.is_empty() || versioned.schedule.is_none() {
+        all(others.iter().map(|host| host.request(requests::Assign { assignment: None }))).await?;
+    }
+
+    for host in session.cluster.docker_hosts().filter(|host| !host.facts.can_schedule) {
+        if data_hosts.contains(host.name()) && versioned.schedule.is_some() {
+            obstacles.push(too_old(host));
+        }
+    }
+    Ok(obstacles)
+}
+
+pub(crate) fn too_old(host: &Host) -> String {
+    format!("{}: its release of Weft is too old for this command: run `cli cluster upgrade`", host.name())
+}
+
+/// Lets the schedule follow the project's data. A failure does not stop the command, and `cli health` reports
+/// its result.
+pub(crate) async fn follow(session: &Session<'_>, upcoming: Option<&Release>) {
+    let followed = async {
+        let Copies { newest, .. } = read(&session.cluster, &session.project).await?;
+        if newest.version == 0 {
+            return Ok(Vec::new());
+        }
+        distribute(session, &newest, &data_hosts(session, upcoming)).await
+    };
+
+    let obstacles = followed.await.unwrap_or_else(|error| vec![with_causes(&error)]);
+    let project = &session.project;
+    let note = |why: &String| {
+        format!("the scheduled backups will fail. {why}, and then run `cli volume schedule {project}`")
+    };
+    session.print_notes(&obstacles.iter().map(note).collect::<Vec<_>>());
+}

@@ -1,0 +1,264 @@
+//! The backup that a restore reads: an archive, or the snapshots that the hosts have made.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    io::{self, BufReader, Read},
+    os::fd::AsFd as _,
+    path::Path,
+    sync::Arc,
+};
+
+use anyhow::{Context as _, Result};
+use cli_protocol::projects::{
+    Parcel,
+    backups::{Repository, Snapshot},
+    requests, section,
+    stream::Chunks,
+};
+use flate2::bufread::MultiGzDecoder;
+use overlay_api::{containers::Name, services::backups::format_age};
+use tokio::sync::Mutex;
+
+use super::{
+    BUFFER_BYTES, Manifest,
+    repository::{Reader, require_restic},
+};
+use crate::{
+    apply::transfer::{Meter, Sender},
+    cluster::Host,
+    planning::{
+        restored,
+        snapshots::{self, Wanted},
+        volumes::{self, Item},
+    },
+    session::Session,
+};
+
+/// The largest window that `zstd --long` uses, as a power of two.
+const MAX_ZSTD_WINDOW_LOG: u32 = 31;
+
+type Input = Box<dyn Read + Send>;
+
+pub(super) struct Source {
+    /// For snapshots, this describes the parts as if they were one archive.
+    pub(super) manifest: Manifest,
+    pub(super) notes: Vec<String>,
+    contents: Contents,
+}
+
+enum Contents {
+    /// The rest of an archive, after its manifest.
+    Archive(Arc<Mutex<Input>>),
+    Snapshots(Repository, Vec<Part>),
+}
+
+struct Part {
+    snapshot: Snapshot,
+    manifest: Manifest,
+}
+
+/// The items to restore: each as it was saved, and with its new host and name.
+pub(super) type Placed<'a> = [(&'a Item, &'a Item)];
+
+fn place_of<'a>(original: &Item, placed: &Placed<'a>) -> Option<&'a Item> {
+    let found = placed.iter().find(|(saved, _)| saved.host == original.host && saved.name == original.name);
+    found.map(|(_, place)| *place)
+}
+
+/// Undoes the compression of gzip or zstd, which the first bytes show.
+fn decompressed(mut file: impl Read + Send + 'static) -> Result<Input> {
+    let mut magic = Vec::new();
+    (&mut file).take(4).read_to_end(&mut magic)?;
+
+    let input = BufReader::with_capacity(BUFFER_BYTES, io::Cursor::new(magic.clone()).chain(file));
+    let plain: Input = match magic[..] {
+        [0x1f, 0x8b, ..] => Box::new(MultiGzDecoder::new(input)),
+        // pzstd begins with a skippable frame.
+        [0x28, 0xb5, 0x2f, 0xfd] | [0x50, 0x2a, 0x4d, 0x18] => {
+            let mut decoder = zstd::Decoder::with_buffer(input)?;
+            decoder.window_log_max(MAX_ZSTD_WINDOW_LOG)?;
+            Box::new(decoder)
+        }
+        _ => return Ok(Box::new(input)),
+    };
+    Ok(Box::new(BufReader::with_capacity(BUFFER_BYTES, plain)))
+}
+
+impl Source {
+    pub(super) fn from_archive(path: &Path, project: &Name) -> Result<Self> {
+        let file = if path == Path::new("-") {
+            io::stdin().as_fd().try_clone_to_owned()?.into()
+        } else {
+            File::open(path)?
+        };
+
+        let mut input = decompressed(file)?;
+        let manifest = Manifest::parse(&section::read_manifest(&mut input)?, project)?;
+        Ok(Self { manifest, notes: Vec::new(), contents: Contents::Archive(Arc::new(Mutex::new(input))) })
+    }
+
+    /// Finds the snapshot `id` or the newest one, and the other hosts' parts of the same backup.
+    pub(super) async fn from_snapshots(reader: Reader<'_>, id: Option<&str>) -> Result<Self> {
+        let all = reader.list().await?;
+        let selected = snapshots::select(&all, id).with_context(|| reader.repository.shown())?;
+        let first = reader.manifest(selected).await?;
+
+        let expected = volumes::items(&first.ledger).into_iter();
+        let mut wanted = Wanted::new(expected.filter(|item| !first.excluded.contains(&first.shown(item))));
+        let mut manifest = Manifest { items: Vec::new(), ..first.clone() };
+        let mut parts = Vec::new();
+        for snapshot in wanted.candidates(selected, &all) {
+            if wanted.remaining().is_empty() {
+                break;
+            }
+
+            let own = if snapshot == selected { first.clone() } else { reader.manifest(snapshot).await? };
+            let taken = wanted.take(&own.items);
+            if !taken.is_empty() {
+                manifest.items.extend(taken);
+                parts.push(Part { snapshot: snapshot.clone(), manifest: own });
+            }
+        }
+
+        let is_same_release = |part: &Part| {
+            let both = part.manifest.release.as_ref().zip(first.release.as_ref());
+            both.is_some_and(|(own, first)| restored::has_same_images(own, first))
+        };
+        if !parts.iter().all(is_same_release) {
+            manifest.release = None;
+        }
+
+        let mut notes = Vec::from_iter(spread_note(&parts));
+        for (host, key) in wanted.remaining() {
+            notes.push(format!("no snapshot has {}, which was on {host}", manifest.shown_key(key)));
+        }
+        Ok(Self { manifest, notes, contents: Contents::Snapshots(reader.repository, parts) })
+    }
+
+    /// Names the time at which an item was saved, and its snapshot.
+    pub(super) fn origin(&self, saved: &Item) -> String {
+        let Contents::Snapshots(_, parts) = &self.contents else { return self.manifest.time.clone() };
+        let part = parts.iter().find(|part| part.snapshot.host == saved.host);
+        part.map(|part| format!("{}, snapshot {}", part.manifest.time, part.snapshot.short_id()))
+            .unwrap_or_default()
+    }
+
+    /// Fails if one of these hosts cannot read the backup.
+    pub(super) fn check_hosts<'a>(&self, mut hosts: impl Iterator<Item = &'a Host>) -> Result<()> {
+        match self.contents {
+            Contents::Archive(_) => Ok(()),
+            Contents::Snapshots(..) => hosts.try_for_each(require_restic),
+        }
+    }
+
+    /// Lets the hosts unpack and verify the items beside their present data.
+    pub(super) async fn stage(&self, session: &Session<'_>, placed: &Placed<'_>) -> Result<()> {
+        match &self.contents {
+            Contents::Archive(input) => self.stage_archive(session, input, placed).await,
+            Contents::Snapshots(repository, parts) => {
+                for part in parts {
+                    stage_snapshot(session, repository, part, placed).await?;
+                }
+                Ok(())
+            }
+        }
+    }
+
+    async fn stage_archive(
+        &self,
+        session: &Session<'_>,
+        input: &Arc<Mutex<Input>>,
+        placed: &Placed<'_>,
+    ) -> Result<()> {
+        for original in &self.manifest.items {
+            let mut input = Arc::clone(input).lock_owned().await;
+            let Some(item) = place_of(original, placed) else {
+                // Hosts may be waiting for heartbeats meanwhile.
+                tokio::task::spawn_blocking(move || section::skip(&mut *input)).await??;
+                continue;
+            };
+
+            let (host, shown) = (session.cluster.host(&item.host)?, self.manifest.shown(item));
+            host.request(requests::ImportData(original.parcel_as(&item.name))).await?;
+            let chunks = Chunks::spawn(move |out| section::read(&mut *input, out, |_| Ok(())));
+            Sender::Local(chunks)
+                .send(&[host], Meter::new(session.screen, &shown, Some(item.measurement.bytes)))
+                .await?;
+            host.request(requests::EndStream).await?;
+            session.screen.step(&format!("{} has unpacked and verified {shown}", item.host));
+        }
+        section::read_end(&mut *input.lock().await)
+    }
+}
+
+async fn stage_snapshot(
+    session: &Session<'_>,
+    repository: &Repository,
+    part: &Part,
+    placed: &Placed<'_>,
+) -> Result<()> {
+    let items = &part.manifest.items;
+    let mut by_host: BTreeMap<&String, Vec<Option<Parcel>>> = BTreeMap::new();
+    for (index, original) in items.iter().enumerate() {
+        let Some(item) = place_of(original, placed) else { continue };
+        let parcels = by_host.entry(&item.host).or_insert_with(|| vec![None; items.len()]);
+        parcels[index] = Some(original.parcel_as(&item.name));
+    }
+
+    let id = part.snapshot.short_id();
+    for (host, parcels) in by_host {
+        session.screen.progress(&format!("{host} is reading the snapshot {id}"));
+        let (repository, snapshot) = (repository.clone(), part.snapshot.id.clone());
+        session
+            .cluster
+            .host(host)?
+            .request(requests::ImportSnapshot { repository, snapshot, parcels })
+            .await?;
+        session.screen.step(&format!("{host} has unpacked and verified the snapshot {id}"));
+    }
+    Ok(())
+}
+
+/// Says how close in time the parts are, if there are several.
+fn spread_note(parts: &[Part]) -> Option<String> {
+    let times: BTreeSet<i64> = parts.iter().filter_map(|part| part.manifest.time_s()).collect();
+    let spread_s = times.last()? - times.first()?;
+    let spread = if spread_s < 60 { format!("{spread_s} s") } else { format_age(spread_s) };
+    (parts.len() > 1).then(|| format!("each host has saved its own part, and the parts are {spread} apart"))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::io::Write as _;
+
+    use flate2::{Compression, write::GzEncoder};
+
+    use super::*;
+
+    fn gzip(bytes: &[u8]) -> Vec<u8> {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(bytes).unwrap();
+        encoder.finish().unwrap()
+    }
+
+    #[test]
+    fn compressed_archive_is_read_whole_or_refused() {
+        let mut archive = Vec::new();
+        section::write_file(&mut archive, section::MANIFEST, b"{}").unwrap();
+        archive.extend(section::END);
+
+        let read = |bytes: &[u8]| {
+            let mut input = decompressed(io::Cursor::new(bytes.to_vec()))?;
+            section::read_manifest(&mut input).and_then(|_| section::read_end(&mut input))
+        };
+        let zstd = |bytes: &[u8]| zstd::encode_all(bytes, 1).unwrap();
+        for compress in [<[u8]>::to_vec as fn(&[u8]) -> Vec<u8>, gzip, zstd] {
+            // Parallel compressors write several frames.
+            let compressed = [compress(&archive[..700]), compress(&archive[700..])].concat();
+            read(&compressed).unwrap();
+            assert!(read(&compressed[..compressed.len() - 30]).is_err());
+        }
+    }
+}

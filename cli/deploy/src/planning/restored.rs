@@ -1,0 +1,277 @@
+//! Decides which release runs on restored data. A newer image may convert the data as soon as it starts, so a
+//! restore returns to the backup's release if it can. The jobs run again, because one may be a migration.
+
+use std::{collections::BTreeSet, slice};
+
+use cli_protocol::projects::{
+    Container,
+    release::{History, Release},
+};
+
+use super::{
+    Plan, Problems, World, add_written_copies,
+    data::{self, Intent},
+    needs::Needs,
+    rollback,
+    steps::{self, Purpose},
+    usage::Usage,
+    volumes::{self, Item},
+};
+
+/// What happens after the data has been swapped.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Sequel {
+    /// The containers that the restore has stopped start again.
+    Restart,
+    /// They start in the order of their dependencies, and the jobs run between them.
+    RunJobs,
+    /// This release replaces the present one, and its jobs run.
+    Return(Release),
+}
+
+/// The facts about a restore that decide its sequel.
+#[derive(Clone, Copy)]
+pub(crate) struct Restoring<'a> {
+    pub(crate) project: &'a str,
+    /// The release that ran when the backup was made, if the backup says so.
+    pub(crate) saved: Option<&'a Release>,
+    pub(crate) history: &'a History,
+    /// Whether the operator has passed `--keep-release`.
+    pub(crate) keeps_release: bool,
+}
+
+/// Returns whether the services that both releases have run the same images. Other settings, such as a
+/// password that has been changed since, are not undone for their own sake.
+pub(crate) fn has_same_images(one: &Release, other: &Release) -> bool {
+    let mut services = one.services.iter();
+    services
+        .all(|(name, own)| other.services.get(name).is_none_or(|theirs| theirs.image.tag == own.image.tag))
+}
+
+fn jobs(release: &Release) -> impl Iterator<Item = &String> {
+    let services = release.services.iter();
+    services.filter(|(_, service)| service.is_job && service.total_replicas() > 0).map(|(name, _)| name)
+}
+
+/// Records that the release's jobs have not run on the present data.
+pub(crate) fn mark_jobs_due(release: &mut Release) {
+    for service in release.services.values_mut() {
+        service.is_due = service.is_job && service.total_replicas() > 0;
+    }
+}
+
+impl<'a> Restoring<'a> {
+    /// Returns whether the containers are known to have the backup's images.
+    fn runs_saved_images(self) -> bool {
+        let both = self.saved.zip(self.history.current.as_ref());
+        !self.history.is_unfinished && both.is_some_and(|(saved, current)| has_same_images(saved, current))
+    }
+
+    /// Returns the release of the history to which the restore would return.
+    fn target(self) -> Option<&'a Release> {
+        let saved = self.saved.filter(|_| !self.keeps_release && !self.runs_saved_images())?;
+        let mut known = self.history.current.iter().chain(&self.history.previous);
+        known.find(|release| has_same_images(saved, release))
+    }
+
+    /// Returns the hosts that the sequel needs, beside those of the data.
+    pub(crate) fn needs(self) -> Needs {
+        let mut needs = Needs::new();
+        for release in self.target().into_iter().chain(&self.history.current) {
+            let is_involved = self.target().is_some() || jobs(release).next().is_some();
+            for (name, service) in release.services.iter().filter(|_| is_involved) {
+                if self.target().is_some() || service.is_job {
+                    let hosts = service.replicas.keys();
+                    needs.extend(hosts.map(|host| (host.clone(), format!("the restore runs {name} there"))));
+                }
+            }
+        }
+        needs
+    }
+
+    /// Returns the sequel of restoring `items`, and the notes that the operator must read beforehand.
+    pub(crate) fn decide(self, items: &[Item], world: &World) -> (Sequel, Vec<String>) {
+        let project = self.project;
+        let Some(current) = &self.history.current else {
+            let note = |saved| format!("the backup is from {}", rollback::summary(project, saved, None));
+            return (Sequel::Restart, self.saved.map(note).into_iter().collect());
+        };
+
+        let mut notes = Vec::new();
+        let reason = match self.target() {
+            Some(target) => match obstacle_to_return(target, items, world) {
+                Some(obstacle) => format!("The restore cannot return to it, because {obstacle}"),
+                None => return (Sequel::Return(target.clone()), notes),
+            },
+            None if self.keeps_release => "--keep-release does not return to it".to_owned(),
+            None => "The hosts no longer have that release".to_owned(),
+        };
+
+        match self.saved {
+            _ if self.runs_saved_images() => {}
+            Some(saved) => notes.push(format!(
+                "the backup is from {}. {reason}, so the present images may convert the restored data. To \
+                 prevent that, run `cli stop {project}` before the restore, and deploy that release after it",
+                rollback::summary(project, saved, Some(current))
+            )),
+            None => notes.push(
+                "the backup does not record its release. If the images have changed since, the present ones \
+                 may convert the restored data"
+                    .to_owned(),
+            ),
+        }
+
+        let jobs: Vec<&String> = jobs(current).collect();
+        if jobs.is_empty() {
+            return (Sequel::Restart, notes);
+        }
+        if self.can_run_jobs(current, items, world) {
+            return (Sequel::RunJobs, notes);
+        }
+        notes.extend(jobs.iter().map(|job| format!("{job} runs again at the next `cli deploy`")));
+        (Sequel::Restart, notes)
+    }
+
+    fn can_run_jobs(self, current: &Release, items: &[Item], world: &World) -> bool {
+        let is_stopped = world.record.services.values().any(|service| service.is_stopped);
+
+        // Only a deployment can give a service a new host.
+        let is_in_place = current.services.iter().all(|(name, service)| {
+            let mut hosts = service.replicas.keys();
+            service.is_job
+                || hosts.all(|host| world.has_host(host)) && world.replicas(name).next().is_some()
+                || service.total_replicas() == 0
+        });
+
+        let mut involved = current.clone();
+        let covered = covered_services(items, world);
+        involved.services.retain(|name, _| covered.contains(name));
+        !self.history.is_unfinished
+            && !is_stopped
+            && is_in_place
+            && obstacle(&involved, items, world).is_none()
+    }
+}
+
+fn obstacle_to_return(target: &Release, items: &[Item], world: &World) -> Option<String> {
+    if let Some(own) = volumes::untouched(items, world).first() {
+        let shown = volumes::shown(&own.key, &world.ledger, &world.project_dir);
+        return Some(format!("{shown} is not restored, and the present images may have converted it"));
+    }
+    obstacle(target, items, world)
+}
+
+/// Returns why a release cannot run on its recorded hosts, and on the restored data.
+fn obstacle(release: &Release, items: &[Item], world: &World) -> Option<String> {
+    for (name, service) in release.services.iter().filter(|(_, service)| service.total_replicas() > 0) {
+        for host in service.replicas.keys() {
+            let Some(state) = world.hosts.get(host) else {
+                return Some(format!("{name} ran on {host}, which is not available"));
+            };
+            if !state.survey.revisions.contains(&(name.clone(), service.revision.clone())) {
+                return Some(format!("{host} no longer has its {name}"));
+            }
+        }
+
+        let usage = Usage::of_service(name, service);
+        let mut used = items.iter().filter(|item| usage.mounts(&item.key));
+        if let Some(moved) = used.find(|item| !service.replicas.contains_key(&item.host)) {
+            return Some(format!("the data of {name} has moved to {} since", moved.host));
+        }
+    }
+    None
+}
+
+/// Returns the services that [`Sequel::RunJobs`] starts.
+fn covered_services(items: &[Item], world: &World) -> BTreeSet<String> {
+    let users = volumes::users(items, world, true).into_iter().map(|(_, container)| &container.service);
+    users.chain(world.current.iter().flat_map(jobs)).cloned().collect()
+}
+
+impl Sequel {
+    /// Returns the containers that must be stopped while the data is swapped.
+    pub(crate) fn users<'a>(&self, items: &[Item], world: &'a World) -> Vec<(&'a String, &'a Container)> {
+        let mut users = volumes::users(items, world, true);
+        let Self::Return(target) = self else { return users };
+
+        // An application without data of its own could migrate the database as soon as that is back.
+        for (host, container) in world.containers().filter(|entry| !users.contains(entry)).collect::<Vec<_>>()
+        {
+            let service = target.services.get(&container.service);
+            if service.is_none_or(|service| world.hosts[host].has_other_image(container, service)) {
+                users.push((host, container));
+            }
+        }
+        users
+    }
+
+    /// Returns the lines of the plan.
+    pub(crate) fn describe(&self, project: &str, world: &World) -> String {
+        let (release, mut text) = match self {
+            Self::Restart => return String::new(),
+            Self::RunJobs => (world.current.as_ref(), String::new()),
+            Self::Return(target) => {
+                (Some(target), rollback::describe_target(project, target, world.current.as_ref()))
+            }
+        };
+        for job in release.into_iter().flat_map(jobs) {
+            text += &["  run ", job, " on the restored data\n"].concat();
+        }
+        text
+    }
+
+    /// Plans the start of the history's current release, from the state after the swap.
+    pub(crate) fn plan(&self, items: &[Item], world: &mut World) -> Result<Plan, Problems> {
+        let mut release = world.current.clone().unwrap_or_default();
+        for service in release.services.values_mut() {
+            add_written_copies(service, world, service.starts_first);
+            service.is_due = false;
+        }
+
+        if *self == Self::RunJobs {
+            let existing = world.containers().map(|(_, container)| &container.service);
+            let all: BTreeSet<String> = existing.chain(release.services.keys()).cloned().collect();
+            world.disabled = &all - &covered_services(items, world);
+        }
+
+        let mut covered = release.clone();
+        covered.services.retain(|name, _| !world.disabled.contains(name));
+        let (problems, _) = data::check(&covered, world, &BTreeSet::new(), Intent::Return);
+        if !problems.is_empty() {
+            return Err(problems);
+        }
+
+        let purpose = Purpose::Deploy { recreate: &BTreeSet::new(), untouched: &world.disabled };
+        let stages = steps::compute(&release, world, purpose);
+        Ok(Plan { release, stages, ..Plan::default() })
+    }
+}
+
+/// Returns the saved items of which the project has no intact copy.
+pub(crate) fn missing(saved: &[Item], world: &World) -> Vec<Item> {
+    let own = volumes::items(&world.ledger);
+    let is_missing = |item: &&Item| {
+        let copies: Vec<&Item> = own.iter().filter(|copy| copy.key == item.key).collect();
+        let is_lost = |copy: &&Item| volumes::doubt(copy, world).is_some();
+
+        // Each replica may have its own copy, and the data may have moved since the backup.
+        match copies.iter().find(|copy| copy.host == item.host) {
+            Some(same) => is_lost(same),
+            None => copies.iter().all(is_lost),
+        }
+    };
+    saved.iter().filter(is_missing).cloned().collect()
+}
+
+/// Returns a placed item that would replace intact data.
+pub(crate) fn first_intact<'a>(items: &'a [Item], world: &World) -> Option<&'a Item> {
+    let own = volumes::items(&world.ledger);
+    items.iter().find(|item| {
+        let is_recorded = own.iter().any(|copy| copy.key == item.key && copy.host == item.host);
+        is_recorded && missing(slice::from_ref(item), world).is_empty()
+    })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests;

@@ -1,0 +1,134 @@
+//! Checks the sequel of a restore for each relation between the backup's release and the history.
+
+use serde_json::{from_value, json};
+
+use super::*;
+use crate::planning::HostState;
+
+/// Returns a release with a database and a migration on web1. Its revisions include the `settings`.
+fn release(image: &str, settings: &str) -> Release {
+    let service = |is_job: bool| {
+        let mount = json!({"target": "/data", "data": {"volume": "shop_data"}, "is_writable": true});
+        json!({
+            "revision": format!("{image}{settings}"),
+            "image": {"name": image, "tag": format!("{image}:shop.{image}")},
+            "replicas": {"web1": 1},
+            "mounts": if is_job { vec![] } else { vec![mount] },
+            "is_job": is_job,
+        })
+    };
+    from_value(json!({"services": {"db": service(false), "migrate": service(true)}})).unwrap()
+}
+
+fn history(previous: Release, current: Release) -> History {
+    History { previous: Some(previous), current: Some(current), ..History::default() }
+}
+
+fn world(history: &History) -> World {
+    let mut host = HostState::default();
+    host.survey.revisions.extend(history.services().map(|(name, own)| (name.clone(), own.revision.clone())));
+    host.survey.data.insert("shop_data".to_owned());
+    for (name, service) in &history.current.as_ref().unwrap().services {
+        host.survey.containers.push(Container {
+            id: name.clone(),
+            service: name.clone(),
+            revision: service.revision.clone(),
+            mounts: service.mounts.clone(),
+            state: cli_protocol::projects::State::Exited,
+            ..Container::default()
+        });
+    }
+
+    World {
+        hosts: [("web1".to_owned(), host), ("web2".to_owned(), HostState::default())].into(),
+        ledger: from_value(json!({"version": 1, "data": {"shop_data": {"current": {"web1": ""}}}})).unwrap(),
+        current: history.current.clone(),
+        ..World::default()
+    }
+}
+
+fn decide(saved: Option<&Release>, history: &History, world: &World) -> (Sequel, String) {
+    let restoring = Restoring { project: "shop", saved, history, keeps_release: false };
+    let (sequel, notes) = restoring.decide(&volumes::items_of(&"shop_data".into(), None, "web1"), world);
+    (sequel, notes.join("\n"))
+}
+
+#[test]
+fn other_images_never_start_on_restored_data_without_a_note() {
+    let history = history(release("two", ""), release("three", ""));
+    let world = world(&history);
+
+    assert_eq!(decide(Some(&release("three", "x")), &history, &world), (Sequel::RunJobs, String::new()));
+    assert_eq!(
+        decide(Some(&release("two", "x")), &history, &world),
+        (Sequel::Return(release("two", "")), String::new())
+    );
+    for (saved, note) in [
+        (Some(&release("one", "")), "db has the image one (one) instead of three (three)"),
+        (None, "does not record its release"),
+    ] {
+        let (sequel, notes) = decide(saved, &history, &world);
+        assert!(sequel == Sequel::RunJobs && notes.contains(note), "{sequel:?} {notes}");
+    }
+}
+
+#[test]
+fn restore_undoes_an_unfinished_deployment() {
+    let history = History { is_unfinished: true, ..history(release("one", ""), release("two", "")) };
+    let saved = release("two", "");
+    assert_eq!(decide(Some(&saved), &history, &world(&history)).0, Sequel::Return(saved.clone()));
+}
+
+#[test]
+fn earlier_release_does_not_start_without_its_files_or_on_newer_data() {
+    let history = history(release("one", ""), release("two", ""));
+    let mut without_files = world(&history);
+    without_files.hosts.get_mut("web1").unwrap().survey.revisions.retain(|(_, own)| own.as_str() == "two");
+
+    let mut with_more_data = world(&history);
+    let record = from_value(json!({"current": {"web2": ""}})).unwrap();
+    with_more_data.ledger.data.insert("shop_files".into(), record);
+
+    for (world, why) in
+        [(without_files, "web1 no longer has"), (with_more_data, "shop_files is not restored")]
+    {
+        let (sequel, notes) = decide(history.previous.as_ref(), &history, &world);
+        assert!(sequel == Sequel::RunJobs && notes.contains(why), "{sequel:?} {notes}");
+    }
+}
+
+#[test]
+fn job_stays_due_until_a_deployment_runs_it() {
+    let mut history = history(release("one", ""), release("one", "x"));
+    let mut stopped = world(&history);
+    stopped.record = from_value(json!({"services": {"db": {"is_stopped": true}}})).unwrap();
+    let (sequel, notes) = decide(history.current.as_ref(), &history, &stopped);
+    assert!(sequel == Sequel::Restart && notes.contains("migrate runs again"), "{notes}");
+
+    let runs_job = |history: &History| {
+        let purpose = Purpose::Deploy { recreate: &BTreeSet::new(), untouched: &BTreeSet::new() };
+        let stages = steps::compute(&release("one", "x"), &world(history), purpose);
+        steps::starts(&stages).contains(&("migrate", "web1"))
+    };
+    assert!(!runs_job(&history));
+    mark_jobs_due(history.current.as_mut().unwrap());
+    assert!(runs_job(&history));
+    history.complete(release("one", "x"));
+    assert!(!runs_job(&history));
+}
+
+#[test]
+fn missing_data_is_that_without_an_intact_copy() {
+    let mut world = world(&history(release("one", ""), release("two", "")));
+    let saved_on = |host| volumes::items_of(&"shop_data".into(), None, host);
+    for host in ["web1", "former"] {
+        assert!(missing(&saved_on(host), &world).is_empty(), "{host}");
+    }
+
+    // Another replica had its own copy on a host that is lost.
+    let record = world.ledger.data.get_mut(&"shop_data".into()).unwrap();
+    record.current.insert("lost".to_owned(), from_value(json!("")).unwrap());
+    assert_eq!(missing(&saved_on("lost"), &world).len(), 1);
+    assert!(first_intact(&saved_on("web1"), &world).is_some());
+    assert!(first_intact(&saved_on("web2"), &world).is_none());
+}

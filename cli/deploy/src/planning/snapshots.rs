@@ -1,0 +1,138 @@
+//! Chooses the snapshots that make up one backup. Each host saves only its own part.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context as _, Result, bail};
+use cli_protocol::projects::backups::{self, Snapshot};
+use overlay_api::services::deployment::DataKey;
+
+use super::volumes::Item;
+
+/// A host repeats a failed attempt for this long, so a later snapshot belongs to another backup.
+pub(crate) const RETRY_PERIOD_S: i64 = 3600;
+
+/// Returns the snapshot whose ID begins with `id`, or else the newest one.
+pub(crate) fn select<'a>(snapshots: &'a [Snapshot], id: Option<&str>) -> Result<&'a Snapshot> {
+    let Some(id) = id.filter(|id| *id != "latest") else {
+        return backups::newest(snapshots).context("it has no snapshot of the project");
+    };
+
+    let matching: Vec<&Snapshot> = snapshots.iter().filter(|snapshot| snapshot.id.starts_with(id)).collect();
+    match matching[..] {
+        [only] => Ok(only),
+        [] => bail!("it has no snapshot {id} of the project: see `cli volume snapshots`"),
+        _ => bail!("several snapshots begin with {id}: write more of the ID"),
+    }
+}
+
+/// The data that a backup still lacks, as hosts with keys.
+pub(crate) struct Wanted {
+    all: BTreeSet<(String, DataKey)>,
+    remaining: BTreeSet<(String, DataKey)>,
+}
+
+impl Wanted {
+    /// `items` is the project's data at the time of the selected snapshot.
+    pub(crate) fn new(items: impl IntoIterator<Item = Item>) -> Self {
+        let all: BTreeSet<_> = items.into_iter().map(|item| (item.host, item.key)).collect();
+        Self { remaining: all.clone(), all }
+    }
+
+    pub(crate) fn remaining(&self) -> &BTreeSet<(String, DataKey)> {
+        &self.remaining
+    }
+
+    /// Returns the snapshots in which to look for the data, with one for each host. A host that had no data
+    /// at the time comes last: it is of use only if the data has moved, and its new host has never saved it.
+    pub(crate) fn candidates<'a>(&self, selected: &'a Snapshot, all: &'a [Snapshot]) -> Vec<&'a Snapshot> {
+        // The operator may have selected the last snapshot before an accident.
+        let distance = |snapshot: &Snapshot| {
+            let delay_s = snapshot.time_s - selected.time_s;
+            (delay_s > RETRY_PERIOD_S, delay_s.abs())
+        };
+
+        let mut closest: BTreeMap<&String, &Snapshot> = BTreeMap::new();
+        for snapshot in all.iter().filter(|snapshot| snapshot.host != selected.host) {
+            let best = closest.entry(&snapshot.host).or_insert(snapshot);
+            if distance(snapshot) < distance(best) {
+                *best = snapshot;
+            }
+        }
+
+        let had_data = |snapshot: &Snapshot| self.all.iter().any(|(host, _)| *host == snapshot.host);
+        let mut others: Vec<&Snapshot> = closest.into_values().collect();
+        others.sort_by_key(|snapshot| (!had_data(snapshot), distance(snapshot)));
+        [vec![selected], others].concat()
+    }
+
+    /// Returns those of a snapshot's items that the backup lacks.
+    pub(crate) fn take(&mut self, items: &[Item]) -> Vec<Item> {
+        let mut taken = BTreeSet::new();
+        for own in items.iter().map(|item| (item.host.clone(), item.key.clone())).collect::<BTreeSet<_>>() {
+            let place = if self.all.contains(&own) {
+                Some(own.clone())
+            } else {
+                self.remaining.iter().find(|(_, key)| *key == own.1).cloned()
+            };
+            if place.is_some_and(|place| self.remaining.remove(&place)) {
+                taken.insert(own.1);
+            }
+        }
+        items.iter().filter(|item| taken.contains(&item.key)).cloned().collect()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use cli_protocol::projects::backups::Order;
+
+    use super::*;
+    use crate::planning::volumes::items_of;
+
+    const DAY_S: i64 = 24 * 3600;
+
+    fn snapshot(host: &str, time_s: i64, ledger: u64) -> Snapshot {
+        let order = Order { schedule: 1, ledger };
+        Snapshot { id: format!("{host}@{time_s}."), host: host.to_owned(), time_s, order }
+    }
+
+    fn items(host: &str, keys: &[&str]) -> Vec<Item> {
+        keys.iter().flat_map(|key| items_of(&(*key).into(), None, host)).collect()
+    }
+
+    /// Returns the parts of a backup of `db` on web1 and of `files` on web2. The database was once on web3.
+    fn parts(all: &[Snapshot], id: Option<&str>) -> Vec<String> {
+        let mut wanted = Wanted::new([items("web1", &["db"]), items("web2", &["files"])].concat());
+        let mut parts = Vec::new();
+        for snapshot in wanted.candidates(select(all, id).unwrap(), all) {
+            let saved = items(&snapshot.host, if snapshot.host == "web2" { &["files"] } else { &["db"] });
+            parts.extend(wanted.take(&saved).iter().map(|item| format!("{} {}", item.key, snapshot.id)));
+        }
+        parts.sort();
+        parts
+    }
+
+    #[test]
+    fn replaced_host_that_still_makes_snapshots_is_ignored() {
+        let all = [snapshot("web1", 10, 5), snapshot("web2", 20, 5), snapshot("web3", 21, 4)];
+        assert_eq!(parts(&all, None), ["db web1@10.", "files web2@20."]);
+    }
+
+    #[test]
+    fn moved_data_comes_from_its_former_host_until_the_new_one_has_saved_it() {
+        let all = [snapshot("web3", 0, 4), snapshot("web2", 1, 4), snapshot("web2", DAY_S, 5)];
+        assert_eq!(parts(&all, None), ["db web3@0.", "files web2@86400."]);
+    }
+
+    #[test]
+    fn other_parts_are_from_the_same_backup_or_an_earlier_one() {
+        let mut all =
+            vec![snapshot("web2", 0, 5), snapshot("web1", 3 * DAY_S, 5), snapshot("web2", 4 * DAY_S, 5)];
+        assert_eq!(parts(&all, Some("web1")), ["db web1@259200.", "files web2@0."]);
+
+        all.push(snapshot("web2", 3 * DAY_S + 60, 5));
+        assert_eq!(parts(&all, Some("web1")), ["db web1@259200.", "files web2@259260."]);
+        assert!(select(&all, Some("web2")).is_err() && select(&all, Some("web9")).is_err());
+    }
+}
