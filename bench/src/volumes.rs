@@ -86,8 +86,7 @@ pub(crate) fn run(args: &VolumesArgs) -> Result<BenchReport> {
     Ok(BenchReport {
         method: vec![
             "two booted hosts with random data; only Weft's times include the service's restart".to_owned(),
-            "Weft's backup also writes a temporary copy, and its restore deletes the previous data"
-                .to_owned(),
+            "Weft's backup also writes a temporary copy".to_owned(),
         ],
         machine: BenchMachine::with_any_build(),
         columns: ["operation", "Weft s", "tar s", "time ratio"].map(str::to_owned).to_vec(),

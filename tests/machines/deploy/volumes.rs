@@ -42,7 +42,7 @@ volumes:
 const BACKUP: &str = "cli volume backup shop other.tar --yes";
 const RESTORE: &str = "cli volume restore shop shop.tar --yes";
 
-fn deploy(site: &Site<'_>) -> Result<()> {
+pub(super) fn deploy(site: &Site<'_>) -> Result<()> {
     site.import(
         0,
         "debian-deploy/postgres.tar",
@@ -53,7 +53,7 @@ fn deploy(site: &Site<'_>) -> Result<()> {
     site.write("shop/notes/conf/version", "first")?;
     site.write("shop/file", "heading\n")?;
     site.ok("cli deploy shop --yes")?;
-    site.ok(&format!("{} --yes", block("docs/guides/volumes.md#saving-a-backup", 0)?.command()?))?;
+    site.ok(&format!("{} --yes", block("docs/guides/volumes.md#saving-a-backup-to-a-file", 0)?.command()?))?;
     site.ok(
         "tar -xOf shop.tar web3/srv/weft/shop/data/notes/rows >saved; head -1 saved >first; test -s first",
     )
@@ -62,7 +62,7 @@ fn deploy(site: &Site<'_>) -> Result<()> {
 
 /// Waits for a new write, and checks that the database has all acknowledged ones, and the files have the
 /// first.
-fn expect_all_writes(site: &Site<'_>) -> Result<()> {
+pub(super) fn expect_all_writes(site: &Site<'_>) -> Result<()> {
     let read = r#"cli exec app sh -ec 'a=$(busybox cat /notes/rows); sleep 1; test "$a" != "$(busybox cat /notes/rows)"
         busybox grep -H . /notes/rows /anonymous/rows /file; psql -Atc "select * from writes"' >rows"#;
     wait_for("a write", TIMEOUT, || site.ok(read))?;
@@ -102,7 +102,8 @@ fn bad_archives(site: &Site<'_>) -> Result<()> {
         ("head -c -1024 shop.tar", "damaged or incomplete"),
         ("sed s/heading/Heading/ shop.tar", "a checksum does not match"),
         ("tar -c shop", "is not a backup"),
-        ("gzip -1 <shop.tar", "decompress it"),
+        ("gzip -1 <shop.tar | head -c -100", "damaged or incomplete"),
+        ("head -c 99999 shop.tar | xz", "decompress it"),
         ("true", "is not a backup"),
     ] {
         site.expect(&format!("{archive} | cli volume restore shop - --yes"), 3, why)?;
@@ -126,10 +127,11 @@ fn immutable_files(site: &Site<'_>) -> Result<()> {
     refused?;
 
     in_data(": >notes/fixed; chattr +i notes/fixed")?;
-    let restored = site.ok(&format!("{RESTORE} 2>&1 && cli deploy shop --yes"));
+    let script = format!("{RESTORE}; ! cli volume prune shop --yes && cli deploy shop --yes");
+    let restored = site.ok(&script);
     in_data("find . -name fixed -exec chattr -i {} +")?;
     let output = restored?;
-    ensure!(output.contains("cannot delete the unneeded"), "{output}");
+    ensure!(output.contains("may have an immutable file"), "{output}");
     ensure!(output.contains("shop is up to date"), "{output}");
     Ok(())
 }
@@ -143,16 +145,11 @@ fn restore(site: &Site<'_>) -> Result<()> {
     site.ok("echo second >shop/notes/conf/version; cli deploy shop --yes")?;
     site.ok("cli exec app sh -c 'psql -c \"drop table writes\"; busybox rm /anonymous/rows; : >/file; : \
         >/notes/later'")?;
-    site.ok(&format!("{} --yes", block("docs/guides/volumes.md#restoring-a-backup", 0)?.command()?))?;
+    site.ok(&format!("{} --yes", block("docs/guides/volumes.md#restoring-a-backup", 1)?.command()?))?;
     expect_all_writes(site)?;
     site.ok("cli exec app busybox test ! -e /notes/later")?;
     site.expect("cli exec app busybox cat /conf/version", 0, "second")?;
-    site.expect("cli deploy shop --yes", 0, "shop is up to date")?;
-
-    let restic = block("docs/guides/volumes.md#keeping-backups-with-restic", 0)?.commands::<3>()?.join("\n");
-    site.write("with-restic", &restic)?;
-    site.ok("export RESTIC_REPOSITORY=restic RESTIC_PASSWORD=test; restic init; bash -e with-restic")?;
-    expect_all_writes(site)
+    site.expect("cli deploy shop --yes", 0, "shop is up to date").map(drop)
 }
 
 fn full_disk(site: &Site<'_>) -> Result<()> {
@@ -193,8 +190,7 @@ fn new_cluster(site: &Site<'_>) -> Result<()> {
     site.ok("cli cluster up root@web2 --yes")?;
 
     site.expect(RESTORE, 3, "choose its host with --host")?;
-    let [restore, deploy] = block("docs/guides/volumes.md#restoring-a-backup", 1)?.commands()?;
-    site.ok(&format!("{restore} --yes; DB=web2 APP=web2 {deploy} --yes"))?;
+    site.ok(&format!("{RESTORE} --host web2; DB=web2 APP=web2 cli deploy shop --yes"))?;
     expect_all_writes(site)
 }
 

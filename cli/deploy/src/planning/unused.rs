@@ -62,7 +62,8 @@ pub(crate) fn outdated(world: &World) -> Vec<Item> {
     items
 }
 
-/// Returns whether the data under this key is in use, but one of its current copies is not known to be intact.
+/// Returns whether the data under this key is in use, but one of its current copies is not known to be
+/// intact.
 pub(crate) fn is_in_doubt(key: &DataKey, world: &World) -> bool {
     let mut copies = volumes::items(&world.ledger).into_iter().filter(|item| key.is_within(&item.key));
     copies.any(|item| is_used(&item, world) && volumes::doubt(&item, world).is_some())

@@ -72,8 +72,9 @@ codes! {
         days." => "Check `journalctl -u weft-backup` on that host.",
     NoBackup Warning "A cluster that was installed with `cli cluster` has no daily backup." => "Run `cli \
         cluster up` to enable backups. If they are already enabled, check `journalctl -u weft-backup`.",
-    VolumeBackupFailed Error "The last scheduled backup of a project's data has failed on a host." => "Remove \
-        the cause that the message names, and run `cli volume schedule PROJECT`, which makes a backup at once.",
+    VolumeBackupFailed Error "The last scheduled backup of a project's data has failed on a \
+        host." => "Remove the cause that the message names, and run `cli volume schedule PROJECT`, which \
+            makes a backup at once.",
     VolumeBackupOverdue Error "A host has not completed a project's backup six hours after its scheduled \
         time, or has data of the project but lacks its schedule." => "Check `journalctl -u \
             weft-volume-backup-PROJECT` on that host, or run `cli volume schedule PROJECT`.",

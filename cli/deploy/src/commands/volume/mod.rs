@@ -37,8 +37,8 @@ struct Manifest {
     time: String,
     items: Vec<Item>,
     ledger: Ledger,
-    /// The release that has written the data. It is unknown during an unfinished deployment, and release 0.6.0
-    /// has not recorded it.
+    /// The release that has written the data. It is unknown during an unfinished deployment, and release
+    /// 0.6.0 has not recorded it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     release: Option<Release>,
     /// The data that the schedule leaves out on every host.

@@ -235,8 +235,8 @@ impl Restore {
         };
         with_heartbeats(&session.cluster, swapped).await?;
 
-        // The release changes together with the data. If it then fails to start, nothing returns to the images
-        // that would convert that data.
+        // The release changes together with the data. If it then fails to start, nothing returns to the
+        // images that would convert that data.
         if let Sequel::Return(target) = &self.sequel {
             session.history.complete(target.clone());
             session.history.is_unfinished = true;
