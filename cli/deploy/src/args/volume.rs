@@ -39,7 +39,8 @@ Examples:
 The hosts that have the data make the backups, and need restic. The settings that you leave out stay as they \
 are. See `cli help volumes`.
 
-Exit codes: 0 success; 1 the backups are scheduled, but the first has failed; 2 usage; 3 nothing was changed")]
+Exit codes: 0 success; 1 the schedule is set, but its first backup has failed; 2 usage; 3 nothing was \
+changed")]
     Schedule(ScheduleArgs),
     /// List the snapshots of a project's scheduled backups
     #[command(after_help = "Exit codes: 0 success; 1 the repository cannot be read; 2 usage")]
