@@ -137,14 +137,13 @@ impl Restore {
         world: &World,
     ) -> Result<Self> {
         volumes::require_adopted(world)?;
-        if args.missing && !session.history.is_restoring {
+        if args.missing {
             saved = restored::missing(&saved, world);
             ensure!(!saved.is_empty(), "{} has all data of the backup: see `cli volume list`", args.project);
         }
 
         let items = volumes::destinations(&saved, targets, world)?;
         if args.missing
-            && !session.history.is_restoring
             && let Some(intact) = restored::first_intact(&items, world)
         {
             bail!(
