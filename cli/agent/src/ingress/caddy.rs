@@ -4,29 +4,14 @@
 //! looks up the route in a directory, and it loads certificates on demand from the storage that it shares
 //! with the issuer. The issuer has the list of domains, and serves no client.
 
+mod forward;
+
 use cli_protocol::projects::{hash, ingress::Authority};
-use overlay_api::{
-    dns::ZONE,
-    services::domains::{Domain, Routes, Target},
-};
+use overlay_api::services::domains::{Domain, Routes, Target};
 use serde_json::{Value, json};
 
 /// The proxy asks itself at this address whether it may use a domain's certificate.
 const PERMISSION_ADDRESS: &str = "127.0.0.1:2020";
-/// An HTTP/1.1 request body is buffered if its `Content-Length` has at most this many digits.
-const BUFFERED_LENGTH_DIGITS: u32 = 5;
-/// Applications trust these headers of a proxy, but Caddy would pass a client's on. CGI takes `_` for `-`.
-const PROXY_HEADERS: [&str; 9] = [
-    "Forwarded",
-    "X-Forwarded-Port",
-    "X-Forwarded-Prefix",
-    "X-Forwarded-Scheme",
-    "X-Forwarded-Ssl",
-    "X_Forwarded*",
-    "X-Forwarded_*",
-    "X_Real*",
-    "X-Real_*",
-];
 
 /// Returns the subdirectory of `/config` with an authority's keys. A running proxy keeps its own during a
 /// change.
@@ -87,7 +72,7 @@ pub(super) fn proxy(authority: &Authority) -> Value {
         "status_code": 308,
         "headers": {"Location": ["https://{http.request.host}{http.request.uri}"]},
     });
-    let mut https = server(":443", &[if_routed(&forward())]);
+    let mut https = server(":443", &[if_routed(&forward::to_replicas())]);
     https["tls_connection_policies"] = json!([{}]);
     https["protocols"] = json!(["h1", "h2"]);
 
@@ -134,7 +119,7 @@ fn common(authority: &Authority) -> Value {
 }
 
 fn server(address: &str, routes: &[Value]) -> Value {
-    let routes = [routes, &[json!({"handle": [respond(404)]})]].concat();
+    let routes = [routes, &[always(&respond(404))]].concat();
     json!({"listen": [address], "protocols": ["h1"], "automatic_https": {"disable": true}, "routes": routes})
 }
 
@@ -146,14 +131,29 @@ fn route(matcher: &Value, handler: &Value) -> Value {
     json!({"match": [matcher], "handle": [handler]})
 }
 
+/// Returns a route for all requests.
+fn always(handler: &Value) -> Value {
+    json!({"handle": [handler]})
+}
+
+/// Returns a handler that runs each of these routes that matches, until one responds.
+fn in_order(routes: &[Value]) -> Value {
+    json!({"handler": "subroute", "routes": routes})
+}
+
+/// Returns a matcher for a placeholder's value. Its groups become `{http.regexp.NAME.NUMBER}`.
+fn matches(placeholder: &str, name: &str, pattern: &str) -> Value {
+    json!({"vars_regexp": {placeholder: {"name": name, "pattern": pattern}}})
+}
+
 /// Returns a handler that runs another one for the requests that match.
 fn only_if(matcher: &Value, handler: &Value) -> Value {
-    json!({"handler": "subroute", "routes": [route(matcher, handler)]})
+    in_order(&[route(matcher, handler)])
 }
 
 /// Returns a route for the requests whose host has a [`route_file`].
 fn if_routed(handler: &Value) -> Value {
-    let is_host_name = json!({"vars_regexp": {"{http.request.host}": {"pattern": r"^[\w-]+(\.[\w-]+)*$"}}});
+    let is_host_name = matches("{http.request.host}", "host", r"^[\w-]+(\.[\w-]+)*$");
     let labels: Vec<String> =
         (0..=Domain::MAX_LABELS).map(|index| format!("{{http.request.host.labels.{index}}}")).collect();
 
@@ -181,68 +181,5 @@ fn permit_certificate(authority: &Authority) -> [Value; 2] {
         "root": format!("/data/{}/certificates", storage_directory(authority)),
         "try_files": ["/*/{http.request.host}/{http.request.host}.json"],
     }});
-    [json!({"handle": [set_host]}), if_routed(&only_if(&is_stored, &respond(200)))]
-}
-
-fn forward() -> Value {
-    let parse_targets = json!({"vars_regexp": {"{http.matchers.file.relative}": {
-        "name": "target",
-        "pattern": r"/([^/]+):(\d+),([^/]+):(\d+)$",
-    }}});
-
-    // Behind a service address, a busy connection would stay with a drained replica.
-    let replicas = [(1, 2), (3, 4)].map(|(service, port)| {
-        json!({
-            "source": "a",
-            "name": format!("tasks.{{http.regexp.target.{service}}}.{ZONE}."),
-            "port": format!("{{http.regexp.target.{port}}}"),
-            "refresh": "1s",
-        })
-    });
-    let reverse_proxy = json!({
-        "handler": "reverse_proxy",
-        "dynamic_upstreams": {"source": "multi", "sources": replicas},
-        // Only failed connections are retried, because a request that crashes a replica must not reach all
-        // others.
-        "load_balancing": {
-            "try_duration": "15s", "try_interval": "250ms", "retry_match": [{"expression": "false"}],
-        },
-        "transport": {
-            "protocol": "http",
-            "dial_timeout": "2s",
-            // A request fails if the server closes its idle connection first, which gunicorn does after 2 s.
-            "keep_alive": {"idle_timeout": "1s", "probe_interval": "15s", "max_idle_conns_per_host": 256},
-        },
-        "headers": {
-            "request": {"set": {"X-Real-Ip": ["{http.request.remote.host}"]}, "delete": PROXY_HEADERS},
-        },
-    });
-    only_if(&parse_targets, &protect_request_body(&reverse_proxy))
-}
-
-/// Returns a handler that runs `reverse_proxy` without its race for the request body
-/// (caddyserver/caddy#5431).
-///
-/// When a response begins on an HTTP/1.1 connection that stays open, Caddy's server discards the rest of the
-/// request body. If the proxy has not yet read to its end, the request or the response is cut off. Small
-/// bodies are therefore read first, and the others end their connection. With `enable_full_duplex`, Caddy
-/// would instead close the connection without notice after a response that leaves a body unread
-/// (golang/go#68560).
-fn protect_request_body(reverse_proxy: &Value) -> Value {
-    let has_header = |name: &str, pattern: &str| {
-        let header = json!({name: {"pattern": pattern}});
-        json!({"protocol": "http/1.1", "header_regexp": header})
-    };
-    let is_small = has_header("Content-Length", &format!(r"^\d{{1,{BUFFERED_LENGTH_DIGITS}}}$"));
-    let has_body = [has_header("Content-Length", "."), has_header("Transfer-Encoding", "chunked")];
-
-    let mut buffering_proxy = reverse_proxy.clone();
-    buffering_proxy["request_buffers"] = 10_u32.pow(BUFFERED_LENGTH_DIGITS).into();
-    let close = json!({"handler": "headers", "response": {"set": {"Connection": ["close"]}}});
-
-    json!({"handler": "subroute", "routes": [
-        route(&is_small, &buffering_proxy),
-        {"match": has_body, "handle": [close]},
-        {"handle": [reverse_proxy]},
-    ]})
+    [always(&set_host), if_routed(&only_if(&is_stored, &respond(200)))]
 }

@@ -17,7 +17,7 @@ use store_client::{AnyCertificate, pem};
 use tokio::time::timeout;
 
 /// This is longer than the proxy tries to reach a replica.
-pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 
 #[derive(Clone)]
 pub(super) struct Client(Tls);

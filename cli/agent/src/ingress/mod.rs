@@ -11,6 +11,8 @@
 
 pub(crate) mod authority;
 mod caddy;
+#[cfg(test)]
+mod caddy_tests;
 mod certificates;
 mod files;
 pub(crate) mod https;

@@ -14,6 +14,10 @@ pub const CONFIG: &str = "config";
 pub const DATA: &str = "data";
 /// The ports that the proxy has on its host.
 pub const PORTS: [&str; 2] = ["80/tcp", "443/tcp"];
+/// The sysctl that makes the proxy's kernel give up unacknowledged data after about 13 s, instead of 15
+/// minutes. No timeout of Caddy can tell a dead host from a slow application. It also applies to the
+/// connections of clients, so it must not be lower.
+pub const RETRANSMISSIONS: (&str, &str) = ("net.ipv4.tcp_retries2", "5");
 /// The service that obtains and renews the certificates.
 pub const ISSUER: &str = "issuer";
 /// That service's configuration file, in [`CONFIG`].

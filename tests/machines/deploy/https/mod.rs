@@ -175,6 +175,8 @@ fn only_the_named_port_is_open_and_the_key_is_private(site: &Site<'_>) -> Result
         format!("ssh root@web2 docker run --rm {network} busybox busybox nc -w 5 {to} '</dev/null'")
     };
     site.ok(&connect("proxy", "web.shop 80"))?;
+    let sysctl = "docker run --rm --network container:weft-ingress-proxy-1 busybox busybox sysctl";
+    site.expect(&format!("ssh root@web2 {sysctl} net.ipv4.tcp_retries2"), 0, "= 5")?;
     for (from, to) in [("proxy", "web.shop 9000"), ("issuer", "web.shop 80"), ("proxy", "127.0.0.1 2019")] {
         site.expect(&connect(from, to), 1, "Connection refused")?;
     }

@@ -104,10 +104,11 @@ impl Plan {
         }
 
         let mut notes = domains::dns_notes(session, &self.hosts, session.registry.routes().keys()).await;
-        if !self.serving.is_empty() && (self.changes_key || args.pull || args.image.is_some()) {
-            notes.push(
-                "a new key or image restarts the proxies, which closes each host's ports in turn".to_owned(),
-            );
+        if !self.serving.is_empty() {
+            // Only the hosts know whether their release of Weft generates another configuration.
+            let note = "a new key, image or release of Weft restarts the proxies, which closes each host's \
+                        ports in turn";
+            notes.push(note.to_owned());
         }
 
         let is_unreachable = |host: &&String| session.cluster.host(host).is_err();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use cli_protocol::projects::ingress::{CONFIG, DATA, DIRECTORY, ISSUER, ISSUER_FILE};
+use cli_protocol::projects::ingress::{CONFIG, DATA, DIRECTORY, ISSUER, ISSUER_FILE, RETRANSMISSIONS};
 use overlay_api::services::domains::INGRESS;
 use serde_json::{Value, json};
 
@@ -29,6 +29,7 @@ pub(super) fn compose_file(hosts: &BTreeSet<String>, image: &str, proxy_file: &s
     // Unlike `x-publish`, these ports are open only on the entry hosts, and always keep the client's address.
     let mut proxy = caddy(proxy_file);
     proxy["ports"] = json!(["80:80", "443:443"]);
+    proxy["sysctls"] = json!({RETRANSMISSIONS.0: RETRANSMISSIONS.1});
     let mut issuer = caddy(&format!("/{CONFIG}/{ISSUER_FILE}"));
     issuer["depends_on"] = json!(["proxy"]);
     json!({"name": INGRESS, "services": {"proxy": proxy, ISSUER: issuer}})

@@ -1,0 +1,187 @@
+//! Runs the real Caddy with an entry host's files, in network namespaces.
+//!
+//! | Namespace | Runs |
+//! |---|---|
+//! | The router | The DNS server, and the clients |
+//! | Host 0 | The proxy and the issuer |
+//! | Hosts 1 and 2 | The replicas, which listen only on IPv4 |
+
+use std::{fs, path::PathBuf, process::Command, thread};
+
+use anyhow::{Context as _, Result, ensure};
+use cli_protocol::projects::ingress::{RETRANSMISSIONS, Settings};
+use overlay_api::services::domains::Routes;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use time::OffsetDateTime;
+use weft_tests::{
+    fabric::{Fabric, HOSTS, ROUTER},
+    prepared,
+    process::Process,
+    programs,
+    wait::{SOON, wait_for},
+};
+
+use super::{Files, authority::create_internal};
+
+const SHOP: &str = "https://shop.test";
+
+struct Lab {
+    processes: Vec<Process>,
+    fabric: Fabric,
+    root: TempDir,
+    files: Files,
+    settings: Settings,
+}
+
+fn target(service: &str, port: u16) -> Value {
+    json!([{"service": format!("{service}.shop"), "port": port}])
+}
+
+impl Lab {
+    /// Starts a proxy for these routes, which must include `shop.test`.
+    fn start(routes: Value) -> Result<Self> {
+        let (fabric, root) = (Fabric::new(&HOSTS)?, tempfile::tempdir()?);
+        fabric.add_ipv6()?;
+        fabric.hosts[0].ns.sysctl(&RETRANSMISSIONS.0.replace('.', "/"), RETRANSMISSIONS.1)?;
+
+        let image = fs::File::open(prepared::directory("caddy")?.join("image.tar"))?;
+        tar::Archive::new(image).unpack(root.path())?;
+        fs::create_dir(root.path().join("etc"))?;
+        fs::write(root.path().join("etc/resolv.conf"), format!("nameserver {ROUTER}\n"))?;
+
+        let authority = create_internal(OffsetDateTime::now_utc())?;
+        let settings = Settings { generation: 1, authority, previous: None };
+        let mut lab = Self { processes: Vec::new(), files: Files::at(root.path()), fabric, root, settings };
+        lab.start_dns()?;
+        for (host, name) in [(1, "one"), (2, "two")] {
+            let mut app = lab.fabric.hosts[host].ns.command(prepared::directory("echo-app")?.join("app"))?;
+            app.env("NAME", name);
+            lab.spawn(name, app)?;
+        }
+
+        let proxy_file = lab.apply(routes)?;
+        lab.start_caddy(0, "issuer", "/config/issuer.json")?;
+        lab.start_caddy(0, "proxy", &proxy_file)?;
+        lab.wait_for(SHOP, "I am")?;
+        Ok(lab)
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.root.path().join(name)
+    }
+
+    fn spawn(&mut self, name: &str, command: Command) -> Result<()> {
+        let process = Process::spawn(name, command, &self.path(&format!("{name}.log")))?;
+        self.processes.push(process);
+        Ok(())
+    }
+
+    fn start_caddy(&mut self, host: usize, name: &str, file: &str) -> Result<()> {
+        let mut caddy = self.fabric.hosts[host].ns.command(programs::tool("unshare")?)?;
+        caddy.arg("--root").arg(self.root.path()).args(["/bin/caddy", "run", "--config", file]);
+        caddy.env_clear().env("XDG_DATA_HOME", "/data");
+        self.spawn(name, caddy)
+    }
+
+    /// Gives `one.shop` the addresses of host 1, and `two.shop` those of host 2.
+    fn start_dns(&mut self) -> Result<()> {
+        let mut dns = self.fabric.outside.command("dnsmasq")?;
+        dns.args(["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--local=/internal/"]);
+        for (service, host) in [("one", HOSTS[1]), ("two", HOSTS[2])] {
+            let ipv6 = format!("fd99::{}", host.octets()[3]);
+            dns.arg(format!("--host-record=tasks.{service}.shop.weft.internal,{host},{ipv6}"));
+        }
+        self.spawn("dnsmasq", dns)
+    }
+
+    /// Writes the settings and the routes, and returns the path of the proxy's configuration.
+    fn apply(&self, routes: Value) -> Result<String> {
+        let routes: Routes = serde_json::from_value(routes)?;
+        let proxy_file = self.files.configure(&self.settings)?;
+        self.files.set_routes(&self.settings.authority, &routes)?;
+        Ok(proxy_file)
+    }
+
+    /// Returns the responses to curl's requests. They go to the proxy, unless `--connect-to` is given.
+    fn curl(&self, arguments: &str) -> Result<String> {
+        let options = "--noproxy * -gisSk --path-as-is --max-time 30";
+        let arguments = format!("{options} {arguments} --connect-to ::{}:", HOSTS[0]);
+        let output = self.fabric.outside.run("curl", &arguments)?;
+        Ok(output.stdout + &output.stderr)
+    }
+
+    fn expect(&self, arguments: &str, expected: &str) -> Result<String> {
+        let response = self.curl(arguments)?;
+        ensure!(response.contains(expected), "expected `{expected}` for {arguments}, but got {response}");
+        Ok(response)
+    }
+
+    fn wait_for(&self, arguments: &str, expected: &str) -> Result<()> {
+        wait_for("the proxy", SOON, || self.expect(arguments, expected)).map(drop)
+    }
+
+    /// Returns a counter of a host's kernel, such as `OutRsts`.
+    fn tcp_counter(&self, host: usize, name: &str) -> Result<u64> {
+        let table = self.fabric.hosts[host].ns.run("cat", "/proc/net/snmp")?.stdout;
+        let mut lines = table.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_whitespace);
+        let (names, values) = lines.next().zip(lines.next()).context("the table has no TCP counters")?;
+        let (_, value) = names.zip(values).find(|(other, _)| *other == name).context("no such counter")?;
+        Ok(value.parse()?)
+    }
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
+fn dead_host_ends_its_requests_but_a_silent_replica_does_not() -> Result<()> {
+    let both = json!([target("one", 80)[0], target("two", 80)[0]]);
+    let routes = json!({"shop.test": both, "one.test": target("one", 80), "two.test": target("two", 80)});
+    let lab = Lab::start(routes)?;
+    lab.wait_for("https://one.test", "I am one")?;
+    lab.wait_for("https://two.test", "I am two")?;
+
+    thread::scope(|scope| {
+        // These responses fall silent after their first line. Only curl's own limit ends the live one.
+        let live = scope.spawn(|| lab.expect("--max-time 40 https://one.test/stream", "curl: (28)"));
+        let dead = scope.spawn(|| lab.expect("--max-time 40 https://two.test/stream", "curl: (92)"));
+
+        // These clients keep pooled connections to host 2 busy, until it fails.
+        let received = lab.tcp_counter(2, "InSegs")?;
+        let reads = scope.spawn(|| lab.curl(&format!("--fail-early {}", [SHOP; 100].join(" "))));
+        let writes = scope.spawn(|| {
+            lab.curl(&format!("--fail-early --fail -d body {}", ["https://two.test"; 100].join(" ")))
+        });
+        wait_for("some requests", SOON, || {
+            ensure!(lab.tcp_counter(2, "InSegs")? > received + 60);
+            Ok(())
+        })?;
+        lab.fabric.set_cable(2, false)?;
+        lab.apply(json!({"shop.test": target("one", 80), "two.test": target("two", 80)}))?;
+
+        let join = |client: thread::ScopedJoinHandle<'_, Result<String>>| {
+            client.join().expect("a client has panicked")
+        };
+        let reads = join(reads)?;
+        ensure!(!reads.contains("curl: "), "a request has got no response: {reads}");
+        let writes = join(writes)?;
+        ensure!(writes.contains("returned error: 50"), "{writes}");
+        join(dead)?;
+        join(live).map(drop)
+    })
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
+fn ipv6_is_used_only_for_a_replica_that_refuses_ipv4() -> Result<()> {
+    let mut lab = Lab::start(json!({"shop.test": target("one", 80), "six.test": target("two", 86)}))?;
+
+    let refused = lab.tcp_counter(1, "OutRsts")?;
+    lab.expect(&[SHOP; 20].join(" "), "I am one")?;
+    assert_eq!(lab.tcp_counter(1, "OutRsts")?, refused);
+
+    let mut httpd = lab.fabric.hosts[2].ns.command(programs::tool("busybox")?)?;
+    httpd.args(["httpd", "-f", "-p", &format!("[fd99::{}]:86", HOSTS[2].octets()[3]), "-h"]);
+    httpd.arg(lab.path("etc"));
+    lab.spawn("httpd", httpd)?;
+    lab.wait_for("https://six.test/resolv.conf", "nameserver")
+}
