@@ -88,7 +88,7 @@ impl<'f> ComposeHosts<'f> {
     /// # Errors
     /// See [`Self::import`].
     pub fn import_caddy(&self, index: usize) -> Result<()> {
-        self.import(index, "caddy/image.tar", "caddy:2.11", &["ENV PATH=/bin"])
+        self.import(index, "caddy/image.tar", "caddy:2.11.2", &["ENV PATH=/bin"])
     }
 
     /// Creates a Weft cluster with the command from the README.

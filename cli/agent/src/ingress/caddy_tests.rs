@@ -9,7 +9,7 @@
 use std::{fs, path::PathBuf, process::Command, thread};
 
 use anyhow::{Context as _, Result, ensure};
-use cli_protocol::projects::ingress::{RETRANSMISSIONS, Settings};
+use cli_protocol::projects::ingress::{Options, RETRANSMISSIONS, Settings};
 use overlay_api::services::domains::Routes;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -51,7 +51,7 @@ impl Lab {
         fs::write(root.path().join("etc/resolv.conf"), format!("nameserver {ROUTER}\n"))?;
 
         let authority = create_internal(OffsetDateTime::now_utc())?;
-        let settings = Settings { generation: 1, authority, previous: None };
+        let settings = Settings { generation: 1, authority, previous: None, options: Options::default() };
         let mut lab = Self { processes: Vec::new(), files: Files::at(root.path()), fabric, root, settings };
         lab.start_dns()?;
         for (host, name) in [(1, "one"), (2, "two")] {

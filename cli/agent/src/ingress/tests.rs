@@ -3,7 +3,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use cli_protocol::projects::ingress::{Settings, Status};
+use cli_protocol::projects::ingress::{Options, Settings, Status};
 use overlay_api::services::domains::{Domain, Routes, Target, checksum};
 use rcgen::{CertificateParams, KeyPair};
 use serde_json::json;
@@ -23,7 +23,12 @@ fn routes(port: u16) -> Routes {
 fn entry_host(now: OffsetDateTime) -> (TempDir, Files, Settings) {
     let directory = tempfile::tempdir().unwrap();
     let files = Files::at(directory.path());
-    let settings = Settings { generation: 1, authority: create_internal(now).unwrap(), previous: None };
+    let settings = Settings {
+        generation: 1,
+        authority: create_internal(now).unwrap(),
+        previous: None,
+        options: Options::default(),
+    };
     files.configure(&settings).unwrap();
     files.set_routes(&settings.authority, &routes(80)).unwrap();
     files.mark_issuer_current().unwrap();

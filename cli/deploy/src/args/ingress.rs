@@ -61,7 +61,7 @@ pub struct UpArgs {
     /// Register a new ACME account, or create a new internal CA, for example because the key has leaked
     #[arg(long)]
     pub(crate) new_key: bool,
-    /// The image of Caddy 2.11.2 or later [default: caddy:2.11]
+    /// The image of Caddy 2.11.2 or later [default: caddy:2.11.2]
     #[arg(long, value_name = "IMAGE", value_parser = image)]
     pub(crate) image: Option<String>,
     /// Pull the image even if the hosts have it

@@ -30,6 +30,16 @@ pub struct Settings {
     pub authority: Authority,
     /// The authority that the proxies may still use, while a change is unfinished.
     pub previous: Option<Authority>,
+    #[serde(default)]
+    pub options: Options,
+}
+
+/// The operator's choices apart from the CA. Release 0.6.0 has none.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Options {
+    /// The last `--image`.
+    pub image: Option<String>,
 }
 
 /// The source of the certificates, with the key that all entry hosts share.

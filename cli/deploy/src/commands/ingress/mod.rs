@@ -100,7 +100,7 @@ async fn new_settings(
 
     let generation = session.history.generation.max(current.map_or(0, |settings| settings.generation));
     let previous = current.map(Settings::in_use).filter(|in_use| **in_use != authority).cloned();
-    Ok(Settings { generation, authority, previous })
+    Ok(Settings { generation, authority, previous, options: plan.options.clone() })
 }
 
 /// Returns the domains that must have certificates before the proxies change their key. One that is known to

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, fmt::Write as _, fs};
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::section::english_list;
 use cli_protocol::projects::{
-    ingress::{AcmeServer, Authority, ISSUER, PORTS, Settings},
+    ingress::{AcmeServer, Authority, ISSUER, Options, PORTS, Settings},
     requests,
 };
 use overlay_api::services::domains::INGRESS;
@@ -18,7 +18,10 @@ use crate::{
     session::Session,
 };
 
-const DEFAULT_IMAGE: &str = "caddy:2.11";
+/// The version that `tests/tools/prepare` provides.
+const DEFAULT_IMAGE: &str = "caddy:2.11.2";
+/// The defaults of earlier releases.
+const FORMER_IMAGES: [&str; 1] = ["caddy:2.11"];
 /// Let's Encrypt issues this many certificates a week for one name, and each entry host needs its own.
 const WEEKLY_CERTIFICATES: usize = 5;
 
@@ -29,6 +32,7 @@ pub(super) struct Plan {
     /// The entry hosts before this command.
     pub(super) serving: Hosts,
     pub(super) image: String,
+    pub(super) options: Options,
     /// The ACME server, or `None` for the internal CA.
     pub(super) server: Option<AcmeServer>,
     /// The existing authority, unless a new one must be created.
@@ -48,11 +52,15 @@ impl Plan {
         let reused = known.find(|authority| !args.new_key && authority.server() == server.as_ref());
 
         let deployed = session.history.current.as_ref().and_then(|release| release.services.get(ISSUER));
-        let image = deployed.map_or(DEFAULT_IMAGE, |service| &service.image.name);
+        let mut options = current.map(|settings| settings.options.clone()).unwrap_or_default();
+        let image = kept_image(deployed.map(|service| service.image.name.as_str()), &options);
+        options.image = args.image.clone().or(options.image);
+
         let plan = Self {
             hosts: choose_hosts(session, args)?,
             serving: session.registry.entry_hosts().cloned().collect(),
             image: args.image.as_deref().unwrap_or(image).to_owned(),
+            options,
             server,
             changes_key: reused.is_none() || reused != current.map(Settings::in_use),
             reused: reused.cloned(),
@@ -119,6 +127,14 @@ impl Plan {
                 .push(format!("the key stays on {hosts}. If someone else can read that disk, add --new-key"));
         }
         session.confirm(&args.change, &text, &notes)
+    }
+}
+
+/// Returns the image for a command without `--image`. A former default stays only if it was chosen.
+fn kept_image<'a>(deployed: Option<&'a str>, options: &Options) -> &'a str {
+    match deployed {
+        Some(image) if !FORMER_IMAGES.contains(&image) || options.image.as_deref() == Some(image) => image,
+        _ => DEFAULT_IMAGE,
     }
 }
 
@@ -210,4 +226,23 @@ fn choose_server(
     }
     let email = args.email.clone().or(old.and_then(|server| server.email.clone()));
     Ok(Some(AcmeServer { url: url.to_owned(), roots, email }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tested_version_runs_unless_the_operator_has_chosen_another() {
+        let recipes = include_str!("../../../../../tests/tools/prepare");
+        assert!(recipes.contains(&format!("conda {}\n", DEFAULT_IMAGE.replace(':', "="))));
+
+        let mut options = Options::default();
+        assert_eq!(kept_image(None, &options), DEFAULT_IMAGE);
+        assert_eq!(kept_image(Some("caddy:2.11"), &options), DEFAULT_IMAGE);
+        assert_eq!(kept_image(Some("mirror/caddy:2"), &options), "mirror/caddy:2");
+
+        options.image = Some("caddy:2.11".to_owned());
+        assert_eq!(kept_image(Some("caddy:2.11"), &options), "caddy:2.11");
+    }
 }
