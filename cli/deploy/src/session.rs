@@ -15,7 +15,7 @@ use cli_common::{
     output::{OutputFormat, TextOrJson, with_causes},
 };
 use cli_protocol::projects::{
-    PROTOCOL, RegistryChange, Survey,
+    PROTOCOL, RegistryChange, Survey, ingress,
     probes::Baseline,
     project_dir,
     release::{Data, History, Ports, Release, Service},
@@ -118,6 +118,7 @@ impl<'a> Session<'a> {
                 project: project.clone(),
                 holder: operator(),
                 protocol: PROTOCOL,
+                ingress_revision: ingress::REVISION,
                 accepts_warnings: true,
             };
             host.request(lock).await

@@ -1,4 +1,4 @@
-//! Generates the configurations of an entry host's two Caddy containers. This module performs no I/O.
+//! Generates the configurations of an entry host's Caddy containers. This module performs no I/O.
 //!
 //! A reload of Caddy closes connections, so the proxy's configuration names no domain. For each request, it
 //! looks up the route in a directory, and it loads certificates on demand from the storage that it shares
@@ -10,8 +10,11 @@ use cli_protocol::projects::{hash, ingress::Authority};
 use overlay_api::services::domains::{Domain, Routes, Target};
 use serde_json::{Value, json};
 
-/// The proxy asks itself at this address whether it may use a domain's certificate.
-const PERMISSION_ADDRESS: &str = "127.0.0.1:2020";
+/// Caddy asks itself for a domain's certificate at this address. For the relay, that is a port of the host,
+/// so it is one that only root can take.
+const LOCAL_ADDRESS: &str = "127.0.0.1:444";
+/// The proxy receives the relay's requests at this address.
+const RELAY_SOCKET: &str = "unix//data/proxy.sock";
 
 /// Returns the subdirectory of `/config` with an authority's keys. A running proxy keeps its own during a
 /// change.
@@ -58,11 +61,29 @@ pub(super) fn issuer(authority: &Authority, routes: &Routes) -> Value {
 }
 
 pub(super) fn proxy(authority: &Authority) -> Value {
+    let forward = forward::to_replicas();
+    let mut config = serving(authority, "", &forward);
+
+    // Only root can reach this socket, so the client's address in `X-Forwarded-For` comes from the relay.
+    let mut relayed = server(RELAY_SOCKET, &[if_routed(&forward)]);
+    relayed["trusted_proxies_unix"] = true.into();
+    config["apps"]["http"]["servers"]["relayed"] = relayed;
+    config
+}
+
+/// Returns the configuration of the container that serves IPv6 clients in the host's network. Docker would
+/// pass their connections to the proxy from its own IPv4 address.
+pub(super) fn relay(authority: &Authority) -> Value {
+    serving(authority, "tcp6/[::]", &forward::to_socket(RELAY_SOCKET))
+}
+
+/// Returns a configuration that listens on ports 80 and 443 of `host`, and gives HTTPS requests to `handler`.
+fn serving(authority: &Authority, host: &str, handler: &Value) -> Value {
     let mut config = common(authority);
     let automation = &mut config["apps"]["tls"]["automation"];
     automation["policies"][0]["on_demand"] = true.into();
     automation["on_demand"]["permission"] =
-        json!({"module": "http", "endpoint": format!("http://{PERMISSION_ADDRESS}/")});
+        json!({"module": "http", "endpoint": format!("http://{LOCAL_ADDRESS}/")});
 
     // A request for a stopped service would otherwise log each of its lookups, besides its own error.
     config["logging"]["logs"]["default"]["exclude"] = json!(["http.reverse_proxy.upstreams"]);
@@ -72,16 +93,16 @@ pub(super) fn proxy(authority: &Authority) -> Value {
         "status_code": 308,
         "headers": {"Location": ["https://{http.request.host}{http.request.uri}"]},
     });
-    let mut https = server(":443", &[if_routed(&forward::to_replicas())]);
+    let mut https = server(&format!("{host}:443"), &[if_routed(handler)]);
     https["tls_connection_policies"] = json!([{}]);
     https["protocols"] = json!(["h1", "h2"]);
 
     config["apps"]["http"] = json!({
         "grace_period": "8s",
         "servers": {
-            "http": server(":80", &[answer_challenge(), if_routed(&redirect)]),
+            "http": server(&format!("{host}:80"), &[answer_challenge(), if_routed(&redirect)]),
             "https": https,
-            "permission": server(PERMISSION_ADDRESS, &permit_certificate(authority)),
+            "local": server(LOCAL_ADDRESS, &permit_certificate(authority)),
         },
     });
     config

@@ -4,12 +4,12 @@
 //! |---|---|
 //! | The router | The DNS server, and the clients |
 //! | Host 0 | The proxy and the issuer |
-//! | Hosts 1 and 2 | The replicas, which listen only on IPv4 |
+//! | Hosts 1 and 2 | The replicas, which listen only on IPv4. Host 1 also runs the relay |
 
 use std::{fs, path::PathBuf, process::Command, thread};
 
 use anyhow::{Context as _, Result, ensure};
-use cli_protocol::projects::ingress::{Options, RETRANSMISSIONS, Settings};
+use cli_protocol::projects::ingress::{Options, RETRANSMISSIONS, Settings, relay_file};
 use overlay_api::services::domains::Routes;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -184,4 +184,28 @@ fn ipv6_is_used_only_for_a_replica_that_refuses_ipv4() -> Result<()> {
     httpd.arg(lab.path("etc"));
     lab.spawn("httpd", httpd)?;
     lab.wait_for("https://six.test/resolv.conf", "nameserver")
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
+fn application_gets_the_address_of_the_visitor() -> Result<()> {
+    let routes = json!({"shop.test": target("two", 80)});
+    let mut lab = Lab::start(routes.clone())?;
+    lab.start_caddy(1, "relay", &relay_file(&lab.apply(routes)?))?;
+    let relay = format!("--connect-to ::[fd99::{}]:", HOSTS[1].octets()[3]);
+    lab.wait_for(&format!("{relay} {SHOP}"), "I am two")?;
+    lab.expect(&format!("{relay} http://shop.test/a"), "Location: https://shop.test/a")?;
+    let upgrade = "--http1.1 --max-time 3 -H Connection:Upgrade -H Upgrade:websocket";
+    lab.expect(&format!("{relay} {upgrade} {SHOP}"), "101 Switching Protocols")?;
+
+    let forged = "-H X-Forwarded-For:192.0.2.1,192.0.2.2 -H X-Forwarded-Host:forged \
+                  -H X-Forwarded-Proto:forged -H X-Real-Ip:forged";
+    let visitors = [(format!("--interface {ROUTER}"), ROUTER.to_string()), (relay, "fd99::1".to_owned())];
+    for (options, visitor) in visitors {
+        let expected = format!("X-Forwarded-For: {visitor}\r");
+        let echo = lab.expect(&format!("{options} {forged} {SHOP}"), &expected)?;
+        ensure!(echo.contains(&format!("X-Real-Ip: {visitor}\r")), "{echo}");
+        ensure!(!echo.contains("forged"), "{echo}");
+    }
+    Ok(())
 }

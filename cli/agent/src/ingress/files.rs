@@ -3,11 +3,12 @@
 //! | Path | Contents |
 //! |---|---|
 //! | `config/settings.json` | The settings. Only an entry host has this file |
-//! | `config/HASH/` | An authority's keys, and the proxy's configuration for it |
+//! | `config/HASH/` | An authority's keys, and the configurations of the proxy and the relay for it |
 //! | `config/thumbprint` | The thumbprint of the ACME account's key |
 //! | `config/issuer.json` | The issuer's configuration |
 //! | `config/routes/`, `config/routes.json` | The routes for the proxy, and for the health report |
 //! | `data/HASH/` | Caddy's storage for one CA, and the issuer's `errors.log` |
+//! | `data/proxy.sock` | The socket through which the relay reaches the proxy |
 
 use std::{
     collections::BTreeSet,
@@ -21,10 +22,11 @@ use std::{
 use anyhow::{Context as _, Result};
 use cli_protocol::projects::{
     hash,
-    ingress::{Authority, CONFIG, DATA, DIRECTORY, ISSUER_FILE, Settings},
+    ingress::{Authority, CONFIG, DATA, DIRECTORY, ISSUER_FILE, Settings, relay_file},
 };
 use overlay_api::services::domains::Routes;
 use serde::de::DeserializeOwned;
+use serde_json::json;
 use weft_common::file::{Writers, replace};
 
 use super::{caddy, stored::Stored};
@@ -95,9 +97,10 @@ impl Files {
 
         // The path is part of the proxy's command, so a deployment replaces the proxy if its configuration
         // changes.
-        let proxy = caddy::proxy(authority);
-        let proxy_file = format!("{keys}/proxy-{}.json", hash::of_json(&proxy));
+        let (proxy, relay) = (caddy::proxy(authority), caddy::relay(authority));
+        let proxy_file = format!("{keys}/proxy-{}.json", hash::of_json(&json!([proxy, relay])));
         self.write(&proxy_file, &proxy.to_string())?;
+        self.write(&relay_file(&proxy_file), &relay.to_string())?;
         self.write(&format!("{keys}/key.pem"), &key.0)?;
         self.write(&format!("{keys}/root.pem"), root.unwrap_or_default())?;
 

@@ -134,6 +134,12 @@ impl Network {
         Some(DesiredNetwork { slices, mtu: self.mtu(), binding: self.binding(), is_outside: true })
     }
 
+    /// Returns whether ports are published on one of the host's addresses, instead of on all.
+    pub(crate) fn is_bound(&self) -> bool {
+        let address = self.option(BINDING_OPTION).and_then(|text| text.parse::<IpAddr>().ok());
+        address.is_some_and(|address| !address.is_unspecified())
+    }
+
     /// Returns the host address for published ports, unless it comes from `default-network-opts`. docker0 and
     /// the networks of release 0.3.0 have no label.
     fn binding(&self) -> Option<IpAddr> {

@@ -13,8 +13,10 @@ use std::{
 
 use cli_protocol::projects::{
     Container, Hold, Launch, State,
+    ingress::RELAY,
     release::{Data, Release, Revision, Service},
 };
+use overlay_api::services::domains::INGRESS;
 
 use super::{
     HostState, World,
@@ -126,6 +128,11 @@ pub(super) fn is_worker(name: &str, service: &Service, world: &World) -> bool {
 /// Returns whether the container of a removed service has something that another service needs, as after a
 /// rename.
 fn is_in_the_way(container: &Container, host: &str, release: &Release) -> bool {
+    // Docker does not know the ports of the IPv6 relay, which the proxy takes back.
+    if container.project == INGRESS && container.service == RELAY {
+        return true;
+    }
+
     let usage = Usage::of_container(container);
     release.services.iter().any(|(name, service)| {
         let has_conflict = !service.host_ports.is_disjoint(&container.host_ports)

@@ -20,8 +20,17 @@ pub const PORTS: [&str; 2] = ["80/tcp", "443/tcp"];
 pub const RETRANSMISSIONS: (&str, &str) = ("net.ipv4.tcp_retries2", "5");
 /// The service that obtains and renews the certificates.
 pub const ISSUER: &str = "issuer";
-/// That service's configuration file, in [`CONFIG`].
+/// The service that accepts IPv6 clients in the host's network, and passes their requests to the proxy.
+pub const RELAY: &str = "ipv6";
+/// The revision of the entry hosts' features that this release knows. Release 0.6.0 has 0.
+pub const REVISION: u32 = 1;
+/// The issuer's configuration file, in [`CONFIG`].
 pub const ISSUER_FILE: &str = "issuer.json";
+
+/// Returns the path of the relay's configuration, given that of the proxy's.
+pub fn relay_file(proxy_file: &str) -> String {
+    proxy_file.replace("/proxy-", "/relay-")
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {

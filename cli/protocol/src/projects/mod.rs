@@ -99,6 +99,9 @@ pub struct Facts {
     /// The reason why the host cannot run restic, with its fix.
     #[serde(default)]
     pub restic_problem: Option<String>,
+    /// The agent's [`ingress::REVISION`].
+    #[serde(default)]
+    pub ingress_revision: u32,
     /// The kernel's hostname, under which overlayd publishes the host's containers.
     pub hostname: String,
     /// The path of the host's `cli`.
@@ -120,6 +123,9 @@ pub struct DockerFacts {
     pub data_root: String,
     /// The networks that the overlay cannot replace, because they are internal or not bridges.
     pub special_networks: BTreeSet<String>,
+    /// Whether Docker publishes ports on only one of the host's addresses by default.
+    #[serde(default)]
+    pub has_default_binding: bool,
     /// The reason why no usable Compose was found, with its fix.
     pub compose_problem: Option<String>,
     /// The reason why containers cannot join the overlay now, with its fix.

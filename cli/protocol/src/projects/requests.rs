@@ -104,6 +104,9 @@ requests! {
         /// them.
         #[serde(default)]
         accepts_warnings: bool,
+        /// The caller's [`ingress::REVISION`].
+        #[serde(default)]
+        ingress_revision: u32,
     } -> History;
     Unlock -> ();
     /// Inspects the project, and looks for these images, volumes and paths.

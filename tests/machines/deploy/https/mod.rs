@@ -283,6 +283,7 @@ fn entry_hosts_fail_return_and_change() -> Result<()> {
     let fabric = Fabric::new(&HOSTS)?;
     let (mut site, _pebble) = start(&fabric)?;
     let client = client(&site)?;
+    ipv6_visitor_keeps_its_address(&site)?;
 
     site.expect("cli ingress up web3 --yes", 3, "add the new hosts first")?;
 
@@ -334,6 +335,16 @@ fn entry_hosts_fail_return_and_change() -> Result<()> {
     site.on(0, "cd /srv/weft/weft-ingress/caddy; test ! -e config; test ! -e data/*/acme")?;
     the_ca_changes_only_if_it_issues_all_certificates(&site)?;
     a_damaged_key_is_reported_and_replaced(&site)
+}
+
+fn ipv6_visitor_keeps_its_address(site: &Site<'_>) -> Result<()> {
+    site.fabric().outside.ip("address add fd99::1/64 dev br0 nodad")?;
+    site.on(0, "ip address add fd99::63/64 dev eth0 nodad")?;
+    site.expect("cli ingress up --yes", 0, "weft-ingress is deployed")?;
+
+    let curl = "curl --noproxy '*' -sS --cacert pebble-root.pem --connect-to '::[fd99::63]:'";
+    site.expect(&format!("{curl} https://{SHOP}"), 0, "X-Forwarded-For: fd99::1\r")?;
+    wait_for_health(site, 0, "")
 }
 
 fn the_ca_changes_only_if_it_issues_all_certificates(site: &Site<'_>) -> Result<()> {

@@ -2,13 +2,14 @@
 
 use std::{collections::BTreeMap, fs::File, path::Path, time::Duration};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use cli_common::hosts::NETWORK_PREFIX;
 use cli_protocol::projects::{
     Container, State,
-    ingress::{Authority, ISSUER, Settings, Status},
+    ingress::{Authority, ISSUER, RELAY, Settings, Status},
     probes::Answer,
-    requests::{CheckDomains, CreateAuthority},
+    release::History,
+    requests::{CheckDomains, CreateAuthority, Lock},
 };
 use futures_util::future::join_all;
 use nix::fcntl::Flock;
@@ -48,6 +49,20 @@ async fn started_issuer(docker: &Docker<'_>) -> Result<Option<Container>> {
     let all = containers::list(docker, Some(&INGRESS.parse()?)).await?;
     let mut issuers = all.into_iter().filter(|container| container.service == ISSUER);
     Ok(issuers.find(|issuer| matches!(issuer.state, State::Running | State::Restarting)))
+}
+
+/// Refuses the `cli` of release 0.6.0 if it would drop what it does not know.
+pub(super) fn require_revision(call: &Lock, history: &History) -> Result<()> {
+    if call.ingress_revision > 0 {
+        return Ok(());
+    }
+
+    let advice = "use the release of cli that runs on the hosts";
+    if call.project.as_str() == INGRESS {
+        let has_relay = history.services().any(|(name, _)| name == RELAY);
+        ensure!(!has_relay, "this cli is too old for the settings of the entry hosts: {advice}");
+    }
+    Ok(())
 }
 
 pub(super) async fn create_authority(call: &CreateAuthority) -> Result<Authority> {

@@ -6,7 +6,7 @@ use anyhow::Result;
 use cli_common::{hosts, output::with_causes};
 use cli_protocol::{
     cluster::files,
-    projects::{DockerFacts, Facts, PROTOCOL, backups::restic},
+    projects::{DockerFacts, Facts, PROTOCOL, backups::restic, ingress},
 };
 use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
 use overlay_api::containers::{NETWORK, UNIT, engine::ApiVersion};
@@ -36,6 +36,7 @@ pub(super) async fn describe(docker: &Result<Docker<'_>>, compose: &Result<Compo
         can_probe: true,
         can_schedule: true,
         restic_problem: restic::require_installed().err().as_ref().map(with_causes),
+        ingress_revision: ingress::REVISION,
         program: std::env::current_exe().unwrap_or_default().to_string_lossy().into_owned(),
         hostname: hostname(),
         addresses: getifaddrs()
@@ -78,6 +79,7 @@ async fn docker_facts(docker: &Docker<'_>, compose: &Result<Compose>) -> Result<
     Ok(DockerFacts {
         architecture: docker.get::<Version>("version").await?.arch,
         data_root: docker.data_root().await?,
+        has_default_binding: networks.iter().any(|network| network.name == NETWORK && network.is_bound()),
         special_networks: networks.into_iter().filter(is_special).map(|network| network.name).collect(),
         compose_problem: compose.as_ref().err().map(with_causes),
         overlay_problem,

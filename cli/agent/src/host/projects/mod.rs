@@ -288,6 +288,7 @@ impl Agent {
 
                 let history = self.directory()?.history()?;
                 history.require_protocol(call.protocol)?;
+                domains::require_revision(&call, &history)?;
                 call.respond(history)
             }
             Request::Survey(call) => {

@@ -22,7 +22,7 @@ use anyhow::{Context as _, Result, ensure};
 use cli_protocol::{
     encode,
     projects::{
-        AGENT, PROTOCOL, SILENCE_TIMEOUT,
+        AGENT, PROTOCOL, SILENCE_TIMEOUT, ingress,
         requests::{self, Request},
     },
 };
@@ -60,6 +60,7 @@ impl Guard {
             project: directory.project().clone(),
             holder: "this host".to_owned(),
             protocol: PROTOCOL,
+            ingress_revision: ingress::REVISION,
         };
         let input = encode(&Request::from(requests::Describe))? + &encode(&Request::from(lock))?;
 

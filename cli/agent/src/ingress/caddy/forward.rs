@@ -53,6 +53,13 @@ pub(super) fn to_replicas() -> Value {
     only_if(&targets, &in_order(&[always(&ipv6_for_retries), always(&protect_request_body(&proxy))]))
 }
 
+/// Returns a handler that forwards a request to the proxy.
+pub(super) fn to_socket(address: &str) -> Value {
+    let mut proxy = reverse_proxy();
+    proxy["upstreams"] = json!([{"dial": address}]);
+    protect_request_body(&proxy)
+}
+
 /// Returns the handler without its upstreams.
 fn reverse_proxy() -> Value {
     json!({
@@ -80,7 +87,13 @@ fn reverse_proxy() -> Value {
             },
         },
         "headers": {"request": {
-            "set": {"X-Real-Ip": ["{http.request.remote.host}"]},
+            // Caddy would pass on the values of a proxy that it trusts, which may have them from its client.
+            "set": {
+                "X-Forwarded-For": ["{http.vars.client_ip}"],
+                "X-Forwarded-Host": ["{http.request.hostport}"],
+                "X-Forwarded-Proto": ["https"],
+                "X-Real-Ip": ["{http.vars.client_ip}"],
+            },
             "delete": PROXY_HEADERS,
         }},
     })

@@ -1,12 +1,12 @@
 //! Combines the options of `cli ingress up` with the current settings, and refuses changes that would do
 //! harm.
 
-use std::{collections::BTreeSet, fmt::Write as _, fs};
+use std::{collections::BTreeSet, fmt::Write as _, fs, net::IpAddr};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::section::english_list;
 use cli_protocol::projects::{
-    ingress::{AcmeServer, Authority, ISSUER, Options, PORTS, Settings},
+    ingress::{AcmeServer, Authority, ISSUER, Options, PORTS, RELAY, REVISION, Settings},
     requests,
 };
 use overlay_api::services::domains::INGRESS;
@@ -31,6 +31,8 @@ pub(super) struct Plan {
     pub(super) hosts: Hosts,
     /// The entry hosts before this command.
     pub(super) serving: Hosts,
+    /// The entry hosts that accept IPv6 clients in their own network.
+    pub(super) relay_hosts: Hosts,
     pub(super) image: String,
     pub(super) options: Options,
     /// The ACME server, or `None` for the internal CA.
@@ -56,8 +58,10 @@ impl Plan {
         let image = kept_image(deployed.map(|service| service.image.name.as_str()), &options);
         options.image = args.image.clone().or(options.image);
 
+        let hosts = choose_hosts(session, args)?;
         let plan = Self {
-            hosts: choose_hosts(session, args)?,
+            relay_hosts: choose_relay_hosts(session, &hosts),
+            hosts,
             serving: session.registry.entry_hosts().cloned().collect(),
             image: args.image.as_deref().unwrap_or(image).to_owned(),
             options,
@@ -71,6 +75,11 @@ impl Plan {
     }
 
     fn check_hosts(&self, session: &Session<'_>) -> Result<()> {
+        if let Some(old) = connected(session, &self.hosts).find(|host| host.facts.ingress_revision < REVISION)
+        {
+            bail!("{} has an earlier release of Weft: run `cli cluster upgrade`", old.name());
+        }
+
         let staying = &self.hosts & &self.serving;
         if let Some(host) = session.cluster.skipped.iter().find(|host| staying.contains(*host)) {
             ensure!(
@@ -158,6 +167,23 @@ fn choose_hosts(session: &Session<'_>, args: &UpArgs) -> Result<Hosts> {
         );
     }
     Ok(hosts)
+}
+
+/// Returns the entry hosts that have an IPv6 address which clients may be able to reach.
+fn choose_relay_hosts(session: &Session<'_>, hosts: &Hosts) -> Hosts {
+    // The relay needs explicit addresses in `ports`, which would override the operator's restriction.
+    if connected(session, hosts).filter_map(Host::docker).any(|docker| docker.has_default_binding) {
+        return Hosts::new();
+    }
+
+    let is_routable = |address: &IpAddr| matches!(address, IpAddr::V6(v6) if !v6.is_unicast_link_local());
+    let deployed = session.registry.deployed(&format!("{RELAY}.{INGRESS}"));
+    let needs_relay = |name: &&String| match session.cluster.host(name) {
+        Ok(host) => host.facts.addresses.iter().any(is_routable),
+        // A skipped host stays as it is.
+        Err(_) => deployed.is_some_and(|relay| relay.replicas.contains_key(*name)),
+    };
+    hosts.iter().filter(needs_relay).cloned().collect()
 }
 
 /// Refuses to take the ports from another proxy. Docker itself would take those of `x-publish` silently.

@@ -2,11 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use cli_protocol::projects::ingress::{CONFIG, DATA, DIRECTORY, ISSUER, ISSUER_FILE, RETRANSMISSIONS};
+use cli_protocol::projects::ingress::{
+    CONFIG, DATA, DIRECTORY, ISSUER, ISSUER_FILE, RELAY, RETRANSMISSIONS, relay_file,
+};
 use overlay_api::services::domains::INGRESS;
 use serde_json::{Value, json};
 
-pub(super) fn compose_file(hosts: &BTreeSet<String>, image: &str, proxy_file: &str) -> Value {
+pub(super) fn compose_file(
+    hosts: &BTreeSet<String>,
+    relay_hosts: &BTreeSet<String>,
+    image: &str,
+    proxy_file: &str,
+) -> Value {
     let caddy = |file: &str| {
         json!({
             "image": image,
@@ -32,5 +39,17 @@ pub(super) fn compose_file(hosts: &BTreeSet<String>, image: &str, proxy_file: &s
     proxy["sysctls"] = json!({RETRANSMISSIONS.0: RETRANSMISSIONS.1});
     let mut issuer = caddy(&format!("/{CONFIG}/{ISSUER_FILE}"));
     issuer["depends_on"] = json!(["proxy"]);
-    json!({"name": INGRESS, "services": {"proxy": proxy, ISSUER: issuer}})
+    let mut services = json!({"proxy": proxy, ISSUER: issuer});
+
+    if !relay_hosts.is_empty() {
+        let mut relay = caddy(&relay_file(proxy_file));
+        relay["x-hosts"] = json!(relay_hosts);
+        relay["network_mode"] = "host".into();
+        // SELinux would keep it from connecting to the socket of another container.
+        relay["security_opt"] = json!(["label=disable"]);
+        relay["depends_on"] = json!(["proxy"]);
+        services[RELAY] = relay;
+        services["proxy"]["ports"] = json!(["0.0.0.0:80:80", "0.0.0.0:443:443"]);
+    }
+    json!({"name": INGRESS, "services": services})
 }
