@@ -103,6 +103,7 @@ pub(super) async fn facts() -> Result<Facts> {
         has_vxlan: netlink.has_vxlan().await.unwrap_or(false),
         has_wireguard: wireguard::is_in_kernel() || has_user_space_wireguard(&weft).await,
         is_tun_closed: !wireguard::is_in_kernel() && is_tun_closed().await,
+        is_entry_host: crate::ingress::Files::of_host().exist(),
         has_ipv6: has_ipv6(&netlink).await,
         disables_ipv6: read_trimmed("/proc/sys/net/ipv6/conf/default/disable_ipv6") != "0",
         has_memory_limits: has_memory_controller(

@@ -7,6 +7,7 @@ mod containers;
 mod data;
 mod dns;
 mod docker;
+mod entry_host;
 mod firewall;
 mod inspect;
 mod port_probe;
@@ -240,6 +241,7 @@ async fn handle_request(
         }
         Request::UseBackup(call) => call.respond(data::use_backup()?),
         Request::TearDown(call) => call.respond(Box::pin(data::tear_down()).await?),
+        Request::RetireEntryHost(call) => call.respond(entry_host::retire().await?),
         Request::Purge(call) => call.respond(Box::pin(purge::purge()).await?),
         Request::Diagnose(call) => call.respond(store::diagnose(&call.endpoints, call.what).await?),
         Request::KeepRevocations(call) => call.respond(unpack::keep_revocations()?),

@@ -13,14 +13,21 @@ use cli_common::{
     replace::write_durably,
     run::{stdout, try_stdout},
 };
-use cli_protocol::cluster::{
-    files,
-    wire::{PartialFailures, STEP_TIMEOUT},
+use cli_protocol::{
+    cluster::{
+        files,
+        wire::{PartialFailures, STEP_TIMEOUT},
+    },
+    projects::project_dir,
 };
-use overlay_api::containers::{INTERNAL_MARKER, RESOLV_CONF};
+use overlay_api::{
+    containers::{INTERNAL_MARKER, RESOLV_CONF},
+    services::domains::INGRESS,
+};
 
 use super::{
     aside::{Mounts, moved_aside, stamped},
+    entry_host,
     inspect::{self, CNI_PLUGINS},
     prefix,
     services::systemctl,
@@ -35,6 +42,13 @@ const DISCOVERY_TMPFILE: &str = "/etc/tmpfiles.d/weft-mounts.conf";
 pub(super) async fn purge() -> Result<PartialFailures> {
     let installed = inspect::installed().await;
     ensure!(!installed.is_in_use(), "it still belongs to a cluster");
+
+    // The operator has no Compose file for Weft's own project, and its certificates have private keys.
+    let PartialFailures(mut failures) = entry_host::retire().await?;
+    let ingress = project_dir(&INGRESS.parse()?);
+    if Path::new(&ingress).exists() {
+        fs::remove_dir_all(&ingress).context(ingress)?;
+    }
 
     let eraser = Eraser { mounted: network::docker::mounted_paths().await, disks: Mounts::read()? };
     if installed.package.as_deref() == Some("weft") {
@@ -56,7 +70,8 @@ pub(super) async fn purge() -> Result<PartialFailures> {
     }
 
     systemctl(&["daemon-reload"]).await?;
-    Ok(delete_accounts().await)
+    failures.extend(delete_accounts().await.0);
+    Ok(PartialFailures(failures))
 }
 
 /// Removes the Debian package, whose script would also delete the files that containers mount.

@@ -50,6 +50,11 @@ impl Files {
         Self { config: directory.join(CONFIG), data: directory.join(DATA) }
     }
 
+    /// Returns whether this is an entry host, even if its settings are unreadable.
+    pub(crate) fn exist(&self) -> bool {
+        self.config.exists()
+    }
+
     pub(crate) fn settings(&self) -> Result<Option<Settings>> {
         self.read(SETTINGS)
     }

@@ -64,6 +64,8 @@ pub(crate) enum Operation<'a> {
     UseBackup,
     /// Stops the services, removes the network, and renames data, settings and certificates.
     TearDown,
+    /// Removes the containers of `cli ingress`, and the key that the entry hosts share.
+    RetireEntryHost,
     /// Deletes the binaries, and everything that has been moved aside.
     Purge,
 }

@@ -39,6 +39,8 @@ requests! {
     UseBackup -> ();
     /// Stops the services, removes the network, and renames data, settings and certificates.
     TearDown as "put_all_aside" -> PartialFailures;
+    /// Removes the containers of `cli ingress`, and the key that the entry hosts share.
+    RetireEntryHost -> PartialFailures;
     /// Deletes the binaries, and everything that has been moved aside.
     Purge -> PartialFailures;
     /// Reports on the cluster.

@@ -134,6 +134,9 @@ pub struct Facts {
     /// Whether WireGuard needs /dev/net/tun, which overlayd's user may not open.
     #[serde(default)]
     pub is_tun_closed: bool,
+    /// Whether it has the key of `cli ingress`. Release 0.6.0 cannot report or delete it.
+    #[serde(default)]
+    pub is_entry_host: bool,
     /// Whether other hosts can reach it by IPv6.
     #[serde(default)]
     pub has_ipv6: bool,

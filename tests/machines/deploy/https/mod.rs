@@ -334,7 +334,20 @@ fn entry_hosts_fail_return_and_change() -> Result<()> {
     site.expect("cli ingress up web2 web3 --yes", 0, "stop serving all domains on web1")?;
     site.on(0, "cd /srv/weft/weft-ingress/caddy; test ! -e config; test ! -e data/*/acme")?;
     the_ca_changes_only_if_it_issues_all_certificates(&site)?;
-    a_damaged_key_is_reported_and_replaced(&site)
+    a_damaged_key_is_reported_and_replaced(&site)?;
+    departing_hosts_keep_neither_caddy_nor_its_keys(&site)
+}
+
+fn departing_hosts_keep_neither_caddy_nor_its_keys(site: &Site<'_>) -> Result<()> {
+    let has_no_caddy = "test -z \"$(docker ps --all --quiet --filter name=weft-ingress)\"";
+
+    site.ok("cli cluster remove web2 --yes --restart-docker")?;
+    site.on(1, has_no_caddy)?;
+    site.on(1, "test ! -e /srv/weft/weft-ingress/caddy/config")?;
+
+    site.ok("cli cluster down --purge --yes --restart-docker")?;
+    site.on(2, has_no_caddy)?;
+    site.on(2, "test ! -e /srv/weft/weft-ingress").map(drop)
 }
 
 fn ipv6_visitor_keeps_its_address(site: &Site<'_>) -> Result<()> {

@@ -63,7 +63,7 @@ impl<R: Remote> Cluster<'_, R> {
         self.revoke(revocations.clone()).await?;
         if let Some(target) = self.departures.iter().find(|target| target.id == entry.id) {
             self.ensure_no_member(target).await?;
-            target.leave(self.remote).await?;
+            target.leave_for_good(self.remote).await?;
         }
         // If another host has this address now, it takes over the subnet.
         let address = entry.host.reached_at();

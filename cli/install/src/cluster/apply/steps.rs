@@ -92,6 +92,14 @@ impl Target {
         self.take_down(remote).await
     }
 
+    /// Calls [`Self::leave`] for a host that is removed, and so must not keep the key of the entry hosts.
+    pub(crate) async fn leave_for_good(&self, remote: &impl Remote) -> Result<()> {
+        if self.machine.facts.is_entry_host {
+            self.apply(remote, Operation::RetireEntryHost).await?;
+        }
+        self.leave(remote).await
+    }
+
     /// Writes a file on the host, unless it already has these contents.
     pub(crate) async fn write(
         &mut self,

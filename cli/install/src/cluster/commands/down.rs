@@ -43,7 +43,7 @@ pub(crate) async fn run<R: Remote>(
     let targets = targets(&layout);
     let mut to_purge = if should_purge { hosts_to_purge(&layout, &targets) } else { Vec::new() };
     if !targets.is_empty() || !to_purge.is_empty() {
-        let plan = describe_plan(&targets) + &purge::describe(&to_purge);
+        let plan = describe_plan(&targets, should_purge) + &purge::describe(&to_purge);
         let stops_containers = targets.iter().any(plan::has_containers);
         if let Some(exit) = session.confirm(consent, &plan, stops_containers)? {
             return Ok(exit);
@@ -156,7 +156,7 @@ fn hosts_to_purge(layout: &Layout, targets: &[Target]) -> Vec<(Host, InspectedHo
     hosts
 }
 
-fn describe_plan(targets: &[Target]) -> String {
+fn describe_plan(targets: &[Target], should_purge: bool) -> String {
     if targets.is_empty() {
         return String::new();
     }
@@ -171,7 +171,7 @@ fn describe_plan(targets: &[Target]) -> String {
         names.join(", ")
     );
     for target in targets {
-        text += &plan::describe_teardown(&target.host.name, target);
+        text += &plan::describe_teardown(&target.host.name, target, should_purge);
     }
     text
 }

@@ -54,12 +54,16 @@ pub(super) fn describe(hosts: &[(Host, InspectedHost)]) -> String {
     }
 
     let names: Vec<&str> = hosts.iter().map(|(host, _)| host.name.as_str()).collect();
-    format!(
+    let mut text = format!(
         "  {}: uninstall Weft, and permanently delete its settings, its keys, and the store's data and \
          backups\n  \
          keep the containers, their volumes, and the files that they mount\n",
         names.join(", ")
-    )
+    );
+    if hosts.iter().any(|(_, machine)| machine.facts.is_entry_host) {
+        text += "  but remove the containers of `cli ingress`, with their certificates and keys\n";
+    }
+    text
 }
 
 /// Purges the hosts, and returns those on which that has failed.

@@ -486,7 +486,7 @@ async fn verify<R: Remote>(
 /// Removes the last host, which tears down the cluster.
 async fn tear_down_cluster<R: Remote>(session: &Session<'_, R>, cluster: &Cluster<'_, R>) -> Result<Exit> {
     for target @ Target { host, .. } in &cluster.departures {
-        target.leave(session.remote).await.with_context(|| host.name.clone())?;
+        target.leave_for_good(session.remote).await.with_context(|| host.name.clone())?;
     }
     session.write_inventory(&[])?;
     session.screen.step("there is no cluster any more");

@@ -539,6 +539,7 @@ impl World {
                 assert!(!work.start.contains(&settings::UNIT) || disk.files.contains_key(settings::FILE));
                 disk.dns.services.extend(work.start.iter().map(ToString::to_string));
             }
+            Operation::RetireEntryHost => unreachable!("the model has no entry hosts"),
             Operation::Purge => {
                 let disk = &mut self.machines[index].disk;
                 assert!(disk.data.is_none(), "a member's data is purged");

@@ -353,8 +353,9 @@ pub(crate) fn has_containers(target: &Target) -> bool {
         || !target.machine.facts.dns.podman_containers.is_empty()
 }
 
-/// Describes the changes to the firewall and container runtimes of a departing host.
-pub(crate) fn describe_teardown(name: &str, target: &Target) -> String {
+/// Describes the changes to the firewall and container runtimes of a departing host. `is_final` says whether
+/// it is removed or purged.
+pub(crate) fn describe_teardown(name: &str, target: &Target, is_final: bool) -> String {
     let facts = &target.machine.facts;
     let mut text = String::new();
 
@@ -369,15 +370,23 @@ pub(crate) fn describe_teardown(name: &str, target: &Target) -> String {
     if facts.firewall.is_some() {
         let _ = writeln!(text, "  {name}: close the ports that --open-ports has opened");
     }
+
+    let is_proxy = |name: &str| name.starts_with(&format!("{INGRESS}-proxy-"));
+    let mut containers = running_docker(target).into_iter().flat_map(|docker| &docker.containers);
+    if facts.is_entry_host && is_final {
+        let _ = writeln!(
+            text,
+            "  {name}: stop serving all domains, remove Caddy, and delete its copy of the entry hosts' key. \
+             Take it out of DNS first"
+        );
+    } else if containers.any(|container| is_proxy(&container.name)) {
+        let _ = writeln!(
+            text,
+            "  {name}: stop serving all domains, and keep Caddy and the entry hosts' key. To remove both, \
+             first run `cli ingress up` with the other entry hosts, or `cli undeploy {INGRESS}`"
+        );
+    }
     if let Some(docker) = running_docker(target) {
-        if docker.containers.iter().any(|container| container.name.starts_with(&format!("{INGRESS}-proxy-")))
-        {
-            let _ = writeln!(
-                text,
-                "  {name}: stop serving all domains, and keep the entry hosts' key. To avoid both, first \
-                 take it out of DNS, and run `cli ingress up` with the other entry hosts"
-            );
-        }
         text += &docker::describe_teardown(name, docker);
     }
     text + &dns::describe_teardown(name, &target.machine)
@@ -475,7 +484,7 @@ fn describe_removal(layout: &Layout, entry: &Entry) -> String {
         ),
     };
     if let Some(target) = reached {
-        text += &describe_teardown(name, target);
+        text += &describe_teardown(name, target, true);
     }
     text
 }

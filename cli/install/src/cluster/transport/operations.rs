@@ -106,6 +106,10 @@ impl Executor<'_> {
                 connection.request(requests::StageBackup { name, url, token: token.to_owned(), bump }).await
             }
             Operation::UseBackup => connection.request(requests::UseBackup).await,
+            Operation::RetireEntryHost => {
+                self.report(&connection.request(requests::RetireEntryHost).await?);
+                Ok(())
+            }
             Operation::Purge => {
                 self.report(&connection.request(requests::Purge).await?);
                 Ok(())
