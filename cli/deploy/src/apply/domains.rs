@@ -31,8 +31,9 @@ use tokio::{
 
 use super::responses;
 use crate::{
+    args::ingress::LETS_ENCRYPT,
     cluster::Host,
-    planning::{World, domains},
+    planning::{World, domains, rate_limit},
     session::Session,
 };
 
@@ -76,7 +77,24 @@ pub(crate) async fn preview(
         check_ports(release, &hosts)?;
     }
     notes.extend(dns_notes(session, &hosts, wanted.keys()).await);
+    notes.extend(rate_limit_notes(session, &hosts, &wanted).await);
     Ok(lines)
+}
+
+async fn rate_limit_notes(session: &Session<'_>, hosts: &BTreeSet<String>, wanted: &Routes) -> Vec<String> {
+    let served: BTreeSet<Domain> = session.registry.routes().into_keys().collect();
+    let all: BTreeSet<Domain> = served.iter().chain(wanted.keys()).cloned().collect();
+    let Some(host) = hosts.iter().find_map(|name| session.cluster.host(name).ok()) else { return Vec::new() };
+    if all == served {
+        return Vec::new();
+    }
+
+    // Unreadable settings fail the deployment later, with their reason.
+    let Ok(Some(settings)) = host.request(requests::ReadIngress).await else { return Vec::new() };
+    if settings.authority.server().is_none_or(|server| server.url != LETS_ENCRYPT) {
+        return Vec::new();
+    }
+    rate_limit::notes(&all, hosts.len(), |domain| if served.contains(domain) { 0 } else { hosts.len() })
 }
 
 fn check_ports(release: &Release, entry_hosts: &BTreeSet<String>) -> Result<()> {

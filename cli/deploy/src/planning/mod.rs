@@ -17,6 +17,7 @@
 //! | [`needs`] | Which hosts a command cannot do without |
 //! | `routes` | Whether old and new replicas would confuse Traefik |
 //! | [`domains`] | Where each domain leads during and after a deployment |
+//! | [`rate_limit`] | Whether the new certificates may exceed the limit of the CA |
 //! | [`restore`] | What a failed deployment undoes |
 //! | [`describe`], [`rollback`] | How the plan reads |
 //! | `notes` | What the plan says, once, about the settings of a service |
@@ -39,6 +40,7 @@ pub(crate) mod moves;
 pub(crate) mod needs;
 mod notes;
 mod placement;
+pub(crate) mod rate_limit;
 pub(crate) mod records;
 pub(crate) mod restore;
 pub(crate) mod restored;

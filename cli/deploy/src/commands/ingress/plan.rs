@@ -15,6 +15,7 @@ use crate::{
     apply::domains,
     args::ingress::{Ca, LETS_ENCRYPT, UpArgs},
     cluster::Host,
+    planning::rate_limit,
     session::Session,
 };
 
@@ -41,6 +42,8 @@ pub(super) struct Plan {
     pub(super) reused: Option<Authority>,
     /// Whether the proxies get another key than they have.
     pub(super) changes_key: bool,
+    /// Whether the hosts already have their certificates from this CA.
+    keeps_ca: bool,
 }
 
 impl Plan {
@@ -59,12 +62,14 @@ impl Plan {
         options.image = args.image.clone().or(options.image);
 
         let hosts = choose_hosts(session, args)?;
+        let url = |server: Option<&AcmeServer>| server.map(|server| server.url.clone());
         let plan = Self {
             relay_hosts: choose_relay_hosts(session, &hosts),
             hosts,
             serving: session.registry.entry_hosts().cloned().collect(),
             image: args.image.as_deref().unwrap_or(image).to_owned(),
             options,
+            keeps_ca: current.is_some_and(|current| url(current.in_use().server()) == url(server.as_ref())),
             server,
             changes_key: reused.is_none() || reused != current.map(Settings::in_use),
             reused: reused.cloned(),
@@ -121,6 +126,7 @@ impl Plan {
         }
 
         let mut notes = domains::dns_notes(session, &self.hosts, session.registry.routes().keys()).await;
+        notes.extend(self.rate_limit_notes(session));
         if !self.serving.is_empty() {
             // Only the hosts know whether their release of Weft generates another configuration.
             let note = "a new key, image or release of Weft restarts the proxies, which closes each host's \
@@ -136,6 +142,16 @@ impl Plan {
                 .push(format!("the key stays on {hosts}. If someone else can read that disk, add --new-key"));
         }
         session.confirm(&args.change, &text, &notes)
+    }
+
+    fn rate_limit_notes(&self, session: &Session<'_>) -> Vec<String> {
+        if self.server.as_ref().is_none_or(|server| server.url != LETS_ENCRYPT) {
+            return Vec::new();
+        }
+
+        let domains = session.registry.routes().into_keys().collect();
+        let ordering = if self.keeps_ca { (&self.hosts - &self.serving).len() } else { self.hosts.len() };
+        rate_limit::notes(&domains, self.hosts.len(), |_| ordering)
     }
 }
 
