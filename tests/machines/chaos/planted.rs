@@ -27,8 +27,11 @@ fn every_invariant_fails_with_a_planted_fault() -> Result<()> {
         run.play_with(idle, start_mislabelled_replica)?;
         expect(run, &[Invariant::Routing, Invariant::Isolation])?;
 
+        run.play_with(idle, freeze_replica)?;
+        expect(run, &[Invariant::Duration])?;
+
         // Weft cannot see a firewall rule between the clients and Traefik.
-        let block = "iptables -t mangle -I PREROUTING -p tcp --dport 80 -j DROP";
+        let block = "iptables -t mangle -I PREROUTING -p tcp --dport 8000 -j DROP";
         run.recovery_timeout = SOON;
         let outcome = run.play_with(idle, |run| run.hosts.on(Host::Web1, block).map(drop));
         ensure!(outcome.is_err(), "the run would go on without a recovery");
@@ -54,6 +57,13 @@ fn send_plaintext(run: &Run<'_>) -> Result<()> {
             8080'
         docker network rm lan";
     run.hosts.on(Host::Web1, script).map(drop)
+}
+
+/// Stops a replica's process. Its kernel keeps acknowledging the requests, so the proxy keeps waiting.
+fn freeze_replica(run: &Run<'_>) -> Result<()> {
+    let script = "pid=$(docker top blog-web-1 -o pid,comm | sed -n 's/ *app$//p')
+        kill -STOP $pid; sleep 45; kill -CONT $pid";
+    run.hosts.on(Host::Web3, script).map(drop)
 }
 
 fn activate_the_copy(run: &Run<'_>) -> Result<()> {

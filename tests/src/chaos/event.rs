@@ -305,6 +305,17 @@ impl Round {
     pub(super) fn reboots_databases(&self) -> bool {
         self.events.iter().any(|event| event.action == Action::Fault(Fault::Reboot(DATABASE_HOST)))
     }
+
+    /// Returns whether an entry host itself, or its DNS server, stops responding.
+    pub(super) fn silences(&self, entry: Host) -> bool {
+        let faults = [
+            Fault::Reboot(entry),
+            Fault::CutPower(entry),
+            Fault::Unplug(entry),
+            Fault::Pause(Daemon::Overlayd, entry),
+        ];
+        self.events.iter().any(|event| faults.iter().any(|fault| event.action == Action::Fault(*fault)))
+    }
 }
 
 impl fmt::Display for Round {

@@ -15,6 +15,8 @@ pub(super) const LASTING_OUTAGE: Duration = Duration::from_secs(12);
 /// An outage lasts as long as a route has a request in each such period that fails, or takes longer than
 /// this.
 pub(super) const OUTAGE_PERIOD: Duration = Duration::from_secs(3);
+/// The proxy of `cli ingress` must answer every request within this time, if only with an error.
+const MAX_DURATION: Duration = Duration::from_secs(30);
 /// A route works after this many successful requests in a row.
 const STABLE_SUCCESSES: usize = 6;
 
@@ -32,6 +34,8 @@ pub enum Invariant {
     Encryption,
     /// Planned events fail no request.
     Availability,
+    /// No request through the proxy of `cli ingress` hangs.
+    Duration,
     /// After the faults end, everything serves again.
     Recovery,
     /// `cli health --strict` fails during a lasting outage, and passes after the recovery.
@@ -69,6 +73,11 @@ pub(super) fn guaranteed(requests: &[Request], reboots_databases: bool) -> Vec<&
     let is_excused =
         |request: &Request| request.is_withdrawn || reboots_databases && request.route.kind == Kind::Write;
     requests.iter().filter(|request| !is_excused(request)).collect()
+}
+
+/// Whether a request through the proxy of `cli ingress` has taken too long at the time `now`.
+pub(super) fn has_hung(request: &Request, now: Duration) -> bool {
+    request.route.kind == Kind::Https && request.ended.unwrap_or(now) > request.sent + MAX_DURATION
 }
 
 /// Whether a request has failed, or has taken so long at the time `now` that it counts towards an outage.

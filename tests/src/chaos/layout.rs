@@ -4,14 +4,17 @@
 //! |---|---|---|---|
 //! | Store member | Store member | Store member | |
 //! | Traefik | Traefik, `db.shop`, `db.blog` | `web.shop`, `web.blog` | `web.shop`, `web.blog` |
+//! | Caddy | Caddy | | |
 
 use std::fmt;
 use std::net::Ipv4Addr;
 
 /// The addresses of all containers and services.
 pub(super) const OVERLAY_NETWORK: &str = "10.77.0.0/16";
-/// The hosts that run Traefik, and to which the clients connect.
+/// The hosts that run Traefik and Caddy, and to which the clients connect.
 pub(super) const ENTRY_HOSTS: [Host; 2] = [Host::Web1, Host::Web2];
+/// The Caddy of `cli ingress` has ports 80 and 443.
+pub(super) const TRAEFIK_PORT: u16 = 8000;
 pub(super) const STORE_HOSTS: [Host; 3] = [Host::Web1, Host::Web2, Host::Web3];
 /// The hosts that run a replica of each project's `web` between two rounds.
 pub(super) const REPLICA_HOSTS: [Host; 2] = [Host::Web3, Host::Home];

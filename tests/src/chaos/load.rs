@@ -4,11 +4,14 @@ use std::collections::BTreeSet;
 use std::io::{self, Write as _};
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fmt, thread};
 
-use super::layout::{ENTRY_HOSTS, Host, Project};
+use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use store_client::{AnyCertificate, pem};
+
+use super::layout::{ENTRY_HOSTS, Host, Project, TRAEFIK_PORT};
 use super::timeline::Timeline;
 use crate::rng::Rng;
 
@@ -25,6 +28,8 @@ pub(super) enum Kind {
     Write,
     /// A request to the service's published port, which Weft balances itself.
     Direct,
+    /// A request through the Caddy of `cli ingress`.
+    Https,
 }
 
 /// One of the ways in which a client uses the cluster.
@@ -40,7 +45,7 @@ impl Route {
         let mut routes = Vec::new();
         for entry in ENTRY_HOSTS {
             for project in Project::ALL {
-                routes.extend([Kind::Read, Kind::Write, Kind::Direct].map(|kind| Self {
+                routes.extend([Kind::Read, Kind::Write, Kind::Direct, Kind::Https].map(|kind| Self {
                     entry,
                     project,
                     kind,
@@ -51,14 +56,35 @@ impl Route {
     }
 
     fn fetch(self, number: usize) -> io::Result<String> {
-        let port = if self.kind == Kind::Direct { self.project.published_port() } else { 80 };
+        let port = match self.kind {
+            Kind::Read | Kind::Write => TRAEFIK_PORT,
+            Kind::Direct => self.project.published_port(),
+            Kind::Https => 443,
+        };
         let path = if self.kind == Kind::Write { format!("/write/{number}") } else { "/".to_owned() };
 
         let mut stream = TcpStream::connect_timeout(&(self.entry.address(0), port).into(), REQUEST_TIMEOUT)?;
         stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+        if self.kind == Kind::Https {
+            let domain = format!("{}.test", self.project);
+            let mut stream = StreamOwned::new(tls_client(&domain).map_err(io::Error::other)?, stream);
+            stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {domain}\r\n\r\n").as_bytes())?;
+            return io::read_to_string(stream);
+        }
+
         stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {}\r\n\r\n", self.project).as_bytes())?;
         io::read_to_string(stream)
     }
+}
+
+/// Returns a client that accepts any certificate. The tests of `cli ingress` verify those.
+fn tls_client(domain: &str) -> anyhow::Result<ClientConnection> {
+    let config = ClientConfig::builder_with_provider(pem::provider())
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AnyCertificate::new()))
+        .with_no_client_auth();
+    Ok(ClientConnection::new(config.into(), domain.to_owned().try_into()?)?)
 }
 
 impl fmt::Display for Route {
@@ -111,14 +137,17 @@ pub(super) struct Load {
 impl Load {
     /// Sends requests from the current network namespace, each on a new connection, until `is_over` is set.
     pub(super) fn send(&self, timeline: &Timeline, is_over: &AtomicBool) {
-        let mut routes = Route::all();
+        let (https, mut routes): (Vec<Route>, Vec<Route>) =
+            Route::all().into_iter().partition(|route| route.kind == Kind::Https);
         let mut rng = Rng::new(0);
         thread::scope(|scope| {
             while !is_over.load(Ordering::Relaxed) {
                 // In a fixed order, Traefik's round robin would send all writes to the same replica.
                 rng.shuffle(&mut routes);
-                for &route in &routes {
+                // Caddy's routes get more requests, because it pools an idle connection for only a second.
+                for (&route, &secure) in routes.iter().zip(https.iter().cycle()) {
                     scope.spawn(move || self.send_one(route, timeline));
+                    scope.spawn(move || self.send_one(secure, timeline));
                     thread::sleep(REQUEST_INTERVAL);
                 }
             }

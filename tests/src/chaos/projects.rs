@@ -1,4 +1,4 @@
-//! Installs the cluster of the chaos test, and deploys Traefik and both projects on it.
+//! Installs the cluster of the chaos test, and deploys Traefik, Caddy and both projects on it.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -21,7 +21,7 @@ services:
       - --providers.docker.exposedbydefault=false
       - --entrypoints.web.address=:80
       - --global.checknewversion=false
-    ports: ["80:80"]
+    ports: ["8000:80"]
     volumes: ["/run/weft/docker:/weft:ro"]
     restart: always
 "#;
@@ -47,6 +47,7 @@ services:
     build: {{context: web, args: {{RELEASE: "${{RELEASE}}-{project}"}}}}
     command: [/app]
     x-hosts: [{placement}]
+    x-domains: {project}.test:8080
     environment: {{PROJECT: {project}, FORBIDDEN_PROJECT: {other}}}
     labels:
       weft.allow: "{project}, traefik.edge:8080"
@@ -76,6 +77,8 @@ impl Hosts<'_> {
         let postgres = prepared::directory("debian-deploy")?.join("postgres.tar");
         in_parallel(ENTRY_HOSTS, |host| self.import(host, &postgres, "postgres", &POSTGRES_IMAGE))?;
         self.import(ENTRY_HOSTS[0], &traefik, "traefik", &[r#"ENTRYPOINT ["/traefik"]"#])?;
+        let caddy = prepared::directory("caddy")?.join("image.tar");
+        in_parallel(ENTRY_HOSTS, |host| self.import(host, &caddy, "caddy:2.11.2", &["ENV PATH=/bin"]))?;
 
         let destinations = Host::ALL.map(|host| self.ssh_destination(host)).join(" ");
         let options = format!("--encrypt --isolate --discovery traefik. --network {OVERLAY_NETWORK}");
@@ -86,6 +89,7 @@ impl Hosts<'_> {
         fs::create_dir(self.directory().join("edge"))?;
         fs::write(self.directory().join("edge/compose.yaml"), EDGE)?;
         self.as_operator("cli deploy edge --yes")?.ok()?;
+        self.as_operator("cli ingress up web1 web2 --ca internal --yes")?.ok()?;
         in_parallel(Project::ALL, |project| self.install_project(project)).map(drop)
     }
 

@@ -14,7 +14,7 @@ use super::event::{Action, Event, Operation, Round};
 use super::hosts::{Hosts, in_parallel};
 use super::invariants::{self, Invariant, LASTING_OUTAGE, OUTAGE_PERIOD};
 use super::layout::{Host, OVERLAY_NETWORK, Project};
-use super::load::{Load, Request};
+use super::load::{Kind, Load, Request};
 use super::operations::Task;
 use super::timeline::Timeline;
 use super::usage::Usage;
@@ -158,6 +158,7 @@ impl Run<'_> {
         if round.is_planned() {
             self.timeline.check(Invariant::Availability, self.check_availability(round, &requests));
         }
+        self.timeline.check(Invariant::Duration, self.check_durations(round, &requests));
         self.check_responses();
         self.check_health_verdicts(first_request);
         self.check_encryption()?;
@@ -286,6 +287,20 @@ impl Run<'_> {
             Ok(guaranteed.into_iter().filter(|request| !request.has_succeeded()).cloned().collect::<Vec<_>>())
         })?;
         ensure!(failed.is_empty(), "{} requests have failed in `{round}`, first {}", failed.len(), failed[0]);
+        Ok(())
+    }
+
+    fn check_durations(&self, round: &Round, numbers: &Range<usize>) -> Result<()> {
+        let hung = wait_for("the round's last responses", TIMEOUT, || {
+            let mut requests = self.load.requests()[numbers.clone()].to_vec();
+            requests
+                .retain(|request| request.route.kind == Kind::Https && !round.silences(request.route.entry));
+            ensure!(requests.iter().all(|request| request.ended.is_some()));
+
+            requests.retain(|request| invariants::has_hung(request, self.timeline.now()));
+            Ok(requests)
+        })?;
+        ensure!(hung.is_empty(), "{} requests have hung in `{round}`, first {}", hung.len(), hung[0]);
         Ok(())
     }
 
