@@ -230,6 +230,18 @@ impl Cluster {
         self.through_store_host(requests::ChangeRegistry(change)).await
     }
 
+    /// Fails if a host would drop path prefixes and redirects from the history or the record that it saves.
+    pub(crate) fn require_extended_domains(&self) -> Result<()> {
+        if let Some(old) = self.hosts.iter().find(|host| host.facts.ingress_revision == 0) {
+            bail!(
+                "the release of Weft on {} is too old for paths and redirects in x-domains: run \
+                 `cli cluster upgrade`",
+                old.name()
+            );
+        }
+        Ok(())
+    }
+
     /// Has the entry hosts copy the routes from the store. All hosts are asked, because one may just have
     /// become one.
     pub(crate) async fn sync_routes(&self) -> Result<()> {

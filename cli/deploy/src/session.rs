@@ -133,6 +133,10 @@ impl<'a> Session<'a> {
             copies.push(copy?);
         }
 
+        if copies.iter().any(History::has_extended_domains) {
+            cluster.require_extended_domains()?;
+        }
+
         // The command that held the locks may have changed the store.
         cluster.read_store().await?;
         let registry = cluster.registry.clone().map_err(|why| anyhow!("the store cannot be read: {why}"))?;

@@ -5,11 +5,18 @@
 //! with the issuer. The issuer has the list of domains, and serves no client.
 
 mod forward;
+pub(super) mod prefixes;
+
+use std::collections::BTreeSet;
 
 use cli_protocol::projects::{hash, ingress::Authority};
-use overlay_api::services::domains::{Domain, Routes, Target};
+use overlay_api::services::domains::{Destination, Domain, Target};
 use serde_json::{Value, json};
 
+/// The path of the file that the last `file` matcher has found.
+const FOUND_FILE: &str = "{http.matchers.file.relative}";
+/// The path of the request's [`route_file`].
+const ROUTE: &str = "{http.vars.route}";
 /// Caddy asks itself for a domain's certificate at this address. For the relay, that is a port of the host,
 /// so it is one that only root can take.
 const LOCAL_ADDRESS: &str = "127.0.0.1:444";
@@ -39,14 +46,18 @@ pub(super) fn route_directory(domain: &Domain) -> String {
     labels.join(".")
 }
 
-/// Returns the name of the only file in that directory. Its two targets differ only during a deployment.
+/// Returns the name of the only file in a route's directory. Two targets differ only during a deployment.
 pub(super) fn route_file(targets: &[Target]) -> Option<String> {
-    Some(format!("{},{}", targets.first()?, targets.last()?))
+    let (first, last) = targets.first().zip(targets.last())?;
+    match &last.destination {
+        Destination::Port(_) => Some(format!("{first},{last}")),
+        Destination::Redirect(domain) => Some(format!("redirect={domain}")),
+    }
 }
 
-pub(super) fn issuer(authority: &Authority, routes: &Routes) -> Value {
+pub(super) fn issuer(authority: &Authority, domains: &BTreeSet<Domain>) -> Value {
     let mut config = common(authority);
-    config["apps"]["tls"]["certificates"]["automate"] = json!(routes.keys().collect::<Vec<_>>());
+    config["apps"]["tls"]["certificates"]["automate"] = json!(domains);
     config["logging"]["logs"]["errors"] = json!({
         "level": "ERROR",
         "encoder": {"format": "json"},
@@ -61,7 +72,7 @@ pub(super) fn issuer(authority: &Authority, routes: &Routes) -> Value {
 }
 
 pub(super) fn proxy(authority: &Authority) -> Value {
-    let forward = forward::to_replicas();
+    let forward = follow_route();
     let mut config = serving(authority, "", &forward);
 
     // Only root can reach this socket, so the client's address in `X-Forwarded-For` comes from the relay.
@@ -88,11 +99,7 @@ fn serving(authority: &Authority, host: &str, handler: &Value) -> Value {
     // A request for a stopped service would otherwise log each of its lookups, besides its own error.
     config["logging"]["logs"]["default"]["exclude"] = json!(["http.reverse_proxy.upstreams"]);
 
-    let redirect = json!({
-        "handler": "static_response",
-        "status_code": 308,
-        "headers": {"Location": ["https://{http.request.host}{http.request.uri}"]},
-    });
+    let redirect = redirect_to("{http.request.host}");
     let mut https = server(&format!("{host}:443"), &[if_routed(handler)]);
     https["tls_connection_policies"] = json!([{}]);
     https["protocols"] = json!(["h1", "h2"]);
@@ -106,6 +113,28 @@ fn serving(authority: &Authority, host: &str, handler: &Value) -> Value {
         },
     });
     config
+}
+
+/// Returns a handler that forwards or redirects a request whose domain's file has just been found.
+fn follow_route() -> Value {
+    let has_prefixes = matches(FOUND_FILE, "marker", &format!("/{}$", prefixes::MARKER));
+    let redirects = matches(ROUTE, "redirect", "/redirect=([^/]+)$");
+    in_order(&[
+        always(&use_found_route()),
+        route(&has_prefixes, &prefixes::choose_route()),
+        route(&redirects, &redirect_to("{http.regexp.redirect.1}")),
+        always(&forward::to_replicas()),
+    ])
+}
+
+/// Returns a handler that sets [`ROUTE`].
+fn use_found_route() -> Value {
+    json!({"handler": "vars", "route": FOUND_FILE})
+}
+
+fn redirect_to(host: &str) -> Value {
+    let location = format!("https://{host}{{http.request.uri}}");
+    json!({"handler": "static_response", "status_code": 308, "headers": {"Location": [location]}})
 }
 
 fn common(authority: &Authority) -> Value {
@@ -175,13 +204,21 @@ fn only_if(matcher: &Value, handler: &Value) -> Value {
 /// Returns a route for the requests whose host has a [`route_file`].
 fn if_routed(handler: &Value) -> Value {
     let is_host_name = matches("{http.request.host}", "host", r"^[\w-]+(\.[\w-]+)*$");
-    let labels: Vec<String> =
-        (0..=Domain::MAX_LABELS).map(|index| format!("{{http.request.host.labels.{index}}}")).collect();
-
-    // The first attempt misses a file that is being renamed.
-    let pattern = format!("/{}/*", labels.join("."));
-    let has_file = json!({"file": {"root": "/config/routes", "try_files": [pattern, pattern]}});
+    let has_file = find_file(&[format!("/routes/{}/*", requested_directory())]);
     route(&is_host_name, &only_if(&has_file, handler))
+}
+
+/// Returns the placeholders for the [`route_directory`] of the request's host.
+fn requested_directory() -> String {
+    let labels = (0..=Domain::MAX_LABELS).map(|index| format!("{{http.request.host.labels.{index}}}"));
+    labels.collect::<Vec<_>>().join(".")
+}
+
+/// Returns a matcher for the first of these patterns that has a file in `/config`.
+fn find_file(patterns: &[String]) -> Value {
+    // The first attempt misses a file that is being renamed.
+    let attempts: Vec<&String> = patterns.iter().flat_map(|pattern| [pattern, pattern]).collect();
+    json!({"file": {"root": "/config", "try_files": attempts}})
 }
 
 /// Answers the HTTP-01 challenges of all entry hosts (RFC 8555, section 8.3). Caddy's `distributed: false`

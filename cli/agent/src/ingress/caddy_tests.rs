@@ -209,3 +209,58 @@ fn application_gets_the_address_of_the_visitor() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+#[ignore = "needs root: tests/run"]
+fn longest_prefix_wins_unless_servers_could_read_the_path_differently() -> Result<()> {
+    let (one, two) = (target("one", 80), target("two", 80));
+    let lab = Lab::start(json!({
+        "shop.test": one,
+        "shop.test/api": two,
+        "shop.test/api/v1/old/users": one,
+        "api.test/v1": two,
+        "plain.test": one,
+        "www.test": [{"service": "one.shop", "redirect": "shop.test"}],
+    }))?;
+    lab.wait_for("https://www.test/a%2Fb?c", "location: https://shop.test/a%2Fb?c\r")?;
+    lab.wait_for("https://api.test/v1", "I am two")?;
+    lab.expect("https://api.test/", "HTTP/2 404")?;
+    lab.wait_for("https://plain.test/a/../b", "GET /a/../b ")?;
+
+    for (replica, paths) in [
+        ("one", "/ /apis /API /api,v1 /* /a/api /a%20b /?/api /api/v1/old/users /api/v1/old/users/7/name"),
+        ("two", "/api /api/ /api?a=/../%2F /api/v1/old /api/v1/old/users2 /api/a%2Fb /api/a;b /api/.well"),
+    ] {
+        for path in paths.split(' ') {
+            lab.expect(&format!("{SHOP}{path}"), &format!("I am {replica}.\nGET {path} "))?;
+        }
+    }
+    let ambiguous =
+        r"/api/../a /a/../api /api/%2e%2E/a /api/..;/a /./api /%61pi /api%2Fa //api /api;a /api\a";
+    for path in ambiguous.split(' ') {
+        lab.expect(&format!("{SHOP}{path}"), "HTTP/2 400")?;
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
+fn prefixes_come_and_go_without_failing_a_request() -> Result<()> {
+    let (one, two) = (target("one", 80), target("two", 80));
+    let lab = Lab::start(json!({"shop.test": one}))?;
+
+    let responses = thread::scope(|scope| {
+        let client = scope.spawn(|| lab.curl(&format!("-w %{{num_connects}}; {}", [SHOP; 40].join(" "))));
+        while !client.is_finished() {
+            for routes in [json!({"shop.test": one, "shop.test/api": two}), json!({"shop.test": one})] {
+                lab.apply(routes)?;
+                // Deployments never follow each other within the time of one lookup.
+                thread::sleep(std::time::Duration::from_millis(70));
+            }
+        }
+        client.join().expect("the client has panicked")
+    })?;
+    assert_eq!(responses.matches("I am one").count(), 40, "{responses}");
+    assert_eq!(responses.matches("\n0;").count(), 39, "all requests but the first reuse the connection");
+    lab.expect("https://shop.test/api", "I am one").map(drop)
+}

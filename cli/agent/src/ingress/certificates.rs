@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use cli_protocol::projects::ingress::Status;
-use overlay_api::services::domains::{Domain, Report, checksum};
+use overlay_api::services::domains::{Domain, Report, checksum, domains_of};
 use pki::inspect::{self, Item};
 use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
@@ -74,7 +74,7 @@ impl Files {
     /// Returns the report for `cli health`, or `None` unless this is a configured entry host.
     pub(crate) fn report(&self, now: OffsetDateTime) -> Option<Report> {
         let (settings, routes) = (self.settings().ok()??, self.routes().ok()??);
-        let statuses = self.check(routes.keys(), None, now).ok()?.into_iter();
+        let statuses = self.check(&domains_of(&routes), None, now).ok()?.into_iter();
         let problems =
             statuses.filter_map(|(domain, status)| Some((domain, status.problem()?.to_owned().into())));
 

@@ -7,6 +7,7 @@
 //! | `config/thumbprint` | The thumbprint of the ACME account's key |
 //! | `config/issuer.json` | The issuer's configuration |
 //! | `config/routes/`, `config/routes.json` | The routes for the proxy, and for the health report |
+//! | `config/prefixes/` | The routes of the domains that have path prefixes |
 //! | `data/HASH/` | Caddy's storage for one CA, and the issuer's `errors.log` |
 //! | `data/proxy.sock` | The socket through which the relay reaches the proxy |
 
@@ -24,12 +25,15 @@ use cli_protocol::projects::{
     hash,
     ingress::{Authority, CONFIG, DATA, DIRECTORY, ISSUER_FILE, Settings, relay_file},
 };
-use overlay_api::services::domains::Routes;
+use overlay_api::services::domains::{Domain, Routes, domains_of};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use weft_common::file::{Writers, replace};
 
-use super::{caddy, stored::Stored};
+use super::{
+    caddy::{self, prefixes},
+    stored::Stored,
+};
 
 const SETTINGS: &str = "settings.json";
 const ROUTES: &str = "routes.json";
@@ -121,18 +125,37 @@ impl Files {
 
     /// Replaces the routes. The proxy sees either the old or the new route of each domain.
     pub(crate) fn set_routes(&self, authority: &Authority, routes: &Routes) -> Result<()> {
-        let all = self.config.join("routes");
-        let mut unused: BTreeSet<PathBuf> = list(&all)?.into_iter().collect();
-        for (domain, targets) in routes {
-            let Some(name) = caddy::route_file(targets) else { continue };
-            let directory = all.join(caddy::route_directory(domain));
-            unused.remove(&directory);
-            set_only_file(&directory, &name).with_context(|| format!("cannot save the route of {domain}"))?;
-        }
-        unused.iter().try_for_each(fs::remove_dir_all)?;
-        File::open(&all)?.sync_all()?;
+        let domains = domains_of(routes);
+        let [all, all_prefixes] = ["routes", "prefixes"].map(|name| self.config.join(name));
+        let with_prefixes: BTreeSet<&Domain> =
+            routes.keys().filter(|location| location.has_prefix()).map(|location| &location.domain).collect();
 
-        let issuer = caddy::issuer(authority, routes).to_string();
+        // Longer prefixes are added first and removed last, so that their requests reach no other service.
+        let mut wanted = Vec::new();
+        for (location, targets) in routes.iter().rev() {
+            let Some(name) = caddy::route_file(targets) else { continue };
+            let domain = caddy::route_directory(&location.domain);
+            if with_prefixes.contains(&location.domain) {
+                wanted.push((all_prefixes.join(domain).join(prefixes::directory(location.segments())), name));
+            } else {
+                wanted.push((all.join(domain), name));
+            }
+        }
+        for domain in with_prefixes {
+            wanted.push((all.join(caddy::route_directory(domain)), prefixes::MARKER.to_owned()));
+        }
+
+        for (directory, name) in &wanted {
+            set_only_file(directory, name).with_context(|| directory.display().to_string())?;
+        }
+        let used: BTreeSet<&Path> = wanted.iter().flat_map(|(directory, _)| directory.ancestors()).collect();
+        remove_unused(&all, &used)?;
+        for domain in list(&all_prefixes)? {
+            remove_unused(&domain, &used)?;
+        }
+        remove_unused(&all_prefixes, &used)?;
+
+        let issuer = caddy::issuer(authority, &domains).to_string();
         if !self.has(ISSUER_FILE, &issuer) {
             self.write(RESTART_MARKER, "")?;
             self.write(ISSUER_FILE, &issuer)?;
@@ -143,7 +166,7 @@ impl Files {
     /// Deletes the certificates that Caddy cannot load. The issuer orders new ones when it has restarted.
     pub(crate) fn delete_damaged(&self, authority: &Authority, routes: &Routes) -> Result<()> {
         for issuer in self.issuer_directories(authority)? {
-            for domain in routes.keys() {
+            for domain in &domains_of(routes) {
                 let stored = Stored::new(&issuer, domain);
                 // `check` reports a file that cannot be read. It must not hold up the other domains.
                 if !stored.is_damaged().unwrap_or(false) {
@@ -201,6 +224,17 @@ impl Files {
             .and_then(|_| File::open(path.parent().unwrap_or(&path))?.sync_all())
             .with_context(|| path.display().to_string())
     }
+}
+
+/// Deletes the subdirectories that are not in `used`, in the order of their names.
+fn remove_unused(directory: &Path, used: &BTreeSet<&Path>) -> io::Result<()> {
+    if !directory.exists() {
+        return Ok(());
+    }
+
+    let entries: BTreeSet<PathBuf> = list(directory)?.into_iter().collect();
+    entries.iter().filter(|path| !used.contains(path.as_path())).try_for_each(fs::remove_dir_all)?;
+    File::open(directory)?.sync_all()
 }
 
 fn set_only_file(directory: &Path, name: &str) -> io::Result<()> {

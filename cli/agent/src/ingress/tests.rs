@@ -4,7 +4,7 @@ use std::{
 };
 
 use cli_protocol::projects::ingress::{Options, Settings, Status};
-use overlay_api::services::domains::{Domain, Routes, Target, checksum};
+use overlay_api::services::domains::{Destination, Domain, Routes, Target, checksum};
 use rcgen::{CertificateParams, KeyPair};
 use serde_json::json;
 use tempfile::TempDir;
@@ -17,7 +17,8 @@ fn domain() -> Domain {
 }
 
 fn routes(port: u16) -> Routes {
-    [(domain(), vec![Target { service: "web.shop".parse().unwrap(), port }])].into()
+    let target = Target { service: "web.shop".parse().unwrap(), destination: Destination::Port(port) };
+    [(domain().into(), vec![target])].into()
 }
 
 fn entry_host(now: OffsetDateTime) -> (TempDir, Files, Settings) {

@@ -23,7 +23,9 @@ use cli_protocol::projects::{
     requests,
 };
 use futures_util::future::join_all;
-use overlay_api::services::domains::{Domain, INGRESS, Routes, Target};
+use overlay_api::services::domains::{
+    Domain, INGRESS, Location, Routes, Target, domains_of, extended_domains,
+};
 use tokio::{
     net::{TcpStream, lookup_host},
     time::{sleep, timeout},
@@ -56,6 +58,7 @@ pub(crate) async fn preview(
 ) -> Result<String> {
     let (current, wanted) = (session.routes(), domains::of_release(&session.project, release, world)?);
     session.registry.check_claim(&session.project, &wanted)?;
+    domains::check_redirects(&wanted)?;
 
     let mut lines = String::new();
     for domain in current.keys().filter(|domain| !wanted.contains_key(domain)) {
@@ -68,7 +71,8 @@ pub(crate) async fn preview(
             "{domain} would lead to {shown}: give it to one service, and deploy both"
         );
         if current.get(domain) != Some(targets) {
-            writeln!(lines, "  serve https://{domain} from {shown}")?;
+            let preposition = if targets[0].port().is_some() { "from" } else { "with" };
+            writeln!(lines, "  serve https://{domain} {preposition} {shown}")?;
         }
     }
 
@@ -76,14 +80,30 @@ pub(crate) async fn preview(
     if session.project.as_str() != INGRESS {
         check_ports(release, &hosts)?;
     }
-    notes.extend(dns_notes(session, &hosts, wanted.keys()).await);
+    if !extended_domains(&wanted).is_empty() {
+        require_support(session, &hosts).await?;
+    }
+    notes.extend(dns_notes(session, &hosts, domains_of(&wanted).iter()).await);
     notes.extend(rate_limit_notes(session, &hosts, &wanted).await);
     Ok(lines)
 }
 
+/// Fails unless all hosts can store path prefixes and redirects, and all proxies can follow them.
+async fn require_support(session: &Session<'_>, entry_hosts: &BTreeSet<String>) -> Result<()> {
+    session.cluster.require_extended_domains()?;
+    for host in entry_hosts.iter().flat_map(|name| session.cluster.host(name)) {
+        ensure!(
+            !host.request(requests::HasOutdatedProxy).await?,
+            "the proxy on {} is too old for paths and redirects in x-domains: run `cli ingress up`",
+            host.name()
+        );
+    }
+    Ok(())
+}
+
 async fn rate_limit_notes(session: &Session<'_>, hosts: &BTreeSet<String>, wanted: &Routes) -> Vec<String> {
-    let served: BTreeSet<Domain> = session.registry.routes().into_keys().collect();
-    let all: BTreeSet<Domain> = served.iter().chain(wanted.keys()).cloned().collect();
+    let served = domains_of(&session.registry.routes());
+    let all = &served | &domains_of(wanted);
     let Some(host) = hosts.iter().find_map(|name| session.cluster.host(name).ok()) else { return Vec::new() };
     if all == served {
         return Vec::new();
@@ -179,9 +199,11 @@ async fn firewall_notes(domains: &[&Domain], port: u16) -> Vec<String> {
 
 /// Prints each URL that works on all entry hosts, and the reasons for the others.
 pub(crate) async fn announce(session: &Session<'_>, hosts: &BTreeSet<String>, routes: &Routes) -> Exit {
-    let is_stopped = |target: &Target| session.is_meant_to_be_down(&target.service);
-    let served = routes.iter().filter(|(_, targets)| !targets.iter().all(is_stopped));
-    let domains: Vec<Domain> = served.map(|(domain, _)| domain.clone()).collect();
+    let is_stopped =
+        |target: &Target| target.port().is_some() && session.is_meant_to_be_down(&target.service);
+    let mut served = routes.clone();
+    served.retain(|_, targets| !targets.iter().all(is_stopped));
+    let domains: Vec<Domain> = domains_of(&served).into_iter().collect();
 
     let hosts: Vec<&Host> = hosts.iter().flat_map(|name| session.cluster.host(name)).collect();
     if hosts.is_empty() && !domains.is_empty() {
@@ -191,17 +213,19 @@ pub(crate) async fn announce(session: &Session<'_>, hosts: &BTreeSet<String>, ro
     }
 
     let certified = wait(session, &hosts, &domains, true).await;
-    let answers = join_all(hosts.iter().map(|host| probe(host, &certified))).await;
+    let locations: Vec<&Location> =
+        served.keys().filter(|location| certified.contains(&&location.domain)).collect();
+    let answers = join_all(hosts.iter().map(|host| probe(host, &locations))).await;
 
     let mut working = Vec::new();
-    for domain in certified {
-        let pairs = hosts.iter().zip(&answers).map(|(host, answers)| (answers.get(domain), host.name()));
-        if report_answers(session, domain, grouped(pairs)).await {
-            working.push(domain);
+    for location in locations {
+        let pairs = hosts.iter().zip(&answers).map(|(host, answers)| (answers.get(location), host.name()));
+        if report_answers(session, location, grouped(pairs)).await {
+            working.push(&location.domain);
         }
     }
     session.print_notes(&firewall_notes(&working, HTTPS_PORT).await);
-    if working.len() == domains.len() {
+    if working.len() == served.len() {
         return Exit::Success;
     }
 
@@ -213,14 +237,14 @@ pub(crate) async fn announce(session: &Session<'_>, hosts: &BTreeSet<String>, ro
 }
 
 /// Requests domains through a host's proxy. The result is empty if its release cannot report the answers.
-async fn probe(host: &Host, domains: &[&Domain]) -> BTreeMap<Domain, Answer> {
+async fn probe(host: &Host, domains: &[&Location]) -> BTreeMap<Location, Answer> {
     let mut answers = BTreeMap::new();
     if !host.facts.can_probe {
         return answers;
     }
 
     for batch in domains.chunks(BATCH) {
-        let domains: Vec<Domain> = batch.iter().copied().cloned().collect();
+        let domains: Vec<Location> = batch.iter().copied().cloned().collect();
         match host.request(requests::ProbeProxy { domains: domains.clone() }).await {
             Ok(found) => answers.extend(found),
             Err(error) => {
@@ -238,7 +262,7 @@ async fn probe(host: &Host, domains: &[&Domain]) -> BTreeMap<Domain, Answer> {
 /// worked before it.
 async fn report_answers(
     session: &Session<'_>,
-    domain: &Domain,
+    domain: &Location,
     hosts_by_answer: BTreeMap<Option<&Answer>, Vec<&str>>,
 ) -> bool {
     // Silence on a new domain is most often a port that does not speak HTTP.

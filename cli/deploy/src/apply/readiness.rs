@@ -7,7 +7,7 @@ use std::{
 
 use cli_common::{output::last_line, section::english_list};
 use cli_protocol::projects::{Container, FIRST_EPHEMERAL_PORT, State, probes::Answer};
-use overlay_api::{containers::Health, services::domains::Domain};
+use overlay_api::{containers::Health, services::domains::Location};
 
 /// How long a replica without a health check must keep running. Nothing else tells whether it is about to
 /// crash.
@@ -115,7 +115,7 @@ fn judge_without_check(container: &Container, expected: &Expectation, waited: Du
 
 /// Judges a replica by its answers for the domains that have worked before the deployment.
 pub(super) fn judge_answers(
-    answers: &BTreeMap<Domain, Answer>,
+    answers: &BTreeMap<Location, Answer>,
     waited: Duration,
     port_timeout: Duration,
 ) -> Verdict {
@@ -126,9 +126,10 @@ pub(super) fn judge_answers(
         let limit = if answer.may_be_starting() { port_timeout } else { port_timeout / 4 };
         if waited >= limit {
             return Verdict::Failed(format!(
-                "answers https://{domain}/ with {} after {} s, although that page has worked before this \
+                "answers {} with {} after {} s, although that page has worked before this \
                  command. If it needs more time or another service first, raise --port-timeout or add \
                  depends_on. If that is intended, pass --accept-errors",
+                domain.url(),
                 answer.shown(),
                 limit.as_secs()
             ));

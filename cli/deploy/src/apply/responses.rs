@@ -21,7 +21,7 @@ use cli_protocol::projects::{
     release::{Release, Service},
     requests,
 };
-use overlay_api::services::domains::Domain;
+use overlay_api::services::domains::Location;
 use tokio::time::sleep;
 
 use super::readiness::{Verdict, judge_answers};
@@ -94,8 +94,9 @@ pub(super) async fn judge(
     for (domain, answer) in &answers {
         if session.history.baseline.has_lost_page(domain, answer) {
             session.print_notes(&[format!(
-                "https://{domain}/ had a page, and now responds with {}. If that is a mistake, run `cli \
-                 deploy --rollback {}` afterwards",
+                "{} had a page, and now responds with {}. If that is a mistake, run `cli deploy --rollback \
+                 {}` afterwards",
+                domain.url(),
                 answer.shown(),
                 session.project
             )]);
@@ -137,17 +138,18 @@ pub(crate) async fn find_regressions<'a>(
 
 /// Returns whether the replicas accept the connections for a domain, but all stay silent. The
 /// proxy reports that in the same way as a replica that it cannot reach.
-pub(super) async fn is_silent(session: &Session<'_>, domain: &Domain) -> bool {
+pub(super) async fn is_silent(session: &Session<'_>, domain: &Location) -> bool {
     let routes = session.routes();
     let routes = if routes.contains_key(domain) { routes } else { session.registry.routes() };
     let Some(target) = routes.get(domain).and_then(|targets| targets.last()) else { return false };
+    let Some(port) = target.port() else { return false };
     let Some((service, project)) = target.service.as_str().rsplit_once('.') else { return false };
 
     let ask = async |host: &Host| {
         let containers = host.request(requests::Containers { project: Some(project.parse()?) }).await?;
         let mut answers = Vec::new();
         for container in containers.iter().filter(|container| container.service == service) {
-            let ports = [(domain.clone(), target.port)].into();
+            let ports = [(domain.clone(), port)].into();
             answers.extend(request(host, container, ports, OLD_TIMEOUT).await?.into_values());
         }
         Ok(answers)
@@ -192,9 +194,9 @@ async fn serving_replicas<'a>(
 async fn request(
     host: &Host,
     container: &Container,
-    ports: BTreeMap<Domain, u16>,
+    ports: BTreeMap<Location, u16>,
     timeout: Duration,
-) -> Result<BTreeMap<Domain, Answer>> {
+) -> Result<BTreeMap<Location, Answer>> {
     if ports.is_empty() || container.traffic.addresses.is_empty() || !host.facts.can_probe {
         return Ok(BTreeMap::new());
     }

@@ -5,13 +5,14 @@
 //! | Is new | It is reserved | It is routed |
 //! | Has a new port | It leads to both ports | It leads to the new one |
 //! | Has a new service | It changes over when that service has started | |
+//! | Gets a redirect | It stays, because the other domain may be new | It redirects |
 //! | Is removed | It stays | It is released |
 
 use anyhow::{Result, ensure};
 use cli_protocol::projects::release::Release;
 use overlay_api::{
     containers::Name,
-    services::domains::{Routes, Target},
+    services::domains::{Destination, Location, Routes, Target},
 };
 
 use super::{
@@ -26,10 +27,16 @@ pub(crate) fn of_release(project: &Name, release: &Release, world: &World) -> Re
     let full_name = |name: &String| format!("{name}.{project}").parse::<Name>();
     let mut routes = Routes::new();
     for (name, service) in &release.services {
-        for (domain, port) in &service.domains {
+        let ports =
+            service.domains.iter().map(|(location, port)| (location.clone(), Destination::Port(*port)));
+        let redirects = service
+            .redirects
+            .iter()
+            .map(|(from, to)| (from.clone().into(), Destination::Redirect(to.clone())));
+        for (location, destination) in ports.chain(redirects) {
             let service = full_name(name)?;
             ensure!(service.as_str().len() <= MAX_NAME_LEN, "{service} is too long for x-domains: rename it");
-            routes.entry(domain.clone()).or_default().push(Target { service, port: *port });
+            routes.entry(location).or_default().push(Target { service, destination });
         }
     }
 
@@ -59,7 +66,26 @@ pub(crate) fn overlap(current: &Routes, wanted: &Routes) -> Routes {
 }
 
 fn has_same_service(old: &[Target], new: &[Target]) -> bool {
-    old.iter().any(|old| new.iter().any(|new| new.service == old.service))
+    forwards(old) && forwards(new) && old.iter().any(|old| new.iter().any(|new| new.service == old.service))
+}
+
+/// Returns whether the targets are ports, instead of a redirect.
+fn forwards(targets: &[Target]) -> bool {
+    targets.iter().all(|target| target.port().is_some())
+}
+
+/// Fails if a redirect leads to another one, which may form a loop.
+pub(crate) fn check_redirects(routes: &Routes) -> Result<()> {
+    for (location, targets) in routes {
+        for target in targets {
+            let Destination::Redirect(next) = &target.destination else { continue };
+            ensure!(
+                routes.get(&Location::from(next.clone())).is_none_or(|targets| forwards(targets)),
+                "{location} redirects to {next}, which redirects too: name a domain that a service serves"
+            );
+        }
+    }
+    Ok(())
 }
 
 /// The point in a plan at which domains pass to other services.
@@ -100,7 +126,7 @@ impl Handover {
 fn handed_over(current: &Routes, wanted: &Routes) -> Routes {
     let mut routes = wanted.clone();
     routes.retain(|domain, new| {
-        current.get(domain).is_some_and(|old| !old.is_empty() && !has_same_service(old, new))
+        forwards(new) && current.get(domain).is_some_and(|old| !old.is_empty() && !has_same_service(old, new))
     });
     routes
 }
@@ -125,5 +151,19 @@ mod tests {
         assert_eq!(overlap(&during, &wanted), during, "a repeated deployment");
         assert_eq!(overlap(&during, &current), during, "a rollback after an interruption");
         assert_eq!(handed_over(&during, &wanted), routes(json!({"app": [app]})));
+    }
+
+    #[test]
+    fn reversed_redirect_forms_no_loop_on_the_way() {
+        let web = json!([{"service": "web.shop", "port": 80}]);
+        let to = |domain: &str| json!([{"service": "web.shop", "redirect": domain}]);
+        let routes = |json: Value| from_value::<Routes>(json).unwrap();
+        let current = routes(json!({"bare": web, "www": to("bare")}));
+        let wanted = routes(json!({"bare": to("www"), "www": web}));
+
+        assert_eq!(overlap(&current, &wanted), current);
+        assert_eq!(handed_over(&current, &wanted), routes(json!({"www": web})));
+        assert!(check_redirects(&wanted).is_ok());
+        assert!(check_redirects(&routes(json!({"bare": to("www"), "www": to("bare")}))).is_err());
     }
 }

@@ -80,6 +80,7 @@ pub(crate) fn adopted(world: &World, new: &Release, untouched: &BTreeSet<String>
                 is_single: false,
                 published: BTreeSet::new(),
                 domains: BTreeMap::new(),
+                redirects: BTreeMap::new(),
                 ..successor
             }
         });

@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use overlay_api::{
     containers::{ALLOW, allow},
-    services::domains::{Domain, PROXY},
+    services::domains::{Destination, Domain, Location, PROXY},
 };
 use serde_json::Value;
 
@@ -16,10 +16,18 @@ use super::view;
 
 /// The maximum number of a service's domains.
 const MAX_DOMAINS: usize = 100;
-const FORMAT: &str = "write a domain and the container's port, such as shop.example.com:8080";
+const FORMAT: &str = "write a domain and the container's port, such as shop.example.com:8080 or \
+                      shop.example.com/api:8080, or a redirect, such as www.example.com -> example.com";
 
-/// Returns the port of each domain. An empty string names none, so that a variable can switch a domain off.
-pub(super) fn read(setting: &Value) -> Result<BTreeMap<Domain, u16>> {
+/// The entries of a service's `x-domains`.
+#[derive(Debug, Default)]
+pub(super) struct Entries {
+    pub(super) ports: BTreeMap<Location, u16>,
+    pub(super) redirects: BTreeMap<Domain, Domain>,
+}
+
+/// An empty string is no entry, so that a variable can switch a domain off.
+pub(super) fn read(setting: &Value) -> Result<Entries> {
     let entries: Vec<Value> = match setting {
         Value::Null => Vec::new(),
         Value::Array(entries) => entries.clone(),
@@ -28,26 +36,38 @@ pub(super) fn read(setting: &Value) -> Result<BTreeMap<Domain, u16>> {
     };
     ensure!(entries.len() <= MAX_DOMAINS, "its x-domains has more than {MAX_DOMAINS} entries");
 
-    let mut domains = BTreeMap::new();
+    let mut found = Entries::default();
+    let mut seen = BTreeSet::new();
     for entry in entries.iter().filter(|entry| **entry != "") {
-        let (domain, port) = parse(entry).with_context(|| format!("its x-domains has {entry}"))?;
-        ensure!(!domains.contains_key(&domain), "its x-domains has {domain} twice: remove one");
-        domains.insert(domain, port);
+        let (location, destination) = parse(entry).with_context(|| format!("its x-domains has {entry}"))?;
+        ensure!(!seen.contains(&location), "its x-domains has {location} twice: remove one");
+        seen.insert(location.clone());
+
+        match destination {
+            Destination::Port(port) => found.ports.extend([(location, port)]),
+            Destination::Redirect(other) => found.redirects.extend([(location.domain, other)]),
+        }
     }
-    Ok(domains)
+    Ok(found)
 }
 
-fn parse(entry: &Value) -> Result<(Domain, u16)> {
-    let (domain, port) = entry.as_str().and_then(|text| text.split_once(':')).context(FORMAT)?;
-    let port: NonZeroU16 = port.parse().ok().context(FORMAT)?;
-    let domain: Domain = domain.parse()?;
+fn parse(entry: &Value) -> Result<(Location, Destination)> {
+    let text = entry.as_str().context(FORMAT)?;
+    let (location, destination): (Location, _) = if let Some((from, to)) = text.split_once("->") {
+        ensure!(!text.contains(['/', ':']), "a redirect has only two domains, and keeps the request's path");
+        (from.trim().parse()?, Destination::Redirect(to.trim().parse()?))
+    } else {
+        let (location, port) = text.split_once(':').context(FORMAT)?;
+        let port: NonZeroU16 = port.parse().ok().context(FORMAT)?;
+        (location.parse()?, Destination::Port(port.get()))
+    };
 
     // Caddy exits on invalid Punycode, which would stop the orders of all projects.
     ensure!(
-        idna::domain_to_ascii_strict(domain.as_str()).is_ok(),
+        idna::domain_to_ascii_strict(location.domain.as_str()).is_ok(),
         "only a label in valid Punycode may have hyphens as its third and fourth characters"
     );
-    Ok((domain, port.get()))
+    Ok((location, destination))
 }
 
 /// Returns those of a service's earlier domains that another service has now. The service keeps admitting the
@@ -55,10 +75,10 @@ fn parse(entry: &Value) -> Result<(Domain, u16)> {
 pub(super) fn passed_on(
     project: &view::Project,
     name: &str,
-    earlier: &BTreeMap<Domain, u16>,
-) -> BTreeMap<Domain, u16> {
+    earlier: &BTreeMap<Location, u16>,
+) -> BTreeMap<Location, u16> {
     let others = project.services.iter().filter(|(other, _)| *other != name);
-    let taken = others.flat_map(|(_, other)| read(&other.domains).unwrap_or_default().into_keys());
+    let taken = others.flat_map(|(_, other)| read(&other.domains).unwrap_or_default().ports.into_keys());
     taken.filter_map(|domain| Some((domain.clone(), *earlier.get(&domain)?))).collect()
 }
 
@@ -88,11 +108,12 @@ mod tests {
 
     #[test]
     fn proxy_is_admitted_once_to_each_port() {
-        for domains in
-            [json!("a.test:80, B.test:81,xn--mnchen-3ya.test:80"), json!(["b.test:81", "", "a.test:80"])]
-        {
+        for domains in [
+            json!("a.test:80, B.test:81,xn--mnchen-3ya.test:80"),
+            json!(["b.test/api:81", "", "a.test:80", "www.a.test -> a.test"]),
+        ] {
             let mut service = json!({"labels": {ALLOW: "@_default"}});
-            let domains = read(&domains).unwrap();
+            let domains = read(&domains).unwrap().ports;
             admit_proxy(&mut service, &domains.values().collect()).unwrap();
             assert_eq!(service["labels"][ALLOW], "@_default, proxy.weft-ingress:80, proxy.weft-ingress:81");
         }
@@ -108,6 +129,10 @@ mod tests {
             (json!([{"a.test": 80}]), FORMAT),
             (json!("xn--mnchen-3y.test:80"), "fourth characters"),
             (json!("pr--12.test:80"), "fourth characters"),
+            (json!("a.test/api/*:80"), "`-._~`"),
+            (json!("a.test -> https://b.test"), "keeps the request's path"),
+            (json!("a.test/old -> b.test"), "keeps the request's path"),
+            (json!("a.test:80, a.test -> b.test"), "twice: remove one"),
             (json!("*.a.test:80"), "list each name"),
             (json!("a.test:80, A.test.:81"), "twice: remove one"),
         ] {

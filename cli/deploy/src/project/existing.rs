@@ -5,7 +5,7 @@ use std::{
     path::PathBuf,
 };
 
-use overlay_api::services::domains::Domain;
+use overlay_api::services::domains::Location;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Existing {
@@ -41,5 +41,5 @@ pub(crate) struct ExistingService {
     /// The copies that the current release mounts, by their targets. The service may have no replica.
     pub(crate) copies: BTreeMap<String, String>,
     /// The current and former domains, whose ports admit the proxy.
-    pub(crate) domains: BTreeMap<Domain, u16>,
+    pub(crate) domains: BTreeMap<Location, u16>,
 }

@@ -105,6 +105,7 @@ pub(super) fn service(project: &view::Project, own: &view::Project, name: &str) 
         .chain(mounted_secrets(own, name))
         .partition(|mount| mount.data.local_name().is_some_and(is_copy));
 
+    let entries = domains::read(&settings.domains)?;
     let update = &settings.deploy.update_config;
     let mut service = Service {
         depends_on: depends_on.collect(),
@@ -113,7 +114,8 @@ pub(super) fn service(project: &view::Project, own: &view::Project, name: &str) 
         copies,
         host_ports: host_ports.collect(),
         published: published(&settings.publish)?,
-        domains: domains::read(&settings.domains)?,
+        domains: entries.ports,
+        redirects: entries.redirects,
         starts_first: update.order == Some(Order::StartFirst),
         parallelism: update.parallelism.map(|count| u32::try_from(count).unwrap_or(u32::MAX)),
         container_name: settings.container_name.clone(),

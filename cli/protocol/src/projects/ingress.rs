@@ -24,6 +24,8 @@ pub const ISSUER: &str = "issuer";
 pub const RELAY: &str = "ipv6";
 /// The revision of the entry hosts' features that this release knows. Release 0.6.0 has 0.
 pub const REVISION: u32 = 1;
+/// The label of a proxy that has the [`REVISION`] with which it was deployed.
+pub const REVISION_LABEL: &str = "weft-ingress.revision";
 /// The issuer's configuration file, in [`CONFIG`].
 pub const ISSUER_FILE: &str = "issuer.json";
 

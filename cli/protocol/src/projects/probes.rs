@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_api::services::domains::Domain;
+use overlay_api::services::domains::Location;
 use serde::{Deserialize, Serialize};
 
 /// The outcome of `GET /`, after the redirects within the domain.
@@ -56,18 +56,18 @@ impl Answer {
 
 /// The best status of each domain on each host before a deployment, or `None` where it has not worked.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Baseline(BTreeMap<Domain, BTreeMap<String, Option<u16>>>);
+pub struct Baseline(BTreeMap<Location, BTreeMap<String, Option<u16>>>);
 
 impl Baseline {
     /// Adds the answer of one old replica.
-    pub fn record(&mut self, domain: Domain, host: &str, answer: &Answer) {
+    pub fn record(&mut self, domain: Location, host: &str, answer: &Answer) {
         let best = self.0.entry(domain).or_default().entry(host.to_owned()).or_default();
         *best = best.iter().copied().chain(answer.proper_status()).min();
     }
 
     /// Returns whether a new replica on this host must serve the domain. It is compared with its own
     /// predecessors, or with those of the other hosts if it has none.
-    pub fn requires(&self, domain: &Domain, host: &str) -> bool {
+    pub fn requires(&self, domain: &Location, host: &str) -> bool {
         let Some(hosts) = self.0.get(domain) else { return false };
         match hosts.get(host) {
             Some(status) => status.is_some(),
@@ -77,7 +77,7 @@ impl Baseline {
 
     /// Returns whether the front page has turned into a client error, such as 403 or 404. That can be a
     /// broken release as well as a new login.
-    pub fn has_lost_page(&self, domain: &Domain, answer: &Answer) -> bool {
+    pub fn has_lost_page(&self, domain: &Location, answer: &Answer) -> bool {
         let mut earlier = self.0.get(domain).into_iter().flat_map(BTreeMap::values).flatten();
         answer.proper_status().is_some_and(|code| code >= 400) && earlier.any(|code| *code < 400)
     }
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn replica_is_never_required_to_do_better_than_its_predecessor() {
-        let [shop, api, new]: [Domain; 3] =
+        let [shop, api, new]: [Location; 3] =
             ["shop.test", "api.test", "new.test"].map(|name| name.parse().unwrap());
         let mut baseline = Baseline::default();
         baseline.record(shop.clone(), "web1", &status(404));
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn client_error_is_a_lost_page_only_where_there_was_one() {
-        let domain: Domain = "shop.test".parse().unwrap();
+        let domain: Location = "shop.test".parse().unwrap();
         for (before, after, is_lost) in [(200, 404, true), (401, 404, false), (200, 302, false)] {
             let mut baseline = Baseline::default();
             baseline.record(domain.clone(), "web1", &status(before));

@@ -9,7 +9,11 @@ use std::{
 use anyhow::{Result, ensure};
 use overlay_api::{
     containers::Name,
-    services::{deployment::Ledger, domains::Domain, ports::PortMapping},
+    services::{
+        deployment::Ledger,
+        domains::{Domain, Location},
+        ports::PortMapping,
+    },
 };
 use serde::{Deserialize, Serialize};
 
@@ -75,9 +79,12 @@ pub struct Service {
     /// The ports of `x-publish`, which are open on every host.
     pub published: BTreeSet<PortMapping>,
     /// The domains of `x-domains`, each with its port.
-    pub domains: BTreeMap<Domain, u16>,
+    pub domains: BTreeMap<Location, u16>,
+    /// The redirects of `x-domains`, each with the domain to which it leads.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub redirects: BTreeMap<Domain, Domain>,
     /// The domains that have passed to another service of the project. Their ports still admit the proxy.
-    pub former_domains: BTreeMap<Domain, u16>,
+    pub former_domains: BTreeMap<Location, u16>,
     pub container_name: Option<String>,
     /// The reason why an old replica must stop before its successor starts, if there is one.
     pub exclusive: Option<Exclusive>,
@@ -286,7 +293,13 @@ impl Release {
 
     fn summary(&self) -> impl Iterator<Item = impl PartialEq> {
         self.services.iter().map(|(name, service)| {
-            (name, &service.revision, &service.replicas, &service.published, &service.domains)
+            (
+                name,
+                &service.revision,
+                &service.replicas,
+                &service.published,
+                (&service.domains, &service.redirects),
+            )
         })
     }
 
@@ -348,6 +361,14 @@ impl History {
             "this cli is too old, and would forget which copies of the project's data are outdated: {advice}"
         );
         Ok(())
+    }
+
+    /// Returns whether a release has a path prefix or a redirect, which release 0.6.0 does not know.
+    pub fn has_extended_domains(&self) -> bool {
+        self.services().any(|(_, service)| {
+            let mut locations = service.domains.keys().chain(service.former_domains.keys());
+            !service.redirects.is_empty() || locations.any(Location::has_prefix)
+        })
     }
 
     /// Returns the release that `--rollback` restores.

@@ -9,7 +9,10 @@ use std::{
 
 use overlay_api::{
     containers::Name,
-    services::{backups::Status, domains::Domain},
+    services::{
+        backups::Status,
+        domains::{Domain, Location},
+    },
 };
 
 use super::{
@@ -77,19 +80,21 @@ requests! {
     DeactivateAccount { server: AcmeServer, key: Secret } -> ();
     /// Makes this an entry host. Returns the path of the proxy's configuration in its container.
     ConfigureIngress(ingress::Settings) -> String;
+    /// Returns whether this host has a proxy that release 0.6.0 has configured.
+    HasOutdatedProxy -> bool;
     /// Copies the routes from the store, and waits briefly for new certificates. Only an entry host does
     /// anything.
     SyncRoutes -> ();
     /// Checks the certificates of domains. With `probes`, it also sends a request through the proxy.
     CheckDomains { domains: Vec<Domain>, probes: bool } -> BTreeMap<Domain, ingress::Status>;
     /// Requests the front pages of domains through this host's proxy.
-    ProbeProxy { domains: Vec<Domain> } -> BTreeMap<Domain, Answer>;
+    ProbeProxy { domains: Vec<Location> } -> BTreeMap<Location, Answer>;
     /// Requests the front pages of domains from these ports of a container. `timeout` covers all of them.
     ProbeReplica {
         container: String,
-        ports: BTreeMap<Domain, u16>,
+        ports: BTreeMap<Location, u16>,
         timeout: Duration,
-    } -> BTreeMap<Domain, Answer>;
+    } -> BTreeMap<Location, Answer>;
     /// Excludes other deployments of the project until the connection ends. All of the following requests
     /// apply to this project.
     Lock {

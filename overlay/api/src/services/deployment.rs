@@ -5,10 +5,10 @@ mod data;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 pub use self::data::{CopyIdentity, DataKey};
-use super::domains::Routes;
+use super::domains::{Routes, domains_of, extended_domains};
 
 /// The state in which the last completed deployment has left a project.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,8 +20,36 @@ pub struct Deployment {
     pub services: BTreeMap<String, DeployedService>,
     #[serde(skip_serializing_if = "Ledger::is_unused")]
     pub ledger: Ledger,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(flatten, serialize_with = "write_routes", deserialize_with = "read_routes")]
     pub domains: Routes,
+}
+
+/// The stored form of the routes. To release 0.6.0, a domain with a path prefix or a redirect is only
+/// reserved, so that release neither gives it away nor sends a prefix's requests to the wrong service.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct StoredRoutes {
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    domains: Routes,
+    /// All routes of those domains.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    locations: Routes,
+}
+
+fn write_routes<S: Serializer>(routes: &Routes, serializer: S) -> Result<S::Ok, S::Error> {
+    let extended = extended_domains(routes);
+    let (locations, mut domains): (Routes, Routes) =
+        routes.clone().into_iter().partition(|(location, _)| extended.contains(&location.domain));
+    domains.extend(extended.into_iter().map(|domain| (domain.into(), Vec::new())));
+    StoredRoutes { domains, locations }.serialize(serializer)
+}
+
+fn read_routes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Routes, D::Error> {
+    let StoredRoutes { mut domains, locations } = StoredRoutes::deserialize(deserializer)?;
+    let extended = domains_of(&locations);
+    domains.retain(|location, _| !extended.contains(&location.domain));
+    domains.extend(locations);
+    Ok(domains)
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,5 +110,29 @@ pub struct DataRecord {
 impl Ledger {
     fn is_unused(&self) -> bool {
         self.version == 0
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use serde_json::{from_value, json, to_value};
+
+    use super::*;
+
+    #[test]
+    fn earlier_release_finds_a_domain_with_a_prefix_or_a_redirect_reserved() {
+        let web = json!([{"service": "web.shop", "port": 80}]);
+        let redirect = json!([{"service": "web.shop", "redirect": "a.test"}]);
+        let routes =
+            json!({"a.test": web, "b.test": web, "b.test/api": web, "c.test/api": web, "d.test": redirect});
+        let record = Deployment { domains: from_value(routes).unwrap(), ..Deployment::default() };
+
+        let stored = to_value(&record).unwrap();
+        assert_eq!(stored["domains"], json!({"a.test": web, "b.test": [], "c.test": [], "d.test": []}));
+        assert_eq!(from_value::<Deployment>(stored).unwrap(), record);
+
+        let released = json!({"generation": 1, "services": {}, "domains": {"a.test": web}});
+        assert_eq!(to_value(from_value::<Deployment>(released.clone()).unwrap()).unwrap(), released);
     }
 }

@@ -1,10 +1,15 @@
 //! The domains of deployed services, and what the entry hosts report about them. This module performs no I/O.
 
-use std::{collections::BTreeMap, fmt, str::FromStr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    str::FromStr,
+};
 
 use serde::{Deserialize, Serialize};
 
 use super::Registry;
+pub use super::location::{InvalidLocation, Location};
 use crate::containers::{Label, Name};
 
 /// The project that `cli ingress up` deploys.
@@ -31,15 +36,44 @@ pub enum InvalidDomain {
     Label,
 }
 
-/// A port of a service such as `web.shop`.
+/// The entry of `x-domains` in a service such as `web.shop`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Target {
     pub service: Name,
-    pub port: u16,
+    #[serde(flatten)]
+    pub destination: Destination,
 }
 
-/// The targets of each domain. During a deployment, a new domain has none yet, and a changed one has two.
-pub type Routes = BTreeMap<Domain, Vec<Target>>;
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Destination {
+    Port(u16),
+    Redirect(Domain),
+}
+
+impl Target {
+    pub fn port(&self) -> Option<u16> {
+        match self.destination {
+            Destination::Port(port) => Some(port),
+            Destination::Redirect(_) => None,
+        }
+    }
+}
+
+/// The targets of each location. During a deployment, a new one has none yet, and a changed one has two.
+pub type Routes = BTreeMap<Location, Vec<Target>>;
+
+pub fn domains_of(routes: &Routes) -> BTreeSet<Domain> {
+    routes.keys().map(|location| location.domain.clone()).collect()
+}
+
+/// Returns the domains that have a path prefix or a redirect, which release 0.6.0 does not know.
+pub fn extended_domains(routes: &Routes) -> BTreeSet<Domain> {
+    let extended = routes.iter().filter(|(location, targets)| {
+        location.has_prefix() || targets.iter().any(|target| target.port().is_none())
+    });
+    extended.map(|(location, _)| location.domain.clone()).collect()
+}
 
 /// The state of an entry host, which is part of its list of containers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,7 +141,10 @@ impl fmt::Display for Domain {
 
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.service, self.port)
+        match &self.destination {
+            Destination::Port(port) => write!(f, "{}:{port}", self.service),
+            Destination::Redirect(domain) => write!(f, "a redirect to {domain}"),
+        }
     }
 }
 
@@ -132,12 +169,14 @@ impl Registry {
         self.deployed(PROXY).into_iter().flat_map(|proxy| proxy.replicas.keys())
     }
 
-    /// Fails if `project` would take one of these domains from another project.
+    /// Fails if `project` would take one of these domains, or a path of it, from another project.
     pub fn check_claim(&self, project: &Name, wanted: &Routes) -> Result<(), Conflict> {
-        let has = |name: &Name, domain| {
-            self.deployments.get(name).is_some_and(|record| record.domains.contains_key(domain))
+        let has = |name: &Name, domain: &Domain| {
+            let mut locations =
+                self.deployments.get(name).into_iter().flat_map(|record| record.domains.keys());
+            locations.any(|location| location.domain == *domain)
         };
-        for domain in wanted.keys().filter(|domain| !has(project, domain)) {
+        for domain in domains_of(wanted).iter().filter(|domain| !has(project, domain)) {
             if let Some(owner) = self.deployments.keys().find(|other| has(other, domain)) {
                 return Err(Conflict { domain: domain.clone(), owner: owner.clone() });
             }
@@ -149,9 +188,9 @@ impl Registry {
 /// Returns a checksum that is the same in every release.
 pub fn checksum(routes: &Routes) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    for (domain, targets) in routes {
+    for (location, targets) in routes {
         for target in targets {
-            hasher.update(format!("{domain} {target}\n").as_bytes());
+            hasher.update(format!("{location} {target}\n").as_bytes());
         }
     }
     hasher.finalize()
@@ -184,5 +223,8 @@ mod tests {
         assert_eq!(registry.routes(), Routes::new());
         assert_eq!(registry.check_claim(&shop, &claim), Ok(()));
         assert_eq!(registry.check_claim(&blog, &claim).unwrap_err().owner, shop);
+
+        let path = Routes::from([("example.com/blog".parse().unwrap(), Vec::new())]);
+        assert_eq!(registry.check_claim(&blog, &path).unwrap_err().owner, shop);
     }
 }

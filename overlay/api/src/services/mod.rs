@@ -9,6 +9,7 @@
 //! | [`single`] | the active instance of a single-instance service | yes |
 //! | [`deployment`] | the replicas that `cli deploy` wants | yes |
 //! | [`domains`] | the routes of `x-domains` | yes |
+//! | `location` | the domain and the path prefix of a route | yes |
 //! | [`availability`] | the replicas that each service lacks | yes |
 //! | [`backups`] | the state of scheduled backups | yes |
 //! | [`hosts`] | the facts that each host contributes | yes |
@@ -19,6 +20,7 @@ pub mod backups;
 pub mod deployment;
 pub mod domains;
 pub mod hosts;
+mod location;
 pub mod pool;
 pub mod ports;
 mod registry;

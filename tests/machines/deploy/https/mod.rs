@@ -82,6 +82,7 @@ fn releases_domains_and_renewals_fail_no_request() -> Result<()> {
             ("bodies", an_early_response_cuts_no_request_body),
             ("secrets", only_the_named_port_is_open_and_the_key_is_private),
             ("domains", domains_come_and_go_without_closing_a_connection),
+            ("prefixes", prefix_and_redirect_come_and_go),
             ("releases", releases_keep_the_domain),
         ])?;
         for (host, certificate) in first.iter().enumerate() {
@@ -223,6 +224,34 @@ fn domains_come_and_go_without_closing_a_connection(site: &Site<'_>) -> Result<(
     site.ok("cli undeploy blog --yes")?;
     client.connect(0, "blog.example.org")?.post("404 Not Found")?;
     socket.exchange("still open\n", "still open\n").map(drop)
+}
+
+fn prefix_and_redirect_come_and_go(site: &Site<'_>) -> Result<()> {
+    let api = "  api: {image: traefik/whoami, init: true, restart: always, x-hosts: web3, \
+               environment: {NAME: api}, \
+               x-domains: 'shop.example.com/api:80, www.example.com -> shop.example.com'}\n";
+    site.edit(SHOP_FILE, "  web:", &format!("{api}  web:"))?;
+    let deployed =
+        site.expect(DEPLOY, 0, "https://shop.example.com/api is served by web1 and web2 (200 OK)")?;
+    ensure!(
+        deployed.stdout.contains("https://www.example.com is served by web1 and web2 (308"),
+        "{deployed}"
+    );
+
+    let curl = format!("curl --noproxy '*' -LsS -m 20 --cacert pebble-root.pem --connect-to ::{}:", HOSTS[1]);
+    let visit = format!("{curl} http://www.example.com/api/users");
+    site.expect(&visit, 0, "I am api.\nGET /api/users ")?;
+
+    write_blog(site, "shop.example.com/blog:80")?;
+    site.expect("cli deploy blog --yes", 3, "shop.example.com belongs to the project shop")?;
+
+    site.edit(SHOP_FILE, "{NAME: api}", "{NAME: api, STATUS: 500}")?;
+    site.expect(&format!("{DEPLOY} --port-timeout 8s"), 1, "answers https://shop.example.com/api with 500")?;
+    site.edit(SHOP_FILE, ", STATUS: 500", "")?;
+
+    site.edit(SHOP_FILE, api, "")?;
+    site.expect(DEPLOY, 0, "stop serving https://shop.example.com/api")?;
+    site.expect(&format!("{curl} https://{SHOP}/api/users"), 0, "I am shop").map(drop)
 }
 
 fn releases_keep_the_domain(site: &Site<'_>) -> Result<()> {

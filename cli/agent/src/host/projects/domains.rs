@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use cli_common::hosts::NETWORK_PREFIX;
 use cli_protocol::projects::{
     Container, State,
-    ingress::{Authority, ISSUER, RELAY, Settings, Status},
+    ingress::{Authority, ISSUER, RELAY, REVISION_LABEL, Settings, Status},
     probes::Answer,
     release::History,
     requests::{CheckDomains, CreateAuthority, Lock},
@@ -14,7 +14,7 @@ use cli_protocol::projects::{
 use futures_util::future::join_all;
 use nix::fcntl::Flock;
 use overlay_api::services::{
-    domains::{Domain, INGRESS},
+    domains::{Domain, INGRESS, Location, domains_of},
     store,
 };
 use time::OffsetDateTime;
@@ -58,11 +58,22 @@ pub(super) fn require_revision(call: &Lock, history: &History) -> Result<()> {
     }
 
     let advice = "use the release of cli that runs on the hosts";
+    ensure!(
+        !history.has_extended_domains(),
+        "this cli is too old for the paths and redirects in the project's x-domains: {advice}"
+    );
     if call.project.as_str() == INGRESS {
         let has_relay = history.services().any(|(name, _)| name == RELAY);
         ensure!(!has_relay, "this cli is too old for the settings of the entry hosts: {advice}");
     }
     Ok(())
+}
+
+pub(super) async fn has_outdated_proxy(docker: &Docker<'_>) -> Result<bool> {
+    let all = docker.containers(&containers::project_filter(Some(&INGRESS.parse()?))).await?;
+    let mut proxies =
+        all.iter().filter(|container| container.label("com.docker.compose.service") == Some("proxy"));
+    Ok(proxies.any(|proxy| proxy.label(REVISION_LABEL).is_none()))
 }
 
 pub(super) async fn create_authority(call: &CreateAuthority) -> Result<Authority> {
@@ -104,7 +115,7 @@ pub(super) async fn sync(docker: &Docker<'_>) -> Result<()> {
 
     let ordered = async {
         while files
-            .check(routes.keys(), None, OffsetDateTime::now_utc())?
+            .check(&domains_of(&routes), None, OffsetDateTime::now_utc())?
             .values()
             .any(|status| *status == Status::Pending)
         {
@@ -137,22 +148,22 @@ pub(super) async fn check(docker: &Docker<'_>, call: &CheckDomains) -> Result<BT
 
     if call.probes {
         let working = statuses.iter().filter(|(_, status)| status.works());
-        let domains: Vec<Domain> = working.map(|(domain, _)| domain.clone()).collect();
-        for (domain, answer) in probe(docker, &domains).await? {
+        let locations: Vec<Location> = working.map(|(domain, _)| domain.clone().into()).collect();
+        for (location, answer) in probe(docker, &locations).await? {
             if let Answer::Unreachable(why) = answer {
-                statuses.insert(domain, Status::unreachable(&why));
+                statuses.insert(location.domain, Status::unreachable(&why));
             }
         }
     }
     Ok(statuses)
 }
 
-pub(super) async fn probe(docker: &Docker<'_>, domains: &[Domain]) -> Result<BTreeMap<Domain, Answer>> {
+pub(super) async fn probe(docker: &Docker<'_>, domains: &[Location]) -> Result<BTreeMap<Location, Answer>> {
     let running = running(docker).await?;
-    let mut proxies = running.iter().filter(|container| container.service != ISSUER);
+    let mut proxies = running.iter().filter(|container| container.service == "proxy");
     let proxy = proxies.find_map(|proxy| proxy.traffic.addresses.first());
 
-    let request = async |domain: &Domain| {
+    let request = async |domain: &Location| {
         let answer = match proxy {
             Some(proxy) => probes::through_proxy(*proxy, domain).await,
             None => Answer::Unreachable("the proxy is down".to_owned()),
@@ -160,4 +171,27 @@ pub(super) async fn probe(docker: &Docker<'_>, domains: &[Domain]) -> Result<BTr
         (domain.clone(), answer)
     };
     Ok(join_all(domains.iter().map(request)).await.into_iter().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use cli_protocol::projects::release::Release;
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn cli_of_release_0_6_0_is_refused_only_if_it_would_drop_a_prefix_or_a_redirect() -> Result<()> {
+        let released: Lock = from_value(json!({"project": "shop", "holder": "me", "protocol": 2}))?;
+        for (service, is_refused) in [
+            (json!({"domains": {"a.test": 80}}), false),
+            (json!({"domains": {"a.test/api": 80}}), true),
+            (json!({"redirects": {"www.test": "a.test"}}), true),
+        ] {
+            let release = Release { services: from_value(json!({"web": service}))?, ..Release::default() };
+            let history = History { previous: Some(release), ..History::default() };
+            assert_eq!(require_revision(&released, &history).is_err(), is_refused, "{service}");
+        }
+        Ok(())
+    }
 }

@@ -269,6 +269,9 @@ impl Agent {
                 call.respond(ingress::authority::deactivate(&call.server, &call.key).await?)
             }
             Request::ConfigureIngress(call) => call.respond(domains::configure(&call.0).await?),
+            Request::HasOutdatedProxy(call) => {
+                call.respond(domains::has_outdated_proxy(self.docker()?).await?)
+            }
             Request::SyncRoutes(call) => call.respond(domains::sync(self.docker()?).await?),
             Request::CheckDomains(call) => call.respond(domains::check(self.docker()?, &call).await?),
             Request::ProbeProxy(call) => call.respond(domains::probe(self.docker()?, &call.domains).await?),

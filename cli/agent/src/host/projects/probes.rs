@@ -12,11 +12,11 @@ use cli_protocol::projects::{probes::Answer, requests::ProbeReplica};
 use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, Full};
 use hyper::{
-    Request, Response, Uri,
+    Request, Response, StatusCode, Uri,
     body::Incoming,
     header::{ACCEPT, COOKIE, HeaderValue, LOCATION, SET_COOKIE, USER_AGENT, VIA},
 };
-use overlay_api::{http_client, services::domains::Domain};
+use overlay_api::{http_client, services::domains::Location};
 use tokio::{net::TcpStream, time::timeout};
 
 use super::containers;
@@ -30,7 +30,7 @@ const MAX_REDIRECTS: usize = 20;
 const BODY_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Requests domains from a replica. Isolation always admits a container's own host.
-pub(super) async fn replica(docker: &Docker<'_>, call: &ProbeReplica) -> Result<BTreeMap<Domain, Answer>> {
+pub(super) async fn replica(docker: &Docker<'_>, call: &ProbeReplica) -> Result<BTreeMap<Location, Answer>> {
     let container = containers::inspect(docker, &call.container).await?;
     let addresses = container.context("the container has been removed")?.traffic.addresses;
     Ok(request_all(&addresses, &call.ports, call.timeout).await)
@@ -38,9 +38,9 @@ pub(super) async fn replica(docker: &Docker<'_>, call: &ProbeReplica) -> Result<
 
 async fn request_all(
     addresses: &BTreeSet<IpAddr>,
-    ports: &BTreeMap<Domain, u16>,
+    ports: &BTreeMap<Location, u16>,
     limit: Duration,
-) -> BTreeMap<Domain, Answer> {
+) -> BTreeMap<Location, Answer> {
     let late = Answer::Silent(format!("it has taken more than {} s", limit.as_secs()));
     let mut answers: BTreeMap<_, _> = ports.keys().map(|domain| (domain.clone(), late.clone())).collect();
 
@@ -86,13 +86,14 @@ async fn send_as_proxy(
 }
 
 /// Requests a domain through the proxy at this address.
-pub(super) async fn through_proxy(proxy: IpAddr, domain: &Domain) -> Answer {
+pub(super) async fn through_proxy(proxy: IpAddr, domain: &Location) -> Answer {
     let send = async |request: Request<Full<Bytes>>| {
         let response = https::send_to_proxy(proxy, request).await;
         let response = response.map_err(|why| Answer::Unreachable(why.to_string()))?;
 
-        // Caddy adds this header to the application's responses, but not to its own.
-        if !response.headers().contains_key(VIA) {
+        // Caddy adds this header to the application's responses, but not to its own. Of those, only a
+        // redirect is no error.
+        if !response.headers().contains_key(VIA) && response.status() != StatusCode::PERMANENT_REDIRECT {
             return Err(Answer::Unreachable(format!("the proxy responds with {}", response.status())));
         }
         Ok(response)
@@ -102,18 +103,18 @@ pub(super) async fn through_proxy(proxy: IpAddr, domain: &Domain) -> Answer {
     timeout(2 * https::REQUEST_TIMEOUT, front_page(domain, send)).await.unwrap_or_else(|_| late())
 }
 
-/// Requests `/`, and follows the redirects within the domain. The front page of a wiki, for example, only
-/// redirects to the first page that needs the database.
+/// Requests `/` or the prefix, and follows the redirects below it. The front page of a wiki, for example,
+/// only redirects to the first page that needs the database.
 async fn front_page(
-    domain: &Domain,
+    start: &Location,
     send: impl AsyncFn(Request<Full<Bytes>>) -> Result<Response<Incoming>, Answer>,
 ) -> Answer {
-    let mut path = "/".to_owned();
+    let mut path = start.path();
     // Some applications redirect until the client returns their cookie.
     let mut cookies = BTreeMap::new();
 
     for _ in 0..=MAX_REDIRECTS {
-        let mut request = Request::get(format!("https://{domain}{path}"))
+        let mut request = Request::get(format!("https://{}{path}", start.domain))
             .header(USER_AGENT, concat!("weft/", env!("CARGO_PKG_VERSION")))
             .header(ACCEPT, "text/html, */*");
         if !cookies.is_empty() {
@@ -133,7 +134,7 @@ async fn front_page(
         cookies.extend(head.headers.get_all(SET_COOKIE).iter().filter_map(parse_cookie));
 
         let location = head.headers.get(LOCATION).and_then(|value| value.to_str().ok());
-        match location.and_then(|location| path_within(domain, &path, location)) {
+        match location.and_then(|location| path_within(start, &path, location)) {
             Some(next) if head.status.is_redirection() => path = next,
             _ => {
                 let reason = head.status.canonical_reason().unwrap_or_default();
@@ -150,8 +151,9 @@ fn parse_cookie(header: &HeaderValue) -> Option<(String, String)> {
     Some((name.trim().to_owned(), value.trim().to_owned()))
 }
 
-/// Returns the path to which a `Location` header leads from `path`, unless it leaves the domain.
-fn path_within(domain: &Domain, path: &str, location: &str) -> Option<String> {
+/// Returns the path to which a `Location` header leads from `path`, unless it leaves `start`.
+fn path_within(start: &Location, path: &str, location: &str) -> Option<String> {
+    let domain = &start.domain;
     let location = location.split('#').next()?;
     let first_segment = location.split(['/', '?']).next()?;
 
@@ -170,6 +172,7 @@ fn path_within(domain: &Domain, path: &str, location: &str) -> Option<String> {
     let url: Uri = url.parse().ok()?;
     let is_own = url.host()?.eq_ignore_ascii_case(domain.as_str())
         && url.port_u16().is_none_or(|port| port == 443)
+        && start.contains(url.path())
         && !url.path().contains("/.");
     if !is_own {
         return None;
@@ -204,10 +207,11 @@ mod tests {
             ("wiki.test", "/") => "301 Moved\r\nLocation: https://wiki.test/wiki/Main",
             ("wiki.test", "/wiki/Main") => "500 Broken",
             ("sso.test", "/") => "302 Found\r\nLocation: https://wiki.test/wiki/Main",
-            ("loop.test", "/") => "302 Found\r\nLocation: /login",
+            ("loop.test", "/") | ("shop.test", "/api/") => "302 Found\r\nLocation: /login",
             ("loop.test", "/login") => "302 Found\r\nLocation: /",
             ("cookie.test", "/") if request.contains("cookie: seen=1\r") => "200 OK",
             ("cookie.test", "/") => "302 Found\r\nLocation: /\r\nSet-Cookie: seen=1; Secure",
+            ("shop.test", "/api") => "301 Moved\r\nLocation: /api/",
             ("stream.test", "/") => "200 OK",
             _ => return,
         };
@@ -231,6 +235,7 @@ mod tests {
             ("closed.test", "no response (connection closed before message completed)"),
             ("cookie.test", "200 OK"),
             ("loop.test", "an endless series of redirects"),
+            ("shop.test/api", "302 Found"),
             ("sso.test", "302 Found"),
             ("stream.test", "200 OK"),
             ("wiki.test", "500 Internal Server Error"),

@@ -3,7 +3,7 @@
 use overlay_api::dns::ZONE;
 use serde_json::{Value, json};
 
-use super::{always, in_order, matches, only_if, route};
+use super::{ROUTE, always, in_order, matches, only_if, route};
 
 /// An HTTP/1.1 request body is buffered if its `Content-Length` has at most this many digits.
 const BUFFERED_LENGTH_DIGITS: u32 = 5;
@@ -49,7 +49,7 @@ pub(super) fn to_replicas() -> Value {
     let mut proxy = reverse_proxy();
     proxy["dynamic_upstreams"] = json!({"source": "multi", "sources": sources});
 
-    let targets = matches("{http.matchers.file.relative}", "target", r"/([^/]+):(\d+),([^/]+):(\d+)$");
+    let targets = matches(ROUTE, "target", r"/([^/]+):(\d+),([^/]+):(\d+)$");
     only_if(&targets, &in_order(&[always(&ipv6_for_retries), always(&protect_request_body(&proxy))]))
 }
 

@@ -13,7 +13,7 @@ use cli_protocol::projects::{
     requests,
 };
 use cli_ssh::{screen::Screen, ssh::Ssh};
-use overlay_api::services::domains::{Domain, INGRESS};
+use overlay_api::services::domains::{Domain, INGRESS, domains_of};
 
 use self::plan::{Hosts, Plan, connected};
 use super::deploy::{deploy, resolver};
@@ -110,7 +110,7 @@ async fn required_domains(session: &Session<'_>, plan: &Plan, current: Option<&S
         return Vec::new();
     }
 
-    let mut domains: Vec<Domain> = session.registry.routes().into_keys().collect();
+    let mut domains: Vec<Domain> = domains_of(&session.registry.routes()).into_iter().collect();
     let check =
         |host| Host::request(host, requests::CheckDomains { domains: domains.clone(), probes: false });
     let answers = all(connected(session, &plan.serving).map(check)).await;

@@ -9,7 +9,7 @@ use cli_protocol::projects::{
     ingress::{AcmeServer, Authority, ISSUER, Options, PORTS, RELAY, REVISION, Settings},
     requests,
 };
-use overlay_api::services::domains::INGRESS;
+use overlay_api::services::domains::{INGRESS, domains_of};
 
 use crate::{
     apply::domains,
@@ -125,7 +125,8 @@ impl Plan {
             writeln!(text, "  stop serving all domains on {host}")?;
         }
 
-        let mut notes = domains::dns_notes(session, &self.hosts, session.registry.routes().keys()).await;
+        let served = domains_of(&session.registry.routes());
+        let mut notes = domains::dns_notes(session, &self.hosts, served.iter()).await;
         notes.extend(self.rate_limit_notes(session));
         if !self.serving.is_empty() {
             // Only the hosts know whether their release of Weft generates another configuration.
@@ -149,7 +150,7 @@ impl Plan {
             return Vec::new();
         }
 
-        let domains = session.registry.routes().into_keys().collect();
+        let domains = domains_of(&session.registry.routes());
         let ordering = if self.keeps_ca { (&self.hosts - &self.serving).len() } else { self.hosts.len() };
         rate_limit::notes(&domains, self.hosts.len(), |_| ordering)
     }

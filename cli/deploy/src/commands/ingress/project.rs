@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use cli_protocol::projects::ingress::{
-    CONFIG, DATA, DIRECTORY, ISSUER, ISSUER_FILE, RELAY, RETRANSMISSIONS, relay_file,
+    CONFIG, DATA, DIRECTORY, ISSUER, ISSUER_FILE, RELAY, RETRANSMISSIONS, REVISION, REVISION_LABEL,
+    relay_file,
 };
 use overlay_api::services::domains::INGRESS;
 use serde_json::{Value, json};
@@ -36,6 +37,7 @@ pub(super) fn compose_file(
     // Unlike `x-publish`, these ports are open only on the entry hosts, and always keep the client's address.
     let mut proxy = caddy(proxy_file);
     proxy["ports"] = json!(["80:80", "443:443"]);
+    proxy["labels"] = json!({REVISION_LABEL: REVISION.to_string()});
     proxy["sysctls"] = json!({RETRANSMISSIONS.0: RETRANSMISSIONS.1});
     let mut issuer = caddy(&format!("/{CONFIG}/{ISSUER_FILE}"));
     issuer["depends_on"] = json!(["proxy"]);
