@@ -1,10 +1,11 @@
 //! Generates the configurations of an entry host's Caddy containers. This module performs no I/O.
 //!
 //! A reload of Caddy closes connections, so the proxy's configuration names no domain. For each request, it
-//! looks up the route in a directory, and it loads certificates on demand from the storage that it shares
-//! with the issuer. The issuer has the list of domains, and serves no client.
+//! looks up the route in a directory, and for each handshake, it reads the certificate from the disk. The
+//! issuer has the list of domains, and serves no client.
 
 mod forward;
+mod handshakes;
 pub(super) mod prefixes;
 
 use std::collections::BTreeSet;
@@ -92,7 +93,9 @@ pub(super) fn relay(authority: &Authority) -> Value {
 fn serving(authority: &Authority, host: &str, handler: &Value) -> Value {
     let mut config = common(authority);
     let automation = &mut config["apps"]["tls"]["automation"];
-    automation["policies"][0]["on_demand"] = true.into();
+    automation["policies"][0]["get_certificate"] =
+        json!([{"via": "http", "url": handshakes::url(authority)}]);
+    // This request lacks the password, and is refused. Every client could otherwise cause a failed order.
     automation["on_demand"]["permission"] =
         json!({"module": "http", "endpoint": format!("http://{LOCAL_ADDRESS}/")});
 
@@ -109,7 +112,7 @@ fn serving(authority: &Authority, host: &str, handler: &Value) -> Value {
         "servers": {
             "http": server(&format!("{host}:80"), &[answer_challenge(), if_routed(&redirect)]),
             "https": https,
-            "local": server(LOCAL_ADDRESS, &permit_certificate(authority)),
+            "local": server(LOCAL_ADDRESS, &[handshakes::send_certificate(authority)]),
         },
     });
     config
@@ -228,16 +231,4 @@ fn answer_challenge() -> Value {
         &json!({"path_regexp": {"name": "token", "pattern": r"^/\.well-known/acme-challenge/([\w-]+)$"}}),
         &json!({"handler": "static_response", "body": "{http.regexp.token.1}.{file./config/thumbprint}"}),
     )
-}
-
-/// Permits only the certificates that the issuer has obtained. Every client could otherwise cause another
-/// failed order.
-fn permit_certificate(authority: &Authority) -> [Value; 2] {
-    let set_host =
-        json!({"handler": "headers", "request": {"set": {"Host": ["{http.request.uri.query.domain}"]}}});
-    let is_stored = json!({"file": {
-        "root": format!("/data/{}/certificates", storage_directory(authority)),
-        "try_files": ["/*/{http.request.host}/{http.request.host}.json"],
-    }});
-    [always(&set_host), if_routed(&only_if(&is_stored, &respond(200)))]
 }

@@ -22,7 +22,7 @@ use weft_tests::{
     wait::{SOON, wait_for},
 };
 
-use super::{Files, authority::create_internal};
+use super::{Files, authority::create_internal, own, tests::own_pair};
 
 const SHOP: &str = "https://shop.test";
 
@@ -99,7 +99,7 @@ impl Lab {
     fn apply(&self, routes: Value) -> Result<String> {
         let routes: Routes = serde_json::from_value(routes)?;
         let proxy_file = self.files.configure(&self.settings)?;
-        self.files.set_routes(&self.settings.authority, &routes)?;
+        self.files.set_routes(&self.settings, &routes)?;
         Ok(proxy_file)
     }
 
@@ -263,4 +263,36 @@ fn prefixes_come_and_go_without_failing_a_request() -> Result<()> {
     assert_eq!(responses.matches("I am one").count(), 40, "{responses}");
     assert_eq!(responses.matches("\n0;").count(), 39, "all requests but the first reuse the connection");
     lab.expect("https://shop.test/api", "I am one").map(drop)
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
+fn next_handshake_has_the_newest_certificate_of_the_operator() -> Result<()> {
+    let routes = json!({"shop.test": target("one", 80), "app.shop.test": target("one", 80)});
+    let mut lab = Lab::start(routes.clone())?;
+    lab.wait_for("https://app.shop.test", "I am one")?;
+    let verified = format!("--no-insecure --cacert {} https://app.shop.test", lab.path("own.pem").display());
+
+    for name in ["app.shop.test", "*.shop.test"] {
+        let now = OffsetDateTime::now_utc();
+        let (chain, key) = own_pair(&[name], now);
+        fs::write(lab.path("own.pem"), &chain)?;
+        lab.expect(&verified, "curl: (60)")?;
+
+        lab.settings.options.add_certificate(own::read(&chain, &key, now)?);
+        lab.apply(routes.clone())?;
+        lab.expect(&verified, "I am one")?;
+    }
+
+    // The issuer's certificate is still there.
+    lab.settings.options.certificates.clear();
+    lab.apply(routes)?;
+    lab.expect(&verified, "curl: (60)")?;
+    lab.expect("https://app.shop.test", "I am one")?;
+    lab.expect("https://other.shop.test", "curl: (35)")?;
+
+    let local =
+        lab.fabric.hosts[0].ns.run("curl", "--noproxy * -is http://127.0.0.1:444/?server_name=shop.test")?;
+    ensure!(local.stdout.starts_with("HTTP/1.1 404"), "a key is sent without the password");
+    Ok(())
 }

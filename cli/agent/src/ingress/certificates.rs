@@ -11,18 +11,19 @@ use std::{
 use anyhow::{Context as _, Result};
 use cli_protocol::projects::ingress::Status;
 use overlay_api::services::domains::{Domain, Report, checksum, domains_of};
-use pki::inspect::{self, Item};
+use pki::inspect::{self, Certificate, Item};
 use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use super::{
     files::{Files, modified},
+    own,
     stored::Stored,
 };
 
 /// Caddy renews a certificate when a third of its lifetime remains, or earlier. For one of 90 days, this
 /// share allows three days of failures.
-const OVERDUE_SHARE: f64 = 0.3;
+pub(super) const OVERDUE_SHARE: f64 = 0.3;
 /// The errors of an order that a restart has cancelled, or that another host has completed. The next attempt
 /// decides.
 const TRANSIENT_ERRORS: [&str; 4] =
@@ -53,6 +54,11 @@ impl Files {
 
         let mut statuses = BTreeMap::new();
         for domain in domains {
+            if let Some(certificate) = settings.options.certificate_for(domain) {
+                statuses.insert(domain.clone(), own::judge(certificate, now));
+                continue;
+            }
+
             let stored: Vec<Stored> = issuers.iter().map(|issuer| Stored::new(issuer, domain)).collect();
             if let Some(problem) = stored.iter().find_map(problem_with_files) {
                 statuses.insert(domain.clone(), Status::Failed(problem));
@@ -66,7 +72,8 @@ impl Files {
                 let (time, text) = errors.get(domain.as_str())?;
                 if Some(*time) < since { None } else { Some(text.as_str()) }
             };
-            statuses.insert(domain.clone(), judge(file.and_then(|file| validity(&file, now)), reason, now));
+            let validity = file.and_then(|file| validity(&fs::read(file).ok()?, now));
+            statuses.insert(domain.clone(), judge(validity, reason, now));
         }
         Ok(statuses)
     }
@@ -113,9 +120,16 @@ fn judge<'a>(
     Status::Overdue(format!("has a certificate that expires on {}, and was not renewed: {why}", end.date()))
 }
 
-fn validity(file: &Path, now: OffsetDateTime) -> Option<[OffsetDateTime; 2]> {
-    let chain = inspect::parse("", &fs::read(file).ok()?, now).ok()?;
-    let Item::Certificate(leaf) = chain.first()? else { return None };
+/// Returns the first certificate of a PEM file.
+pub(super) fn leaf(chain: &[u8], now: OffsetDateTime) -> Option<Box<Certificate>> {
+    let Item::Certificate(leaf) = inspect::parse("", chain, now).ok()?.into_iter().next()? else {
+        return None;
+    };
+    Some(leaf)
+}
+
+pub(super) fn validity(chain: &[u8], now: OffsetDateTime) -> Option<[OffsetDateTime; 2]> {
+    let leaf = leaf(chain, now)?;
     let parse = |text| OffsetDateTime::parse(text, &Rfc3339).ok();
     Some([parse(&leaf.not_before)?, parse(&leaf.not_after)?])
 }

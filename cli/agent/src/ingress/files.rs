@@ -8,6 +8,7 @@
 //! | `config/issuer.json` | The issuer's configuration |
 //! | `config/routes/`, `config/routes.json` | The routes for the proxy, and for the health report |
 //! | `config/prefixes/` | The routes of the domains that have path prefixes |
+//! | `config/own/` | The operator's certificate and its key, for each domain that has one |
 //! | `data/HASH/` | Caddy's storage for one CA, and the issuer's `errors.log` |
 //! | `data/proxy.sock` | The socket through which the relay reaches the proxy |
 
@@ -23,7 +24,7 @@ use std::{
 use anyhow::{Context as _, Result};
 use cli_protocol::projects::{
     hash,
-    ingress::{Authority, CONFIG, DATA, DIRECTORY, ISSUER_FILE, Settings, relay_file},
+    ingress::{Authority, CONFIG, DATA, DIRECTORY, ISSUER_FILE, Options, Settings, relay_file},
 };
 use overlay_api::services::domains::{Domain, Routes, domains_of};
 use serde::de::DeserializeOwned;
@@ -124,8 +125,10 @@ impl Files {
     }
 
     /// Replaces the routes. The proxy sees either the old or the new route of each domain.
-    pub(crate) fn set_routes(&self, authority: &Authority, routes: &Routes) -> Result<()> {
+    pub(crate) fn set_routes(&self, settings: &Settings, routes: &Routes) -> Result<()> {
         let domains = domains_of(routes);
+        self.set_own_certificates(&settings.options, &domains)?;
+
         let [all, all_prefixes] = ["routes", "prefixes"].map(|name| self.config.join(name));
         let with_prefixes: BTreeSet<&Domain> =
             routes.keys().filter(|location| location.has_prefix()).map(|location| &location.domain).collect();
@@ -155,12 +158,26 @@ impl Files {
         }
         remove_unused(&all_prefixes, &used)?;
 
-        let issuer = caddy::issuer(authority, &domains).to_string();
+        let issuer = caddy::issuer(&settings.authority, &settings.options.ordered(domains)).to_string();
         if !self.has(ISSUER_FILE, &issuer) {
             self.write(RESTART_MARKER, "")?;
             self.write(ISSUER_FILE, &issuer)?;
         }
         self.write(ROUTES, &serde_json::to_string(routes)?)
+    }
+
+    fn set_own_certificates(&self, options: &Options, domains: &BTreeSet<Domain>) -> Result<()> {
+        let mut used = Vec::new();
+        for domain in domains {
+            let Some(certificate) = options.certificate_for(domain) else { continue };
+            let name = format!("own/{}", caddy::route_directory(domain));
+            let directory = self.config.join(&name);
+
+            fs::create_dir_all(&directory)?;
+            self.write(&format!("{name}/pair.pem"), &format!("{}{}", certificate.chain, certificate.key.0))?;
+            used.push(directory);
+        }
+        Ok(remove_unused(&self.config.join("own"), &used.iter().map(PathBuf::as_path).collect())?)
     }
 
     /// Deletes the certificates that Caddy cannot load. The issuer orders new ones when it has restarted.

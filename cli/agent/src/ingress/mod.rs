@@ -5,6 +5,7 @@
 //! | `caddy` | Generates Caddy's configuration | Yes |
 //! | `files` | Keeps that configuration and the routes on the disk | |
 //! | `stored` | Checks that Caddy can load a domain's files | |
+//! | [`own`] | Checks and judges the operator's certificates | Yes |
 //! | `certificates` | Finds the certificates that are missing or overdue, and the reasons | |
 //! | [`authority`] | Registers and deactivates the ACME account, or creates the internal CA | |
 //! | [`https`] | Sends requests to the CA and to the proxy | |
@@ -16,6 +17,7 @@ mod caddy_tests;
 mod certificates;
 mod files;
 pub(crate) mod https;
+pub(crate) mod own;
 mod stored;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]

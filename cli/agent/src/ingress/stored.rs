@@ -66,7 +66,7 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>> {
 }
 
 /// Returns whether these PEM files hold a certificate chain and its private key.
-fn is_pair(chain: &[u8], key: &[u8]) -> bool {
+pub(super) fn is_pair(chain: &[u8], key: &[u8]) -> bool {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain).collect();
     let (Ok(chain), Ok(key)) = (chain, PrivateKeyDer::from_pem_slice(key)) else { return false };
     CertifiedKey::from_der(chain, key, &pem::provider()).is_ok()

@@ -10,7 +10,7 @@ use serde_json::json;
 use tempfile::TempDir;
 use time::{Duration, OffsetDateTime};
 
-use super::{Files, authority::create_internal, files::list};
+use super::{Files, authority::create_internal, files::list, own};
 
 fn domain() -> Domain {
     "shop.example.com".parse().unwrap()
@@ -31,7 +31,7 @@ fn entry_host(now: OffsetDateTime) -> (TempDir, Files, Settings) {
         options: Options::default(),
     };
     files.configure(&settings).unwrap();
-    files.set_routes(&settings.authority, &routes(80)).unwrap();
+    files.set_routes(&settings, &routes(80)).unwrap();
     files.mark_issuer_current().unwrap();
     (directory, files, settings)
 }
@@ -112,15 +112,33 @@ fn only_a_change_of_the_domains_restarts_the_issuer() {
     let (directory, files, settings) = entry_host(now);
     let route = directory.path().join("config/routes/com.example.shop.......");
 
-    files.set_routes(&settings.authority, &routes(81)).unwrap();
+    files.set_routes(&settings, &routes(81)).unwrap();
     assert_eq!(list(&route).unwrap(), [route.join("web.shop:81,web.shop:81")]);
     assert_eq!(files.report(now).unwrap().routes, Some(checksum(&routes(81))));
     assert!(!files.is_issuer_outdated());
 
-    files.set_routes(&settings.authority, &Routes::new()).unwrap();
+    files.set_routes(&settings, &Routes::new()).unwrap();
     assert!(!route.exists());
     assert!(files.is_issuer_outdated());
     assert_eq!(files.report(now).unwrap().routes, None);
+}
+
+#[test]
+fn files_of_release_0_6_0_keep_their_places_and_cause_no_order() {
+    let server = json!({"url": "https://ca.test/dir", "roots": null, "email": null});
+    let authority = json!({"acme": {"server": server, "key": "key", "thumbprint": "print"}});
+    let released = json!({"generation": 1, "authority": authority, "previous": null});
+    let settings: Settings = serde_json::from_value(released).unwrap();
+
+    let (directory, now) = (tempfile::tempdir().unwrap(), OffsetDateTime::now_utc());
+    let files = Files::at(directory.path());
+    issue(&directory.path().join("data/bed1d60b95176119"), now);
+    assert!(files.configure(&settings).unwrap().starts_with("/config/68c49fd2fac728f6/"));
+
+    let released = json!({"shop.example.com": [{"service": "web.shop", "port": 80}]});
+    files.set_routes(&settings, &serde_json::from_value(released.clone()).unwrap()).unwrap();
+    assert_eq!(json!(files.routes().unwrap()), released);
+    assert_eq!(files.check([&domain()], None, now).unwrap()[&domain()], Status::Ready);
 }
 
 #[test]
@@ -169,4 +187,58 @@ fn cause_of_failed_validations_outlasts_their_rate_limit_but_not_a_retry() {
     let reason = format!("has no valid certificate: dns - NXDOMAIN, and then {limit}");
     assert_eq!(status(now), Status::Failed(reason));
     assert_eq!(status(failed_at + Duration::SECOND), Status::Pending);
+}
+
+/// Returns a self-signed certificate for a year, and its key.
+pub(super) fn own_pair(names: &[&str], start: OffsetDateTime) -> (String, String) {
+    let key = KeyPair::generate().unwrap();
+    let mut leaf = CertificateParams::new(names.iter().map(ToString::to_string).collect::<Vec<_>>()).unwrap();
+    (leaf.not_before, leaf.not_after) = (start, start + Duration::days(365));
+    (leaf.self_signed(&key).unwrap().pem(), key.serialize_pem())
+}
+
+#[test]
+fn unusable_certificate_of_the_operator_is_refused() {
+    let now = OffsetDateTime::now_utc();
+    let (chain, key) = own_pair(&["shop.example.com"], now);
+    let (nameless, other_key) = own_pair(&["192.0.2.1"], now);
+
+    for (chain, key, days, problem) in [
+        (&chain, &chain, 1, "no private key"),
+        (&key, &key, 1, "no valid certificate"),
+        (&chain, &other_key, 1, "does not belong"),
+        (&chain, &key, 366, "has expired"),
+        (&chain, &key, -1, "not valid before"),
+        (&nameless, &other_key, 1, "has no domain"),
+    ] {
+        let error = own::read(chain, key, now + Duration::days(days)).unwrap_err().to_string();
+        assert!(error.contains(problem), "{error}");
+    }
+
+    let both = format!("{key}{chain}");
+    assert_eq!(own::read(&both, &both, now).unwrap(), own::read(&chain, &key, now).unwrap());
+}
+
+#[test]
+fn certificate_of_the_operator_is_not_ordered_and_is_reported_before_it_expires() {
+    let now = OffsetDateTime::now_utc();
+    let (directory, files, mut settings) = entry_host(now);
+    for name in ["shop.example.com", "*.Example.com"] {
+        let (chain, key) = own_pair(&[name], now);
+        settings.options.add_certificate(own::read(&chain, &key, now).unwrap());
+    }
+    assert_eq!(settings.options.certificates.len(), 1, "the wildcard replaces the first one");
+    for name in ["example.com", "a.shop.example.com"] {
+        assert_eq!(settings.options.certificate_for(&name.parse().unwrap()), None);
+    }
+
+    files.configure(&settings).unwrap();
+    files.set_routes(&settings, &routes(80)).unwrap();
+    let issuer = fs::read_to_string(directory.path().join("config/issuer.json")).unwrap();
+    assert!(!issuer.contains("example.com"), "{issuer}");
+
+    let problem = |day| files.report(now + Duration::days(day)).unwrap().problems.remove(&domain());
+    assert_eq!(problem(334), None);
+    assert!(problem(336).unwrap().as_str().contains("expires on"));
+    assert!(problem(366).unwrap().as_str().contains("has expired"));
 }

@@ -114,6 +114,8 @@ async fn rate_limit_notes(session: &Session<'_>, hosts: &BTreeSet<String>, wante
     if settings.authority.server().is_none_or(|server| server.url != LETS_ENCRYPT) {
         return Vec::new();
     }
+
+    let all = settings.options.ordered(all);
     rate_limit::notes(&all, hosts.len(), |domain| if served.contains(domain) { 0 } else { hosts.len() })
 }
 

@@ -13,7 +13,7 @@ const LETS_ENCRYPT_STAGING: &str = "https://acme-staging-v02.api.letsencrypt.org
 
 #[derive(Debug, Subcommand)]
 pub enum IngressCommand {
-    /// Run Caddy on the entry hosts, or change its hosts, CA or image
+    /// Run Caddy on the entry hosts, or change its hosts, CA, certificates or image
     #[command(after_help = "\
 Examples:
   cli ingress up web1 web2             certificates from Let's Encrypt
@@ -61,6 +61,15 @@ pub struct UpArgs {
     /// Register a new ACME account, or create a new internal CA, for example because the key has leaked
     #[arg(long)]
     pub(crate) new_key: bool,
+    /// Serve this certificate, followed by its intermediates, for all domains that it covers
+    #[arg(long, value_name = "FILE", requires = "key")]
+    pub(crate) cert: Option<PathBuf>,
+    /// The private key of that certificate
+    #[arg(long, value_name = "FILE", requires = "cert")]
+    pub(crate) key: Option<PathBuf>,
+    /// Remove your certificate that has this name, and order those of its domains from the CA
+    #[arg(long, value_name = "NAME")]
+    pub(crate) remove_cert: Vec<String>,
     /// The image of Caddy 2.11.2 or later [default: caddy:2.11.2]
     #[arg(long, value_name = "IMAGE", value_parser = image)]
     pub(crate) image: Option<String>,

@@ -28,7 +28,7 @@ pub(crate) fn notes(
         format!(
             "the entry hosts need {total} certificates for {name} and its subdomains, and order {new} of \
              them now. Let's Encrypt issues only {WEEKLY_CERTIFICATES} a week, so some domains may not work \
-             for days: use fewer entry hosts, or another CA"
+             for days: use fewer entry hosts, another CA, or a wildcard certificate of your own"
         )
     };
     counts.into_iter().map(note).collect()

@@ -1,5 +1,8 @@
 //! The settings of `cli ingress`, which every entry host keeps. This module performs no I/O.
 
+use std::collections::BTreeSet;
+
+use overlay_api::services::domains::Domain;
 use serde::{Deserialize, Serialize};
 
 use super::Secret;
@@ -51,6 +54,47 @@ pub struct Settings {
 pub struct Options {
     /// The last `--image`.
     pub image: Option<String>,
+    /// The operator's certificates. The first one that covers a domain counts.
+    pub certificates: Vec<OwnCertificate>,
+}
+
+/// A certificate that the operator provides, in PEM format.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnCertificate {
+    /// Its DNS names in lower case, which may begin with `*.`.
+    pub names: BTreeSet<String>,
+    pub chain: String,
+    pub key: Secret,
+}
+
+impl OwnCertificate {
+    pub fn covers(&self, name: &str) -> bool {
+        let wildcard = name.split_once('.').map(|(_, parent)| format!("*.{parent}"));
+        self.names.contains(name) || wildcard.is_some_and(|wildcard| self.names.contains(&wildcard))
+    }
+}
+
+impl Options {
+    pub fn certificate_for(&self, domain: &Domain) -> Option<&OwnCertificate> {
+        self.certificates.iter().find(|certificate| certificate.covers(domain.as_str()))
+    }
+
+    /// Adds a certificate, and drops those whose names are then all covered by newer ones.
+    pub fn add_certificate(&mut self, new: OwnCertificate) {
+        let mut kept = vec![new];
+        for old in self.certificates.drain(..) {
+            if old.names.iter().any(|name| !kept.iter().any(|newer| newer.covers(name))) {
+                kept.push(old);
+            }
+        }
+        self.certificates = kept;
+    }
+
+    /// Returns the domains whose certificates the issuer must order.
+    pub fn ordered(&self, mut domains: BTreeSet<Domain>) -> BTreeSet<Domain> {
+        domains.retain(|domain| self.certificate_for(domain).is_none());
+        domains
+    }
 }
 
 /// The source of the certificates, with the key that all entry hosts share.

@@ -78,6 +78,8 @@ requests! {
     } -> Authority;
     /// Deactivates an ACME account at its server.
     DeactivateAccount { server: AcmeServer, key: Secret } -> ();
+    /// Checks the contents of the files with the operator's certificate and its key. It saves nothing.
+    ReadCertificate { chain: Secret, key: Secret } -> ingress::OwnCertificate;
     /// Makes this an entry host. Returns the path of the proxy's configuration in its container.
     ConfigureIngress(ingress::Settings) -> String;
     /// Returns whether this host has a proxy that release 0.6.0 has configured.

@@ -207,10 +207,15 @@ fn domains_come_and_go_without_closing_a_connection(site: &Site<'_>) -> Result<(
 
     // Nothing listens on port 80 of web3.
     let replicas = site.containers("blog")?;
+    let mut open = client.connect(0, "blog.example.org")?;
+    open.post("I am blog")?;
     write_blog(site, "blog.example.net:80")?;
     site.expect("cli deploy blog --yes", 1, "blog.example.net has no valid certificate: connection")?;
     wait_for_health(site, 1, "connection refused")?;
-    client.connect(0, "blog.example.org")?.post("404 Not Found")?;
+    open.post("404 Not Found")?;
+    ensure!(client.connect(0, "blog.example.org").is_err(), "a removed domain has got its certificate");
+
+    own_certificate_is_served_and_removed(site)?;
 
     let caddy = site.containers("weft-ingress")?;
     site.expect("cli deploy blog --yes", 1, "blog is up to date")?;
@@ -218,12 +223,37 @@ fn domains_come_and_go_without_closing_a_connection(site: &Site<'_>) -> Result<(
     ensure!(site.containers("weft-ingress")? == caddy, "a repeated command has retried an order");
 
     site.expect("cli deploy --rollback blog --yes", 0, "stop serving https://blog.example.net")?;
+    open.post("I am blog")?;
     client.connect(0, "blog.example.org")?.post("I am blog")?;
     ensure!(site.containers("blog")? == replicas, "a change of the domains has replaced a replica");
 
     site.ok("cli undeploy blog --yes")?;
-    client.connect(0, "blog.example.org")?.post("404 Not Found")?;
+    open.post("404 Not Found")?;
     socket.exchange("still open\n", "still open\n").map(drop)
+}
+
+/// The CA cannot issue a certificate for the blog's domain.
+fn own_certificate_is_served_and_removed(site: &Site<'_>) -> Result<()> {
+    site.ok(
+        "openssl req -x509 -newkey rsa:2048 -nodes -keyout privkey.pem -out fullchain.pem -subj /CN=own \
+             -addext 'subjectAltName=DNS:*.example.net' -addext basicConstraints=CA:FALSE",
+    )?;
+    site.expect("cli ingress up --cert fullchain.pem --key pebble.key --yes", 3, "does not belong")?;
+
+    let up = block("docs/guides/ingress.md#your-own-certificate", 0)?.command()?;
+    let client = Client::new(site, "fullchain.pem")?;
+    site.expect(&format!("{up} --yes --image localhost:1/missing"), 3, "No container was changed")?;
+    ensure!(client.connect(1, "blog.example.net").is_err(), "a refused command has added the certificate");
+
+    site.expect(&format!("{up} --yes"), 0, "https://blog.example.net is served by web1 and web2")?;
+    client.connect(1, "blog.example.net")?.post("I am blog")?;
+
+    let key = site.ok("sed -n 3p privkey.pem")?;
+    let public = site.store()? + &site.ok("cli logs weft-ingress")?;
+    ensure!(!public.contains(key.trim()), "the certificate's key has leaked");
+
+    let remove = "cli ingress up --remove-cert '*.example.net' --yes";
+    site.expect(remove, 1, "blog.example.net has no valid certificate").map(drop)
 }
 
 fn prefix_and_redirect_come_and_go(site: &Site<'_>) -> Result<()> {

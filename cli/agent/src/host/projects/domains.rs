@@ -6,10 +6,10 @@ use anyhow::{Context as _, Result, ensure};
 use cli_common::hosts::NETWORK_PREFIX;
 use cli_protocol::projects::{
     Container, State,
-    ingress::{Authority, ISSUER, RELAY, REVISION_LABEL, Settings, Status},
+    ingress::{Authority, ISSUER, OwnCertificate, RELAY, REVISION_LABEL, Settings, Status},
     probes::Answer,
     release::History,
-    requests::{CheckDomains, CreateAuthority, Lock},
+    requests::{CheckDomains, CreateAuthority, Lock, ReadCertificate},
 };
 use futures_util::future::join_all;
 use nix::fcntl::Flock;
@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 use super::{containers, probes, registry};
 use crate::{
     host::try_lock,
-    ingress::{Files, authority},
+    ingress::{Files, authority, own},
     runtime_api::docker::Docker,
 };
 
@@ -64,7 +64,11 @@ pub(super) fn require_revision(call: &Lock, history: &History) -> Result<()> {
     );
     if call.project.as_str() == INGRESS {
         let has_relay = history.services().any(|(name, _)| name == RELAY);
-        ensure!(!has_relay, "this cli is too old for the settings of the entry hosts: {advice}");
+        let options = Files::of_host().settings()?.map(|settings| settings.options).unwrap_or_default();
+        ensure!(
+            !has_relay && options.certificates.is_empty(),
+            "this cli is too old for the settings of the entry hosts: {advice}"
+        );
     }
     Ok(())
 }
@@ -81,6 +85,10 @@ pub(super) async fn create_authority(call: &CreateAuthority) -> Result<Authority
         Some(server) => authority::register(server, call.binding.as_ref()).await,
         None => authority::create_internal(OffsetDateTime::now_utc()),
     }
+}
+
+pub(super) fn read_certificate(call: &ReadCertificate) -> Result<OwnCertificate> {
+    own::read(&call.chain.0, &call.key.0, OffsetDateTime::now_utc())
 }
 
 pub(super) async fn configure(settings: &Settings) -> Result<String> {
@@ -100,7 +108,7 @@ pub(super) async fn sync(docker: &Docker<'_>) -> Result<()> {
     let Some(settings) = files.settings()? else { return Ok(()) };
     let routes =
         registry::with_timeout(store::read(&registry::connect().await?, NETWORK_PREFIX)).await?.routes();
-    files.set_routes(&settings.authority, &routes)?;
+    files.set_routes(&settings, &routes)?;
     files.delete_damaged(&settings.authority, &routes)?;
     if !files.is_issuer_outdated() {
         return Ok(());
@@ -136,7 +144,8 @@ pub(super) async fn check(docker: &Docker<'_>, call: &CheckDomains) -> Result<BT
     // The next `cli health` must not report an older state than this.
     files.touch(now.into())?;
 
-    for status in statuses.values_mut() {
+    let options = files.settings()?.map(|settings| settings.options).unwrap_or_default();
+    for (_, status) in statuses.iter_mut().filter(|(domain, _)| options.certificate_for(domain).is_none()) {
         if issuer.is_none() && *status == Status::Pending {
             let text = format!("is not served, because a container is down: see `cli ps {INGRESS}`");
             *status = Status::Failed(text);

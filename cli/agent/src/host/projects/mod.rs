@@ -268,6 +268,7 @@ impl Agent {
             Request::DeactivateAccount(call) => {
                 call.respond(ingress::authority::deactivate(&call.server, &call.key).await?)
             }
+            Request::ReadCertificate(call) => call.respond(domains::read_certificate(&call)?),
             Request::ConfigureIngress(call) => call.respond(domains::configure(&call.0).await?),
             Request::HasOutdatedProxy(call) => {
                 call.respond(domains::has_outdated_proxy(self.docker()?).await?)

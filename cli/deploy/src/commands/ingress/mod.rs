@@ -1,5 +1,6 @@
 //! `cli ingress`: gives the entry hosts their shared key, and deploys Caddy on them as a project.
 
+mod own;
 mod plan;
 mod project;
 
@@ -58,13 +59,18 @@ pub(super) async fn up(ssh: &Ssh, screen: &Screen, args: &UpArgs) -> Result<Exit
         deactivate(&session, &plan, previous).await;
     }
 
-    // After a refusal, no container has changed, so the earlier settings are still the right ones.
-    let last = match result {
-        Ok(Exit::Success) if settings.previous.is_some() => {
+    let last = match (&result, current) {
+        (Ok(Exit::Success), _) if settings.previous.is_some() => {
             Some((&plan.hosts, Settings { previous: None, ..settings }))
         }
-        Err(_) if settings.previous.is_some() => {
-            current.map(|current| (&plan.serving, Settings { generation: settings.generation, ..current }))
+        (Ok(Exit::Success), _) => None,
+        // After a refusal, no container has changed, so the earlier settings are still the right ones.
+        (Err(_), Some(current)) if settings.previous.is_some() => {
+            Some((&plan.serving, Settings { generation: settings.generation, ..current }))
+        }
+        // A proxy of release 0.6.0 would keep serving a certificate that the issuer no longer renews.
+        (_, Some(current)) if current.options != settings.options => {
+            Some((&plan.serving, Settings { options: current.options, ..settings }))
         }
         _ => None,
     };

@@ -11,6 +11,7 @@ use cli_protocol::projects::{
 };
 use overlay_api::services::domains::{INGRESS, domains_of};
 
+use super::own;
 use crate::{
     apply::domains,
     args::ingress::{Ca, LETS_ENCRYPT, UpArgs},
@@ -36,6 +37,7 @@ pub(super) struct Plan {
     pub(super) relay_hosts: Hosts,
     pub(super) image: String,
     pub(super) options: Options,
+    former_options: Options,
     /// The ACME server, or `None` for the internal CA.
     pub(super) server: Option<AcmeServer>,
     /// The existing authority, unless a new one must be created.
@@ -57,18 +59,20 @@ impl Plan {
         let reused = known.find(|authority| !args.new_key && authority.server() == server.as_ref());
 
         let deployed = session.history.current.as_ref().and_then(|release| release.services.get(ISSUER));
-        let mut options = current.map(|settings| settings.options.clone()).unwrap_or_default();
+        let former_options = current.map(|settings| settings.options.clone()).unwrap_or_default();
+        let mut options = former_options.clone();
         let image = kept_image(deployed.map(|service| service.image.name.as_str()), &options);
         options.image = args.image.clone().or(options.image);
 
         let hosts = choose_hosts(session, args)?;
         let url = |server: Option<&AcmeServer>| server.map(|server| server.url.clone());
-        let plan = Self {
+        let mut plan = Self {
             relay_hosts: choose_relay_hosts(session, &hosts),
             hosts,
             serving: session.registry.entry_hosts().cloned().collect(),
             image: args.image.as_deref().unwrap_or(image).to_owned(),
             options,
+            former_options,
             keeps_ca: current.is_some_and(|current| url(current.in_use().server()) == url(server.as_ref())),
             server,
             changes_key: reused.is_none() || reused != current.map(Settings::in_use),
@@ -76,6 +80,9 @@ impl Plan {
         };
         plan.check_hosts(session)?;
         check_ports(session, &plan.hosts).await?;
+
+        let host = connected(session, &plan.hosts).next();
+        own::change(&mut plan.options, args, host).await?;
         Ok(plan)
     }
 
@@ -127,6 +134,7 @@ impl Plan {
 
         let served = domains_of(&session.registry.routes());
         let mut notes = domains::dns_notes(session, &self.hosts, served.iter()).await;
+        text += &own::describe(&self.former_options, &self.options, &served, &mut notes)?;
         notes.extend(self.rate_limit_notes(session));
         if !self.serving.is_empty() {
             // Only the hosts know whether their release of Weft generates another configuration.
@@ -150,9 +158,11 @@ impl Plan {
             return Vec::new();
         }
 
-        let domains = domains_of(&session.registry.routes());
+        let domains = self.options.ordered(domains_of(&session.registry.routes()));
         let ordering = if self.keeps_ca { (&self.hosts - &self.serving).len() } else { self.hosts.len() };
-        rate_limit::notes(&domains, self.hosts.len(), |_| ordering)
+        rate_limit::notes(&domains, self.hosts.len(), |domain| {
+            if self.former_options.certificate_for(domain).is_some() { self.hosts.len() } else { ordering }
+        })
     }
 }
 

@@ -1,0 +1,69 @@
+//! Applies `--cert` and `--remove-cert` to the settings, and describes the result.
+
+use std::{collections::BTreeSet, fmt::Write as _, fs, path::Path};
+
+use anyhow::{Context as _, Result, ensure};
+use cli_common::section::english_list;
+use cli_protocol::projects::{Secret, ingress::Options, requests};
+use overlay_api::services::domains::Domain;
+
+use crate::{args::ingress::UpArgs, cluster::Host};
+
+/// Changes the certificates in `options`. The entry host checks a new one by its own clock.
+pub(super) async fn change(options: &mut Options, args: &UpArgs, host: Option<&Host>) -> Result<()> {
+    for name in &args.remove_cert {
+        let name = name.to_ascii_lowercase();
+        ensure!(
+            options.certificates.iter().any(|certificate| certificate.names.contains(&name)),
+            "no certificate of yours has the name {name}: the plan of `cli ingress up` lists them"
+        );
+        options.certificates.retain(|certificate| !certificate.names.contains(&name));
+    }
+
+    if let Some((chain, key)) = args.cert.as_ref().zip(args.key.as_ref()) {
+        let call = requests::ReadCertificate { chain: read(chain)?, key: read(key)? };
+        options.add_certificate(host.context("all entry hosts are skipped")?.request(call).await?);
+    }
+    Ok(())
+}
+
+fn read(path: &Path) -> Result<Secret> {
+    let bytes = fs::read(path).with_context(|| path.display().to_string())?;
+    let text = weft_common::text::decode(&bytes).ok();
+    text.map(Secret).with_context(|| format!("{} is not in PEM format", path.display()))
+}
+
+/// Returns the lines of the plan, and adds its notes.
+pub(super) fn describe(
+    before: &Options,
+    after: &Options,
+    domains: &BTreeSet<Domain>,
+    notes: &mut Vec<String>,
+) -> Result<String> {
+    let mut text = String::new();
+    for certificate in &after.certificates {
+        let names = english_list(&certificate.names);
+        let users: Vec<&Domain> =
+            domains.iter().filter(|domain| after.certificate_for(domain) == Some(certificate)).collect();
+
+        if before.certificates.contains(certificate) {
+            writeln!(text, "  keep your certificate for {names}")?;
+        } else if users.is_empty() {
+            writeln!(text, "  add your certificate for {names}")?;
+            notes.push(format!(
+                "the certificate for {names} covers none of the domains that are deployed now"
+            ));
+        } else {
+            writeln!(text, "  serve {} with your new certificate for {names}", english_list(users))?;
+        }
+    }
+
+    let uncovered = &after.ordered(domains.clone()) - &before.ordered(domains.clone());
+    if !uncovered.is_empty() {
+        writeln!(text, "  order certificates for {} from the CA", english_list(uncovered))?;
+        notes.push(
+            "a domain that loses your certificate does not work until the CA has issued one".to_owned(),
+        );
+    }
+    Ok(text)
+}
