@@ -10,7 +10,10 @@ pub(super) mod prefixes;
 
 use std::collections::BTreeSet;
 
-use cli_protocol::projects::{hash, ingress::Authority};
+use cli_protocol::projects::{
+    hash,
+    ingress::{Authority, Settings},
+};
 use overlay_api::services::domains::{Destination, Domain, Target};
 use serde_json::{Value, json};
 
@@ -72,9 +75,9 @@ pub(super) fn issuer(authority: &Authority, domains: &BTreeSet<Domain>) -> Value
     config
 }
 
-pub(super) fn proxy(authority: &Authority) -> Value {
+pub(super) fn proxy(settings: &Settings) -> Value {
     let forward = follow_route();
-    let mut config = serving(authority, "", &forward);
+    let mut config = serving(settings, "", &forward);
 
     // Only root can reach this socket, so the client's address in `X-Forwarded-For` comes from the relay.
     let mut relayed = server(RELAY_SOCKET, &[if_routed(&forward)]);
@@ -85,12 +88,13 @@ pub(super) fn proxy(authority: &Authority) -> Value {
 
 /// Returns the configuration of the container that serves IPv6 clients in the host's network. Docker would
 /// pass their connections to the proxy from its own IPv4 address.
-pub(super) fn relay(authority: &Authority) -> Value {
-    serving(authority, "tcp6/[::]", &forward::to_socket(RELAY_SOCKET))
+pub(super) fn relay(settings: &Settings) -> Value {
+    serving(settings, "tcp6/[::]", &forward::to_socket(RELAY_SOCKET))
 }
 
 /// Returns a configuration that listens on ports 80 and 443 of `host`, and gives HTTPS requests to `handler`.
-fn serving(authority: &Authority, host: &str, handler: &Value) -> Value {
+fn serving(settings: &Settings, host: &str, handler: &Value) -> Value {
+    let authority = &settings.authority;
     let mut config = common(authority);
     let automation = &mut config["apps"]["tls"]["automation"];
     automation["policies"][0]["get_certificate"] =
@@ -106,6 +110,9 @@ fn serving(authority: &Authority, host: &str, handler: &Value) -> Value {
     let mut https = server(&format!("{host}:443"), &[if_routed(handler)]);
     https["tls_connection_policies"] = json!([{}]);
     https["protocols"] = json!(["h1", "h2"]);
+    https["trusted_proxies"] = json!({"source": "static", "ranges": settings.options.trusted_proxies});
+    // A client can put anything before the address that its proxy appends, so the list is read from its end.
+    https["trusted_proxies_strict"] = 1.into();
 
     config["apps"]["http"] = json!({
         "grace_period": "8s",

@@ -9,7 +9,7 @@
 use std::{fs, path::PathBuf, process::Command, thread};
 
 use anyhow::{Context as _, Result, ensure};
-use cli_protocol::projects::ingress::{Options, RETRANSMISSIONS, Settings, relay_file};
+use cli_protocol::projects::ingress::{Options, RETRANSMISSIONS, Settings, parse_proxies, relay_file};
 use overlay_api::services::domains::Routes;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -25,6 +25,8 @@ use weft_tests::{
 use super::{Files, authority::create_internal, own, tests::own_pair};
 
 const SHOP: &str = "https://shop.test";
+/// Further addresses of the router, from which a trusted proxy connects.
+const CDN: [&str; 2] = ["192.168.31.2", "fd99::2"];
 
 struct Lab {
     processes: Vec<Process>,
@@ -51,7 +53,8 @@ impl Lab {
         fs::write(root.path().join("etc/resolv.conf"), format!("nameserver {ROUTER}\n"))?;
 
         let authority = create_internal(OffsetDateTime::now_utc())?;
-        let settings = Settings { generation: 1, authority, previous: None, options: Options::default() };
+        let options = Options { trusted_proxies: parse_proxies(&CDN.join(","))?, ..Options::default() };
+        let settings = Settings { generation: 1, authority, previous: None, options };
         let mut lab = Self { processes: Vec::new(), files: Files::at(root.path()), fabric, root, settings };
         lab.start_dns()?;
         for (host, name) in [(1, "one"), (2, "two")] {
@@ -200,8 +203,16 @@ fn application_gets_the_address_of_the_visitor() -> Result<()> {
 
     let forged = "-H X-Forwarded-For:192.0.2.1,192.0.2.2 -H X-Forwarded-Host:forged \
                   -H X-Forwarded-Proto:forged -H X-Real-Ip:forged";
-    let visitors = [(format!("--interface {ROUTER}"), ROUTER.to_string()), (relay, "fd99::1".to_owned())];
-    for (options, visitor) in visitors {
+    lab.fabric.outside.ip(&format!("address add {}/24 dev br0", CDN[0]))?;
+    lab.fabric.outside.ip(&format!("address add {}/64 dev br0 nodad", CDN[1]))?;
+
+    for (options, visitor) in [
+        (format!("--interface {ROUTER}"), ROUTER.to_string()),
+        (format!("--interface fd99::1 {relay}"), "fd99::1".to_owned()),
+        // Only the last address is the one that the CDN has seen.
+        (format!("--interface {}", CDN[0]), "192.0.2.2".to_owned()),
+        (format!("--interface {} {relay}", CDN[1]), "192.0.2.2".to_owned()),
+    ] {
         let expected = format!("X-Forwarded-For: {visitor}\r");
         let echo = lab.expect(&format!("{options} {forged} {SHOP}"), &expected)?;
         ensure!(echo.contains(&format!("X-Real-Ip: {visitor}\r")), "{echo}");

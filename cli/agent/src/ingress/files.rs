@@ -107,7 +107,7 @@ impl Files {
 
         // The path is part of the proxy's command, so a deployment replaces the proxy if its configuration
         // changes.
-        let (proxy, relay) = (caddy::proxy(authority), caddy::relay(authority));
+        let (proxy, relay) = (caddy::proxy(settings), caddy::relay(settings));
         let proxy_file = format!("{keys}/proxy-{}.json", hash::of_json(&json!([proxy, relay])));
         self.write(&proxy_file, &proxy.to_string())?;
         self.write(&relay_file(&proxy_file), &relay.to_string())?;

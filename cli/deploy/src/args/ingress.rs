@@ -4,7 +4,10 @@ use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
-use cli_protocol::projects::image::check_reference;
+use cli_protocol::projects::{
+    image::check_reference,
+    ingress::{Networks, parse_proxies},
+};
 
 use super::{ChangeArgs, ClusterArgs, Timing};
 
@@ -70,6 +73,9 @@ pub struct UpArgs {
     /// Remove your certificate that has this name, and order those of its domains from the CA
     #[arg(long, value_name = "NAME")]
     pub(crate) remove_cert: Vec<String>,
+    /// The addresses or networks of a CDN or load balancer whose X-Forwarded-For counts [default: none]
+    #[arg(long, value_name = "LIST", value_parser = parse_proxies)]
+    pub(crate) trusted_proxies: Option<Networks>,
     /// The image of Caddy 2.11.2 or later [default: caddy:2.11.2]
     #[arg(long, value_name = "IMAGE", value_parser = image)]
     pub(crate) image: Option<String>,

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::{Context as _, Result, ensure};
 use overlay_api::services::domains::Domain;
+use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
 
 use super::Secret;
@@ -56,6 +58,31 @@ pub struct Options {
     pub image: Option<String>,
     /// The operator's certificates. The first one that covers a domain counts.
     pub certificates: Vec<OwnCertificate>,
+    /// The networks of the proxies whose `X-Forwarded-For` counts.
+    pub trusted_proxies: Networks,
+}
+
+pub type Networks = BTreeSet<Subnet>;
+
+/// Parses `none`, or addresses and networks that commas or whitespace separate.
+pub fn parse_proxies(text: &str) -> Result<Networks> {
+    let mut networks = Networks::new();
+    if text == "none" {
+        return Ok(networks);
+    }
+
+    for word in text.split(',').flat_map(str::split_whitespace) {
+        let host_len = if word.contains(':') { 128 } else { 32 };
+        let network = word.parse::<Subnet>().or_else(|_| format!("{word}/{host_len}").parse());
+        let network =
+            network.ok().with_context(|| format!("{word} is no address, or network like 192.0.2.0/24"))?;
+        ensure!(network.len() > 0, "{word} would let every client forge its address: list only your proxies");
+        networks.insert(network);
+    }
+
+    // An empty variable must not clear the list.
+    ensure!(!networks.is_empty(), "the list is empty: to trust no proxy, write none");
+    Ok(networks)
 }
 
 /// A certificate that the operator provides, in PEM format.
@@ -158,5 +185,23 @@ impl Status {
 
     pub fn works(&self) -> bool {
         matches!(self, Self::Ready | Self::Overdue(_))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trusted_proxies_are_never_everyone() -> Result<()> {
+        let networks = parse_proxies("192.0.2.1, 198.51.100.0/24\n2001:db8::1")?;
+        let shown: Vec<String> = networks.iter().map(ToString::to_string).collect();
+        assert_eq!(shown, ["192.0.2.1/32", "198.51.100.0/24", "2001:db8::1/128"]);
+        assert!(parse_proxies("none")?.is_empty());
+
+        for text in ["", "0.0.0.0/0", "::/0", "cdn.example.com", "192.0.2.0/33"] {
+            assert!(parse_proxies(text).is_err(), "{text}");
+        }
+        Ok(())
     }
 }

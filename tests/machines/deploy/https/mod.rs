@@ -412,7 +412,8 @@ fn departing_hosts_keep_neither_caddy_nor_its_keys(site: &Site<'_>) -> Result<()
 fn ipv6_visitor_keeps_its_address(site: &Site<'_>) -> Result<()> {
     site.fabric().outside.ip("address add fd99::1/64 dev br0 nodad")?;
     site.on(0, "ip address add fd99::63/64 dev eth0 nodad")?;
-    site.expect("cli ingress up --yes", 0, "weft-ingress is deployed")?;
+    let up = block("docs/guides/ingress.md#behind-a-cdn-or-a-load-balancer", 0)?.command()?;
+    site.expect(&format!("{up} --yes"), 0, "trust X-Forwarded-For from 203.0.113.0/24")?;
 
     let curl = "curl --noproxy '*' -sS --cacert pebble-root.pem --connect-to '::[fd99::63]:'";
     site.expect(&format!("{curl} https://{SHOP}"), 0, "X-Forwarded-For: fd99::1\r")?;

@@ -65,8 +65,9 @@ pub(super) fn require_revision(call: &Lock, history: &History) -> Result<()> {
     if call.project.as_str() == INGRESS {
         let has_relay = history.services().any(|(name, _)| name == RELAY);
         let options = Files::of_host().settings()?.map(|settings| settings.options).unwrap_or_default();
+        let has_options = !options.certificates.is_empty() || !options.trusted_proxies.is_empty();
         ensure!(
-            !has_relay && options.certificates.is_empty(),
+            !has_relay && !has_options,
             "this cli is too old for the settings of the entry hosts: {advice}"
         );
     }

@@ -63,6 +63,7 @@ impl Plan {
         let mut options = former_options.clone();
         let image = kept_image(deployed.map(|service| service.image.name.as_str()), &options);
         options.image = args.image.clone().or(options.image);
+        options.trusted_proxies = args.trusted_proxies.clone().unwrap_or(options.trusted_proxies);
 
         let hosts = choose_hosts(session, args)?;
         let url = |server: Option<&AcmeServer>| server.map(|server| server.url.clone());
@@ -128,6 +129,11 @@ impl Plan {
             (None, Some(_)) => format!("  {verb} internal CA\n"),
         };
         writeln!(text, "  run {} on ports 80 and 443 of {}", self.image, english_list(&self.hosts))?;
+        if !self.options.trusted_proxies.is_empty() {
+            writeln!(text, "  trust X-Forwarded-For from {}", english_list(&self.options.trusted_proxies))?;
+        } else if !self.former_options.trusted_proxies.is_empty() {
+            writeln!(text, "  stop trusting X-Forwarded-For")?;
+        }
         for host in self.serving.difference(&self.hosts) {
             writeln!(text, "  stop serving all domains on {host}")?;
         }
@@ -138,8 +144,8 @@ impl Plan {
         notes.extend(self.rate_limit_notes(session));
         if !self.serving.is_empty() {
             // Only the hosts know whether their release of Weft generates another configuration.
-            let note = "a new key, image or release of Weft restarts the proxies, which closes each host's \
-                        ports in turn";
+            let note = "a new key, image, list of trusted proxies or release of Weft restarts the proxies, \
+                        which closes each host's ports in turn";
             notes.push(note.to_owned());
         }
 
