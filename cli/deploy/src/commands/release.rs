@@ -109,7 +109,7 @@ async fn run_stages<'a>(
     plan: &'a Plan,
     routes: &Routes,
 ) -> Result<()> {
-    let Some(handover) = Handover::find(&session.routes(), routes, &plan.release, &plan.stages) else {
+    let Some(handover) = Handover::find(&session.routes(), routes, &plan.stages) else {
         return rollout.run(&plan.stages).await;
     };
 

@@ -84,7 +84,7 @@ async fn run(session: &Session<'_>, plan: &Restore, world: &World, timing: Timin
 
     // A domain must return to its former service before the new one is removed.
     let routes = domains::of_release(&session.project, &plan.release, world).unwrap_or_default();
-    if let Some(handover) = Handover::find(&session.routes(), &routes, &plan.release, stages) {
+    if let Some(handover) = Handover::find(&session.routes(), &routes, stages) {
         let (before, after) = stages.split_at(handover.after);
         errors.extend(run_stages(&mut rollout, before, &mut failed).await);
         errors.extend(session.set_routes(handover.routes).await.err());

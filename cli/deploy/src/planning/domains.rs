@@ -7,6 +7,11 @@
 //! | Has a new service | It changes over when that service has started | |
 //! | Gets a redirect | It stays, because the other domain may be new | It redirects |
 //! | Is removed | It stays | It is released |
+//!
+//! The requests of a new or removed prefix pass from or to a shorter one, so that is a change of the service
+//! or the port too.
+
+use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 use cli_protocol::projects::release::Release;
@@ -54,15 +59,32 @@ pub(crate) fn of_release(project: &Name, release: &Release, world: &World) -> Re
 /// Returns the routes for the time in which old and new replicas run. Each admits the proxy only to its own
 /// ports.
 pub(crate) fn overlap(current: &Routes, wanted: &Routes) -> Routes {
-    let mut routes = current.clone();
-    for (domain, new) in wanted {
-        let targets = routes.entry(domain.clone()).or_default();
-        if has_same_service(targets, new) && !new.iter().all(|target| targets.contains(target)) {
+    let mut routes = with_locations_of(current, wanted);
+    for (location, new) in with_locations_of(wanted, current) {
+        let targets = routes.entry(location).or_default();
+        if has_same_service(targets, &new) && !new.iter().all(|target| targets.contains(target)) {
             targets.truncate(1);
-            targets.extend(new.iter().cloned());
+            targets.extend(new);
         }
     }
     routes
+}
+
+/// Returns equivalent routes that also name the prefixes of `other`. Each leads to the service that gets its
+/// requests anyway.
+fn with_locations_of(routes: &Routes, other: &Routes) -> Routes {
+    let mut routed = routes.clone();
+    routed.retain(|_, targets| !targets.is_empty());
+
+    let mut extended = routes.clone();
+    for location in other.keys() {
+        if let Some(shorter) = location.best_match(routed.keys())
+            && forwards(&routed[shorter])
+        {
+            extended.insert(location.clone(), routed[shorter].clone());
+        }
+    }
+    extended
 }
 
 fn has_same_service(old: &[Target], new: &[Target]) -> bool {
@@ -98,21 +120,16 @@ pub(crate) struct Handover {
 
 impl Handover {
     /// Returns `None` if every domain keeps its service.
-    pub(crate) fn find(
-        current: &Routes,
-        wanted: &Routes,
-        release: &Release,
-        stages: &[Stage],
-    ) -> Option<Self> {
+    pub(crate) fn find(current: &Routes, wanted: &Routes, stages: &[Stage]) -> Option<Self> {
         let changed = handed_over(current, wanted);
         if changed.is_empty() {
             return None;
         }
 
+        let names = changed.values().flatten().filter_map(|target| target.service.as_str().rsplit_once('.'));
+        let successors: BTreeSet<&str> = names.map(|(service, _project)| service).collect();
         let takes_over = |step: &Step| {
-            let Some(service) = release.services.get(&step.service) else { return false };
-            !matches!(step.action, Action::Remove { .. })
-                && service.domains.keys().any(|domain| changed.contains_key(domain))
+            !matches!(step.action, Action::Remove { .. }) && successors.contains(step.service.as_str())
         };
         let last_start = stages.iter().rposition(|stage| stage.iter().any(takes_over));
 
@@ -124,7 +141,7 @@ impl Handover {
 
 /// Returns the new routes of the domains that pass to another service.
 fn handed_over(current: &Routes, wanted: &Routes) -> Routes {
-    let mut routes = wanted.clone();
+    let mut routes = with_locations_of(wanted, current);
     routes.retain(|domain, new| {
         forwards(new) && current.get(domain).is_some_and(|old| !old.is_empty() && !has_same_service(old, new))
     });
@@ -151,6 +168,24 @@ mod tests {
         assert_eq!(overlap(&during, &wanted), during, "a repeated deployment");
         assert_eq!(overlap(&during, &current), during, "a rollback after an interruption");
         assert_eq!(handed_over(&during, &wanted), routes(json!({"app": [app]})));
+    }
+
+    #[test]
+    fn requests_of_a_prefix_change_their_service_only_in_the_handover() {
+        let [web, api] = ["web.shop", "api.shop"].map(|service| json!([{"service": service, "port": 80}]));
+        let routes = |json: Value| from_value::<Routes>(json).unwrap();
+        let whole = routes(json!({"shop": api}));
+        let split = routes(json!({"shop": web, "shop/api": api}));
+
+        let during = overlap(&whole, &split);
+        assert_eq!(during, routes(json!({"shop": api, "shop/api": api})));
+        assert_eq!(Handover::find(&during, &split, &[]).unwrap().routes, split);
+
+        // The prefix must come and go while both services run.
+        let plain = routes(json!({"shop": web}));
+        assert_eq!(handed_over(&overlap(&plain, &split), &split), routes(json!({"shop/api": api})));
+        assert_eq!(overlap(&split, &plain), split);
+        assert_eq!(handed_over(&split, &plain), routes(json!({"shop/api": web})));
     }
 
     #[test]

@@ -77,9 +77,17 @@ pub(super) fn passed_on(
     name: &str,
     earlier: &BTreeMap<Location, u16>,
 ) -> BTreeMap<Location, u16> {
-    let others = project.services.iter().filter(|(other, _)| *other != name);
-    let taken = others.flat_map(|(_, other)| read(&other.domains).unwrap_or_default().ports.into_keys());
-    taken.filter_map(|domain| Some((domain.clone(), *earlier.get(&domain)?))).collect()
+    let mut owners = BTreeMap::new();
+    for (owner, service) in &project.services {
+        let locations = read(&service.domains).unwrap_or_default().ports.into_keys();
+        owners.extend(locations.map(|location| (location, owner)));
+    }
+
+    // The requests of a removed prefix pass to a shorter one.
+    let successors =
+        earlier.iter().filter_map(|(location, port)| Some((location.best_match(owners.keys())?, *port)));
+    let taken = successors.filter(|(location, _)| owners[*location] != name);
+    taken.map(|(location, port)| (location.clone(), port)).collect()
 }
 
 /// Extends a service's label. It names only the ports, so a further domain does not replace the replicas.

@@ -53,6 +53,13 @@ impl Location {
         let first = path.split('/').skip(1).take(self.segments.len());
         first.eq(self.segments.iter().map(String::as_str))
     }
+
+    /// Returns the longest of these locations that matches this one's requests.
+    pub fn best_match<'a>(&self, locations: impl IntoIterator<Item = &'a Self>) -> Option<&'a Self> {
+        let matches =
+            |other: &&Self| other.domain == self.domain && self.segments.starts_with(&other.segments);
+        locations.into_iter().filter(matches).max_by_key(|other| other.segments.len())
+    }
 }
 
 impl From<Domain> for Location {

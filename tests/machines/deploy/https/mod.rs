@@ -280,7 +280,11 @@ fn prefix_and_redirect_come_and_go(site: &Site<'_>) -> Result<()> {
     site.edit(SHOP_FILE, ", STATUS: 500", "")?;
 
     site.edit(SHOP_FILE, api, "")?;
-    site.expect(DEPLOY, 0, "stop serving https://shop.example.com/api")?;
+    let under_load = format!(
+        "until [ -e deployed ]; do {curl} -f -o /dev/null https://{SHOP}/api || exit; done &
+         trap 'touch deployed' EXIT; {DEPLOY}; touch deployed; wait $!"
+    );
+    site.expect(&under_load, 0, "stop serving https://shop.example.com/api")?;
     site.expect(&format!("{curl} https://{SHOP}/api/users"), 0, "I am shop").map(drop)
 }
 
