@@ -54,6 +54,16 @@ pub fn is_shared_address(address: IpAddr) -> bool {
     matches!(address, IpAddr::V4(address) if matches!(address.octets(), [100, 64..128, ..]))
 }
 
+/// Returns whether the internet routes packets to this address.
+pub fn is_public(address: impl Into<IpAddr>) -> bool {
+    let address = address.into();
+    let is_local = match address {
+        IpAddr::V4(address) => address.is_private() || address.is_link_local(),
+        IpAddr::V6(address) => address.is_unique_local() || address.is_unicast_link_local(),
+    };
+    !(is_local || address.is_loopback() || is_shared_address(address))
+}
+
 /// Returns the command that routes `destination` by the main table. The rules of both VPNs have priorities
 /// from 100 on.
 pub fn bypass_command(destination: Subnet) -> String {

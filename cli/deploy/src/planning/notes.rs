@@ -8,7 +8,7 @@ use std::{
 
 use cli_common::section::english_list;
 use cli_protocol::projects::release::Service;
-use overlay_api::{services::domains::INGRESS, vpn};
+use overlay_api::{services::domains::INGRESS, vpn::is_public};
 
 use super::World;
 use crate::project::{Project, view};
@@ -59,7 +59,7 @@ fn host_ports(name: &str, settings: &view::Service, service: &Service) -> Vec<St
     let mut by_address: BTreeMap<String, Vec<&view::Port>> = BTreeMap::new();
     for port in &settings.ports {
         let address = match port.host_ip.parse::<IpAddr>() {
-            Ok(address) if is_private(address) => continue,
+            Ok(address) if !is_public(address) => continue,
             Ok(address) if !address.is_unspecified() => format!("the public address {address}"),
             _ => "every public address".to_owned(),
         };
@@ -103,7 +103,7 @@ fn port_ranges(ports: &[&view::Port]) -> Vec<String> {
 fn published_ports(name: &str, service: &Service) -> Option<String> {
     let mut public = Vec::from_iter(&service.published);
     public.retain(|port| {
-        !port.bound_to.is_some_and(|network| is_private(network.base()) && is_private(network.last()))
+        port.bound_to.is_none_or(|network| is_public(network.base()) || is_public(network.last()))
     });
     if public.is_empty() {
         return None;
@@ -114,20 +114,6 @@ fn published_ports(name: &str, service: &Service) -> Option<String> {
          it to a network such as 10.0.0.0/24 in x-publish",
         english_list(public.iter().map(|port| format!("{}/{}", port.host.number, port.host.protocol)))
     ))
-}
-
-/// Returns whether the internet has no route to an address.
-fn is_private(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(address) => {
-            // VPNs such as Tailscale use the shared address space of RFC 6598.
-            let is_shared = vpn::is_shared_address(address.into());
-            address.is_private() || address.is_loopback() || address.is_link_local() || is_shared
-        }
-        IpAddr::V6(address) => {
-            address.is_unique_local() || address.is_loopback() || address.is_unicast_link_local()
-        }
-    }
 }
 
 #[cfg(test)]

@@ -2,12 +2,12 @@
 
 use cli_common::hosts::Host;
 use cli_protocol::cluster::files;
+use overlay_api::vpn::is_public;
 
 use super::{
     change::NetworkOptions,
     layout::{Layout, Status},
     sites,
-    tunnel::is_public,
 };
 
 /// Returns the reason for encrypting a new network of these hosts by default, if there is one.

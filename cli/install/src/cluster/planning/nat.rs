@@ -9,11 +9,11 @@ use std::{collections::BTreeSet, net::Ipv4Addr};
 
 use cli_common::hosts::Host;
 use cli_protocol::cluster::wire::Address;
+use overlay_api::vpn::is_public;
 
 use super::{
     address::{external_addresses, find_address, ssh_address},
     inspected::InspectedHost,
-    tunnel::is_public,
 };
 
 /// A machine that is a host of the cluster, or is about to join it.

@@ -12,10 +12,10 @@ use cli_protocol::cluster::{
     wire::{AllowRule, Firewall, Port, Reachability},
 };
 use cli_ssh::finding::Finding;
-use overlay_api::vpn;
+use overlay_api::vpn::{self, is_public};
 use overlay_types::Subnet;
 
-use super::{inspected::InspectedHost, tunnel::is_public};
+use super::inspected::InspectedHost;
 
 /// An MTU that nearly every network carries.
 const SAFE_MTU: u16 = 1280;

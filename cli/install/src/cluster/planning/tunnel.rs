@@ -12,7 +12,7 @@ use cli_protocol::cluster::{
     ports::OVERLAY,
     wire::{Facts, Port, Tunnel},
 };
-use overlay_api::{vpn, wire::env::SubnetFile};
+use overlay_api::{vpn::is_public, wire::env::SubnetFile};
 
 /// The ports that the network config gives the tunnel.
 #[derive(Debug, Clone)]
@@ -124,11 +124,6 @@ pub(crate) fn describe(host: &Host, facts: &Facts) -> String {
         ),
         None => format!("  {name}: address {address}\n"),
     }
-}
-
-/// Returns whether the internet routes packets to this address.
-pub(crate) fn is_public(address: Ipv4Addr) -> bool {
-    !(address.is_private() || address.is_link_local() || vpn::is_shared_address(address.into()))
 }
 
 /// Warns if containers' packets use an address that the operator may not expect.
