@@ -6,9 +6,9 @@ use anyhow::{Result, anyhow, ensure};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt as _, Full};
-use hyper::{Request, Response, body::Incoming, header::USER_AGENT};
+use hyper::{Request, Response, Uri, body::Incoming, header::USER_AGENT};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
-use overlay_api::http_client::{self, Failure, Tls};
+use overlay_api::http_client::{self, Failure, Stream, Tls};
 use rustls::{
     ClientConfig, RootCertStore,
     pki_types::{CertificateDer, pem::PemObject as _},
@@ -42,18 +42,19 @@ impl Client {
         }))
     }
 
-    /// Sends a request to the server in its URL, or to `address`.
-    async fn send(
-        &self,
-        mut request: Request<Full<Bytes>>,
-        address: Option<IpAddr>,
-    ) -> Result<Response<Incoming>, Failure> {
+    /// Connects to the server in a URL, or to `address`, and completes the handshake.
+    async fn connect(&self, url: &Uri, address: Option<IpAddr>) -> Result<Box<dyn Stream>, Failure> {
+        let (host, port) = http_client::host_and_port(url);
+        let peer = address.map_or_else(|| host.to_owned(), |address| address.to_string());
+        let stream = self.0.handshake(host, http_client::connect(&peer, port, None, None).await?).await?;
+        Ok(Box::new(stream))
+    }
+
+    async fn send(&self, mut request: Request<Full<Bytes>>) -> Result<Response<Incoming>, Failure> {
         request.headers_mut().insert(USER_AGENT, concat!("weft/", env!("CARGO_PKG_VERSION")).parse()?);
         let sent = async {
-            let (host, port) = http_client::host_and_port(request.uri());
-            let peer = address.map_or_else(|| host.to_owned(), |address| address.to_string());
-            let stream = self.0.handshake(host, http_client::connect(&peer, port, None, None).await?).await?;
-            http_client::send_http1(Box::new(stream), request).await
+            let stream = self.connect(request.uri(), None).await?;
+            http_client::send_http1(stream, request).await
         };
         timeout(REQUEST_TIMEOUT, sent).await.map_err(|_| "the request has timed out")?
     }
@@ -69,21 +70,20 @@ impl HttpClient for Client {
             let (head, body) = request.into_parts();
             let Ok(body) = body.collect().await;
             let request = Request::from_parts(head, Full::new(body.to_bytes()));
-            client.send(request, None).await.map(BytesResponse::from).map_err(Error::Other)
+            client.send(request).await.map(BytesResponse::from).map_err(Error::Other)
         })
     }
 }
 
-/// Sends a request to the proxy at this address.
-pub(crate) async fn send_to_proxy(
-    proxy: IpAddr,
-    request: Request<Full<Bytes>>,
-) -> Result<Response<Incoming>, Failure> {
+/// Connects to the proxy at this address, for the domain in a URL.
+pub(crate) async fn connect_to_proxy(proxy: IpAddr, url: &Uri) -> Result<Box<dyn Stream>, Failure> {
     // The host need not know the root of a private CA.
     let config = ClientConfig::builder_with_provider(pem::provider())
         .with_safe_default_protocol_versions()?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AnyCertificate::new()));
     let client = Client(Tls { config: Arc::new(config.with_no_client_auth()), name: None });
-    client.send(request, Some(proxy)).await
+    timeout(REQUEST_TIMEOUT, client.connect(url, Some(proxy)))
+        .await
+        .map_err(|_| "the proxy does not respond")?
 }

@@ -280,7 +280,7 @@ async fn report_answers(
             Some(answer @ (Answer::Status(..) | Answer::Loop)) => {
                 format!("Warning: {url} responds with {} on {hosts}: see `cli logs`", answer.shown())
             }
-            Some(_) if is_known() && responses::is_silent(session, domain).await => {
+            Some(Answer::Silent(_)) if is_known() && responses::is_silent(session, domain).await => {
                 format!("Warning: the replicas of {url} accept connections, but do not respond to `GET /`")
             }
             Some(Answer::Silent(why) | Answer::Unreachable(why)) => {

@@ -14,7 +14,8 @@ pub enum Answer {
     Status(u16, String),
     /// The application keeps redirecting within the domain.
     Loop,
-    /// The application has accepted the connection, but has not responded. The text says what happened.
+    /// The application has accepted the connection, but has not responded. A working proxy reports a refused
+    /// connection in the same way. The text says what happened.
     Silent(String),
     /// The request has not reached the application. The text says why.
     Unreachable(String),

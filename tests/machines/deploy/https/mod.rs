@@ -338,7 +338,8 @@ fn releases_that_respond_with_errors_are_undone() -> Result<()> {
             ("traffic", responses::replica_with_errors_gets_no_traffic),
             ("predecessors", responses::release_is_compared_with_its_predecessor),
         ])
-    })
+    })?;
+    responses::silent_replicas_do_not_excuse_a_dead_proxy(&site)
 }
 
 #[test]

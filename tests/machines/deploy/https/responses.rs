@@ -80,3 +80,12 @@ pub(super) fn release_is_compared_with_its_predecessor(site: &Site<'_>) -> Resul
     works()?;
     site.ok("cli undeploy wiki --yes").map(drop)
 }
+
+pub(super) fn silent_replicas_do_not_excuse_a_dead_proxy(site: &Site<'_>) -> Result<()> {
+    site.edit(SHOP_FILE, "{NAME: shop", "{STATUS: close, NAME: shop")?;
+    site.on(1, "docker stop weft-ingress-proxy-1")?;
+
+    let failed = site.expect(&format!("{DEPLOY} --accept-errors"), 1, "(the proxy is down)")?;
+    ensure!(failed.stdout.contains("accept connections, but do not respond"), "web1 works: {failed}");
+    Ok(())
+}

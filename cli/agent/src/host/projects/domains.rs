@@ -160,7 +160,7 @@ pub(super) async fn check(docker: &Docker<'_>, call: &CheckDomains) -> Result<BT
         let working = statuses.iter().filter(|(_, status)| status.works());
         let locations: Vec<Location> = working.map(|(domain, _)| domain.clone().into()).collect();
         for (location, answer) in probe(docker, &locations).await? {
-            if let Answer::Unreachable(why) = answer {
+            if let Answer::Silent(why) | Answer::Unreachable(why) = answer {
                 statuses.insert(location.domain, Status::unreachable(&why));
             }
         }

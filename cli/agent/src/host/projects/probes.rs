@@ -87,20 +87,33 @@ async fn send_as_proxy(
 
 /// Requests a domain through the proxy at this address.
 pub(super) async fn through_proxy(proxy: IpAddr, domain: &Location) -> Answer {
-    let send = async |request: Request<Full<Bytes>>| {
-        let response = https::send_to_proxy(proxy, request).await;
-        let response = response.map_err(|why| Answer::Unreachable(why.to_string()))?;
-
-        // Caddy adds this header to the application's responses, but not to its own. Of those, only a
-        // redirect is no error.
-        if !response.headers().contains_key(VIA) && response.status() != StatusCode::PERMANENT_REDIRECT {
-            return Err(Answer::Unreachable(format!("the proxy responds with {}", response.status())));
-        }
-        Ok(response)
-    };
-
+    let page = front_page(domain, async |request| send_through_proxy(proxy, request).await);
     let late = || Answer::Unreachable("the request has timed out".to_owned());
-    timeout(2 * https::REQUEST_TIMEOUT, front_page(domain, send)).await.unwrap_or_else(|_| late())
+    timeout(2 * https::REQUEST_TIMEOUT, page).await.unwrap_or_else(|_| late())
+}
+
+/// Returns the application's response. It counts as silent only if the proxy itself is seen to work.
+async fn send_through_proxy(
+    proxy: IpAddr,
+    request: Request<Full<Bytes>>,
+) -> Result<Response<Incoming>, Answer> {
+    let unreachable = |why: http_client::Failure| Answer::Unreachable(why.to_string());
+    let stream = https::connect_to_proxy(proxy, request.uri()).await.map_err(unreachable)?;
+    let Ok(response) = timeout(https::REQUEST_TIMEOUT, http_client::send_http1(stream, request)).await else {
+        return Err(Answer::Silent("the request has timed out".to_owned()));
+    };
+    let response = response.map_err(unreachable)?;
+
+    // Caddy adds this header to the application's responses, but not to its own.
+    if response.headers().contains_key(VIA) {
+        return Ok(response);
+    }
+    let why = format!("the proxy responds with {}", response.status());
+    match response.status() {
+        StatusCode::PERMANENT_REDIRECT => Ok(response),
+        StatusCode::BAD_GATEWAY => Err(Answer::Silent(why)),
+        _ => Err(Answer::Unreachable(why)),
+    }
 }
 
 /// Requests `/` or the prefix, and follows the redirects below it. The front page of a wiki, for example,
