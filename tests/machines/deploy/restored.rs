@@ -122,7 +122,7 @@ fn old_copies(site: &Site<'_>) -> Result<()> {
     let listed = site.ok("cli volume list blog")?;
     ensure!(listed.contains("_data.weft-old1") && listed.contains("web3"), "{listed}");
 
-    site.expect("cli volume prune blog", 3, "delete blog_data on web3, which is an outdated copy")?;
+    site.expect("cli volume prune blog", 3, "delete blog_data on web3, which its service has left behind")?;
     site.ok("cli volume prune blog --yes")?;
     site.on(2, "! docker volume inspect blog_data")?;
     site.on(0, "test $(ls -A /var/lib/docker/volumes/blog_data) = _data")?;

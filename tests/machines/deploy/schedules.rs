@@ -80,10 +80,13 @@ fn killed_backup(site: &Site<'_>) -> Result<()> {
     let script = format!(
         "systemctl start {UNIT}; until test -e /srv/weft/shop/suspended.json; do sleep 0.02; done
         cat /proc/[0-9]*/cmdline 2>/dev/null | tr '\\0' ' '
+        for pid in $(grep -slx restic /proc/[0-9]*/comm | cut -d/ -f3); do nsenter -u -t $pid uname -n; done
         kill -9 $(systemctl show --value -p MainPID {UNIT})"
     );
     let commands = site.on(0, &script)?;
     ensure!(commands.contains("restic backup"), "{commands}");
+    let boot = site.on(0, "cat /proc/sys/kernel/random/boot_id")?;
+    ensure!(commands.ends_with(&format!("weft-{boot}")), "restic has the host's own name: {commands}");
     ensure!(!commands.contains(PASSWORD) && !commands.contains(CREDENTIAL), "{commands}");
 
     expect_health(site, 1, "it was ended by the signal KILL")?;

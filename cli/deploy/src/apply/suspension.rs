@@ -22,6 +22,8 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const RECOVERY_INTERVAL: Duration = Duration::from_secs(5);
+const RECOVERY_ATTEMPTS: u32 = 120;
 
 /// Containers with their hosts. Each layer depends only on earlier ones.
 #[derive(Clone, Default)]
@@ -168,6 +170,28 @@ impl Users {
     fn is_awaited(&self, name: &str) -> bool {
         let needs = |other: &String| self.release.services.get(other)?.depends_on.get(name);
         self.services().iter().filter_map(needs).any(|dependency| dependency.must_be_healthy)
+    }
+
+    /// Works like [`Self::verify`], but waits, and starts again those that exit. A service that they need may
+    /// still be stopped for the backup of another host.
+    pub(crate) async fn recover(&self, session: &Session<'_>) -> Result<()> {
+        for _ in 0..RECOVERY_ATTEMPTS {
+            // A program may need a moment to find that its database is down.
+            sleep(RECOVERY_INTERVAL).await;
+            if self.verify(session).await.is_ok() {
+                return Ok(());
+            }
+
+            let mut ids = BTreeSet::new();
+            for (host, container) in self.layers.iter().flatten() {
+                let now = settled(session, host, container).await?;
+                ids.extend(now.filter(|now| now.state == State::Exited).map(|now| now.id));
+            }
+            let exited = self.only(|_, container| ids.contains(&container.id));
+            exited.suspend(session, false).await?;
+            exited.resume(session).await?;
+        }
+        self.verify(session).await
     }
 
     /// Fails unless all containers run, and pass their health checks.

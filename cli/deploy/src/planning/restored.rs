@@ -40,12 +40,19 @@ pub(crate) struct Restoring<'a> {
     pub(crate) keeps_release: bool,
 }
 
-/// Returns whether the services that both releases have run the same images. Other settings, such as a
-/// password that has been changed since, are not undone for their own sake.
+/// Returns whether the services that both releases have run the same images, even under another name. Other
+/// settings, such as a password that has been changed since, are not undone for their own sake.
 pub(crate) fn has_same_images(one: &Release, other: &Release) -> bool {
-    let mut services = one.services.iter();
-    services
-        .all(|(name, own)| other.services.get(name).is_none_or(|theirs| theirs.image.tag == own.image.tag))
+    one.services.iter().all(|(name, own)| {
+        if let Some(theirs) = other.services.get(name) {
+            return theirs.image.tag == own.image.tag;
+        }
+
+        let usage = Usage::of_service(name, own);
+        let added = other.services.iter().filter(|(name, _)| !one.services.contains_key(*name));
+        let mut successors = added.filter(|(name, new)| Usage::of_service(name, new).shares_data(&usage));
+        successors.all(|(_, new)| new.image.tag == own.image.tag)
+    })
 }
 
 fn jobs(release: &Release) -> impl Iterator<Item = &String> {

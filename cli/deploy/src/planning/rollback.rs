@@ -24,7 +24,7 @@ pub(crate) fn describe_target(project: &str, target: &Release, current: Option<&
 pub(crate) fn summary(project: &str, release: &Release, current: Option<&Release>) -> String {
     let differs = |name: &&String| {
         let Some(current) = current else { return true };
-        current.services.get(*name).is_some_and(|later| later.image.tag != release.services[*name].image.tag)
+        current.services.get(*name).is_none_or(|later| later.image.tag != release.services[*name].image.tag)
     };
     let names = release.services.keys().filter(differs);
     let images: Vec<String> = names.map(|name| describe_image(project, name, release, current)).collect();

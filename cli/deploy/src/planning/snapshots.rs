@@ -44,6 +44,7 @@ impl Wanted {
 
     /// Returns the snapshots in which to look for the data, with one for each host. A host that had no data
     /// at the time comes last: it is of use only if the data has moved, and its new host has never saved it.
+    /// `all` begins with the oldest.
     pub(crate) fn candidates<'a>(&self, selected: &'a Snapshot, all: &'a [Snapshot]) -> Vec<&'a Snapshot> {
         // The operator may have selected the last snapshot before an accident.
         let distance = |snapshot: &Snapshot| {
@@ -52,7 +53,15 @@ impl Wanted {
         };
 
         let mut closest: BTreeMap<&String, &Snapshot> = BTreeMap::new();
+        let mut highest = BTreeMap::new();
         for snapshot in all.iter().filter(|snapshot| snapshot.host != selected.host) {
+            // A replaced host may come back, and have the name of its successor.
+            let order = highest.entry(&snapshot.host).or_insert(snapshot.order);
+            if snapshot.order < *order {
+                continue;
+            }
+            *order = snapshot.order;
+
             let best = closest.entry(&snapshot.host).or_insert(snapshot);
             if distance(snapshot) < distance(best) {
                 *best = snapshot;
@@ -116,6 +125,9 @@ mod tests {
     #[test]
     fn replaced_host_that_still_makes_snapshots_is_ignored() {
         let all = [snapshot("web1", 10, 5), snapshot("web2", 20, 5), snapshot("web3", 21, 4)];
+        assert_eq!(parts(&all, None), ["db web1@10.", "files web2@20."]);
+
+        let all = [snapshot("web1", 10, 5), snapshot("web1", 19, 4), snapshot("web2", 20, 5)];
         assert_eq!(parts(&all, None), ["db web1@10.", "files web2@20."]);
     }
 

@@ -161,6 +161,9 @@ pub(in crate::host) async fn remove_backup_timers() -> Result<()> {
 pub(super) async fn back_up_now(project: &Name) -> Result<Status> {
     let service = unit_name(project, "service");
     let read = || files::read_status(project).context("the schedule has been removed");
+
+    // A backup that is running has older data, and may go to the previous repository.
+    systemctl(&["stop", &service]).await?;
     let before = read()?.attempts;
     systemctl(&["start", &service]).await?;
 

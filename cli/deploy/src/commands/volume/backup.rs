@@ -10,9 +10,10 @@ use std::{
     io::{self, BufWriter, IsTerminal as _, Write as _},
     os::fd::AsFd as _,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{exit::Exit, output::with_causes, section::english_list};
 use cli_protocol::projects::{
     format_size,
@@ -23,6 +24,7 @@ use cli_protocol::projects::{
 use cli_ssh::{screen::Screen, ssh::Ssh};
 use tempfile::TempPath;
 use time::OffsetDateTime;
+use tokio::time::timeout;
 
 use super::{BUFFER_BYTES, FORMAT, Manifest, format_time};
 use crate::{
@@ -182,7 +184,7 @@ pub(super) fn omissions(world: &World) -> Vec<String> {
 
 async fn save(session: &Session<'_>, manifest: &Manifest, writers: &Users, file: &File) -> Result<()> {
     let is_spooled = pause(session, manifest, writers, file).await?;
-    export(session, manifest, file).await?;
+    export(session, manifest, file, Duration::MAX).await?;
     if is_spooled { Ok(()) } else { writers.check_others(session, &manifest.items, true).await }
 }
 
@@ -221,8 +223,14 @@ pub(super) async fn pause(
     Ok(is_spooled)
 }
 
-/// Appends the sections of all items to the archive.
-pub(super) async fn export(session: &Session<'_>, manifest: &Manifest, file: &File) -> Result<()> {
+/// Appends the sections of all items to the archive. Fails if the file accepts no data for `stall`.
+pub(super) async fn export(
+    session: &Session<'_>,
+    manifest: &Manifest,
+    file: &File,
+    stall: Duration,
+) -> Result<()> {
+    let stalled = |_| anyhow!("the backup's destination has accepted no data for {} s", stall.as_secs());
     for item in &manifest.items {
         let host = session.cluster.host(&item.host)?;
         host.request(requests::ExportData(item.parcel())).await?;
@@ -236,9 +244,9 @@ pub(super) async fn export(session: &Session<'_>, manifest: &Manifest, file: &Fi
         let mut meter = Meter::new(session.screen, &shown, Some(item.measurement.bytes));
         while let Some(chunk) = host.read_chunk().await? {
             meter.add(&chunk);
-            writer.write(chunk).await?;
+            timeout(stall, writer.write(chunk)).await.map_err(stalled)??;
         }
-        writer.finish().await?;
+        timeout(stall, writer.finish()).await.map_err(stalled)??;
     }
     Ok(())
 }

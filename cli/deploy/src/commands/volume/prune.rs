@@ -84,7 +84,16 @@ impl Deletions {
             plan.add_kept(session, owner, world).await?;
         }
 
-        for (items, kind) in [(outdated, "which is an outdated copy"), (current, "which no service uses")] {
+        if !outdated.is_empty() {
+            plan.notes.push(
+                "a move copies the data that it leaves behind, but --accept-data and the removal of a host \
+                 from x-hosts do not. Such data may exist nowhere else"
+                    .to_owned(),
+            );
+        }
+        for (items, kind) in
+            [(outdated, "which its service has left behind"), (current, "which no service uses")]
+        {
             for item in items.iter().filter(|item| !excluded.contains(&shown(item))) {
                 plan.add_data(session, item, kind, world).await?;
             }

@@ -224,7 +224,10 @@ async fn turn_off(
 
     let text = "  end the scheduled backups, and delete the repository's credentials from the hosts\n  \
                 keep the snapshots, which a restore can read with --restic-env";
-    if !session.confirm(&args.change, text, &[])? {
+    let absent = session.cluster.skipped.iter().chain(session.cluster.down.keys());
+    let note =
+        |host| format!("{host} keeps any schedule and credentials that it has, until you repeat the command");
+    if !session.confirm(&args.change, text, &absent.map(note).collect::<Vec<_>>())? {
         return Ok(Exit::Unchanged);
     }
 

@@ -1,9 +1,9 @@
 //! `cli volume run-schedule`: the command that a host's timer runs. It makes the same backup as
 //! `cli volume backup`, but only of this host's data, and needs neither another host nor the store.
 
-use std::{collections::BTreeSet, env, process, time::Duration};
+use std::{collections::BTreeSet, env, fs::File, os::unix::fs::OpenOptionsExt as _, process, time::Duration};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use cli_common::{
     exit::Exit,
     output::{OutputFormat, with_causes},
@@ -11,7 +11,7 @@ use cli_common::{
 use cli_protocol::projects::{
     backups::{
         Assignment, Order, Schedule, files,
-        restic::{Locked, Restic},
+        restic::{Locked, Restic, STALL_TIMEOUT},
     },
     requests,
 };
@@ -33,6 +33,12 @@ use crate::{
 };
 
 const RETRY_DELAY: Duration = Duration::from_secs(60);
+const MAX_FORGET_DELAY: Duration = Duration::from_secs(300);
+/// A repository that has been locked for this long is reported.
+const MAX_LOCKED_S: i64 = 12 * 3600;
+/// The projects of a host make their temporary copies in turn, because each of them may take half of the free
+/// disk space.
+const TURN_LOCK: &str = "/run/weft-volume-backup.lock";
 /// The state is part of the host's record in the store, which must stay small.
 const MAX_FAILURE_CHARS: usize = 400;
 
@@ -83,19 +89,20 @@ pub(crate) async fn run(args: &RunScheduleArgs) -> Result<Exit> {
 
     let screen = &Screen::new(OutputFormat::Simple);
     let mut run = Run { project, screen, has_stopped: false, is_saved: false, restart_error: None };
-    let deadline_s = now_s() + RETRY_PERIOD_S;
+    let began_s = now_s();
     while let Some((host, schedule)) = read_schedule(project)? {
         let Err(error) = Box::pin(run.attempt(&host, &schedule)).await else {
-            let failure = run.restart_error.as_ref().map(with_causes);
-            record_outcome(project, failure.as_deref())?;
-            return Ok(if failure.is_some() { Exit::Failure } else { Exit::Success });
+            return run.record_success();
         };
         screen.print(&with_causes(&error));
 
         // Hosts that share a repository wait for each other, which is no failure.
-        let is_in_time = now_s() < deadline_s;
+        let is_in_time = now_s() < began_s + RETRY_PERIOD_S;
+        if error.is::<Locked>() && run.is_saved {
+            return run.forget_later(&host, &schedule).await;
+        }
         if error.is::<Locked>() && is_in_time {
-            sleep(Duration::from_millis(2000 + u64::from(jitter() % 8000))).await;
+            sleep(Duration::from_secs(2) + jitter()).await;
             continue;
         }
 
@@ -108,9 +115,9 @@ pub(crate) async fn run(args: &RunScheduleArgs) -> Result<Exit> {
     Ok(Exit::Success)
 }
 
-/// Returns a number that differs between hosts, even if they began in the same instant.
-fn jitter() -> u32 {
-    OffsetDateTime::now_utc().nanosecond() ^ process::id()
+/// Returns a delay of up to 8 s that differs between hosts, even if they began in the same instant.
+fn jitter() -> Duration {
+    Duration::from_millis(u64::from((OffsetDateTime::now_utc().nanosecond() ^ process::id()) % 8000))
 }
 
 /// Records that systemd or the kernel has ended the backup, which could not do that itself.
@@ -130,6 +137,32 @@ fn record_end(project: &Name) -> Result<()> {
 }
 
 impl Run<'_> {
+    fn record_success(&self) -> Result<Exit> {
+        let failure = self.restart_error.as_ref().map(with_causes);
+        record_outcome(self.project, failure.as_deref())?;
+        Ok(if failure.is_some() { Exit::Failure } else { Exit::Success })
+    }
+
+    /// Deletes the old snapshots when the other hosts' uploads have ended, which may take hours.
+    async fn forget_later(&mut self, host: &str, schedule: &Schedule) -> Result<Exit> {
+        let exit = self.record_success()?;
+        let began_s = now_s();
+
+        // While this process runs, the timer cannot start the next backup.
+        let mut delay = Duration::from_secs(2);
+        while now_s() + 2 * MAX_FORGET_DELAY.as_secs().cast_signed() < schedule.next_after(began_s) {
+            sleep(delay + jitter()).await;
+            delay = MAX_FORGET_DELAY.min(2 * delay);
+
+            let Err(error) = Box::pin(self.attempt(host, schedule)).await else { break };
+            if !error.is::<Locked>() || now_s() > began_s + MAX_LOCKED_S {
+                record_outcome(self.project, Some(&with_causes(&error)))?;
+                return Ok(Exit::Failure);
+            }
+        }
+        Ok(exit)
+    }
+
     async fn attempt(&mut self, host: &str, schedule: &Schedule) -> Result<()> {
         let restic = Restic::for_writing(&schedule.repository, self.project)?;
         if !self.is_saved {
@@ -152,6 +185,10 @@ impl Run<'_> {
 
     /// Makes a snapshot, and returns its time, unless the host has nothing to save.
     async fn save(&mut self, restic: &Restic<'_>, host: &str, schedule: &Schedule) -> Result<Option<i64>> {
+        let turn =
+            File::options().append(true).create(true).mode(0o600).open(TURN_LOCK).context(TURN_LOCK)?;
+        turn.lock().context(TURN_LOCK)?;
+
         let cluster = Cluster::of_this_host(host).await?;
         let mut session = Session::lock(cluster, self.screen, self.project.clone()).await?;
 
@@ -176,8 +213,9 @@ impl Run<'_> {
 
         let order = Order { schedule: schedule.created_s, ledger: world.ledger.version };
         let upload = restic.upload(host, order)?;
-        self.has_stopped = true;
-        match with_heartbeats(&session.cluster, self.copy(&session, &manifest, &writers, &upload.input)).await
+        self.has_stopped = !writers.services().is_empty();
+        match with_heartbeats(&session.cluster, self.copy(&session, &manifest, &writers, &upload.input, turn))
+            .await
         {
             Ok(()) => upload.commit()?,
             Err(error) => return Err(upload.abort(error)),
@@ -193,22 +231,24 @@ impl Run<'_> {
         session: &Session<'_>,
         manifest: &Manifest,
         writers: &Users,
-        file: &std::fs::File,
+        file: &File,
+        turn: File,
     ) -> Result<()> {
         let working = writers.only(|_, container| container.is_ready());
         let paused = backup::pause(session, manifest, writers, file).await;
+        drop(turn);
         if matches!(paused, Ok(true)) {
-            self.restart_error = working.verify(session).await.err();
+            self.restart_error = working.recover(session).await.err();
 
             // The upload may take hours, and must not keep a deployment waiting.
             session.cluster.host(&manifest.items[0].host)?.request(requests::Unlock).await?;
-            backup::export(session, manifest, file).await?;
+            backup::export(session, manifest, file, Duration::MAX).await?;
             return backup::end(file);
         }
 
         let copied = async {
             paused?;
-            backup::export(session, manifest, file).await?;
+            backup::export(session, manifest, file, STALL_TIMEOUT).await?;
             writers.check_others(session, &manifest.items, true).await
         };
         let copied = copied.await;
@@ -216,7 +256,7 @@ impl Run<'_> {
 
         let restarted = async {
             writers.resume(session).await?;
-            working.verify(session).await
+            working.recover(session).await
         };
         self.restart_error = restarted.await.err();
         copied.and_then(|()| backup::end(file))

@@ -73,6 +73,16 @@ fn other_images_never_start_on_restored_data_without_a_note() {
 }
 
 #[test]
+fn renamed_service_is_compared_with_its_predecessor() {
+    for (image, is_same) in [("one", true), ("two", false)] {
+        let mut renamed = release("one", "");
+        renamed.services.remove("db");
+        renamed.services.insert("postgres".to_owned(), release(image, "").services["db"].clone());
+        assert_eq!(has_same_images(&release("one", ""), &renamed), is_same, "{image}");
+    }
+}
+
+#[test]
 fn restore_undoes_an_unfinished_deployment() {
     let history = History { is_unfinished: true, ..history(release("one", ""), release("two", "")) };
     let saved = release("two", "");

@@ -42,6 +42,13 @@ impl FromStr for Repository {
         for name in [LOCATION, PASSWORD] {
             ensure!(variables.get(name).is_some_and(|value| !value.0.is_empty()), "it does not set {name}");
         }
+
+        // restic passes the location to rclone as an argument, which every user of the host can read.
+        let location = &variables[LOCATION].0;
+        ensure!(
+            !location.starts_with("rclone:") || !location.contains('='),
+            "{LOCATION} has settings of rclone, which may be secrets: write them as RCLONE_CONFIG_ variables"
+        );
         Ok(Self(variables))
     }
 }
@@ -165,6 +172,7 @@ mod tests {
             (String::new(), "does not set RESTIC_REPOSITORY"),
             (with_password(""), "does not set RESTIC_PASSWORD"),
             (with_password("a\nRESTIC_PASSWORD_FILE=/root/key"), "cannot use RESTIC_PASSWORD_FILE"),
+            (with_password("a\nRESTIC_REPOSITORY=rclone::s3,key=a:b"), "has settings of rclone"),
         ] {
             assert!(text.parse::<Repository>().unwrap_err().to_string().contains(why), "{text}");
         }

@@ -4,17 +4,29 @@ use std::{
     env, fmt,
     fs::File,
     io::{self, BufReader, Read, Seek as _},
-    os::{fd::OwnedFd, unix::process::CommandExt as _},
+    os::{
+        fd::{AsFd as _, OwnedFd},
+        unix::process::CommandExt as _,
+    },
     path::Path,
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Child, ChildStdout, Command, ExitStatus, Stdio},
+    thread,
+    time::Duration,
 };
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::output::to_error_line;
+use nix::{
+    errno::Errno,
+    poll::{PollFd, PollFlags, PollTimeout, poll},
+    sched::{CloneFlags, unshare},
+    unistd::sethostname,
+};
 use overlay_api::containers::Name;
 use serde::Deserialize;
 use serde_json::Value;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+use weft_common::host::boot_id;
 
 use super::{Listing, Order, Repository, Retention, Snapshot};
 use crate::cluster::packages::{PackageManager, Software};
@@ -22,6 +34,8 @@ use crate::cluster::packages::{PackageManager, Software};
 /// How long a command that transfers no data may take, in seconds. restic 0.17 and later would retry an
 /// unreachable repository for 15 minutes.
 const TIMEOUT_S: u32 = 50;
+/// How long a transfer may make no progress. restic has no such limit for `sftp:`.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// The exit code of `timeout` when the time is up.
 const TIMED_OUT: i32 = 124;
 const ORDER_TAG: &str = "weft-order:";
@@ -57,6 +71,12 @@ pub struct Upload<'a> {
     process: Process,
     guard: Process,
     pub input: File,
+}
+
+/// The output of `restic dump`. Services may be stopped while it is read, so a read cannot block for ever.
+struct Download {
+    output: ChildStdout,
+    has_ended: bool,
 }
 
 #[derive(Deserialize)]
@@ -136,10 +156,12 @@ impl<'a> Restic<'a> {
     fn run_briefly(&self, arguments: &[&str]) -> Result<Vec<u8>> {
         let mut command = self.command("timeout");
         command.args(["--signal=INT", "--kill-after=5", &TIMEOUT_S.to_string(), "restic"]).args(arguments);
-        let output = command.stdout(Stdio::piped()).output().context("cannot run restic")?;
+        let mut process = Process::spawn(command.stdout(Stdio::piped()))?;
 
-        self.check(output.status, &String::from_utf8_lossy(&output.stderr))?;
-        Ok(output.stdout)
+        let mut output = Vec::new();
+        process.child.stdout.take().context("restic has no output")?.read_to_end(&mut output)?;
+        self.wait(&mut process)?;
+        Ok(output)
     }
 
     fn check(&self, status: ExitStatus, errors: &str) -> Result<()> {
@@ -195,23 +217,22 @@ impl<'a> Restic<'a> {
     /// Removes the locks of dead processes, and checks that a backup could take its own.
     pub fn prepare(&self) -> Result<()> {
         self.run_briefly(&["unlock"])?;
-
-        // Both commands take a shared lock only in some releases, so this may not notice another's lock.
         self.run_briefly(&["cat", "config"]).map(drop)
     }
 
     /// Lets `consume` read a snapshot's archive. It must verify what it reads, and need not read all of it.
+    /// This is for the agent, whose operator waits without a word. It gives up if that operator has gone.
     pub fn read<T>(&self, id: &str, consume: impl FnOnce(&mut dyn Read) -> Result<T>) -> Result<T> {
         let mut command = self.command("restic");
         command.args(["dump", "--no-lock", "--", id, &format!("/{}", self.file_name())]);
         let mut process = Process::spawn(command.stdout(Stdio::piped()))?;
 
         let output = process.child.stdout.take().context("restic has no output")?;
-        let mut output = BufReader::with_capacity(BUFFER_BYTES, output);
+        let mut output = BufReader::with_capacity(BUFFER_BYTES, Download { output, has_ended: false });
         let consumed = consume(&mut output);
 
         // If the output has ended early, restic knows why.
-        if consumed.is_err() && output.read(&mut [0]).is_ok_and(|length| length == 0) {
+        if consumed.is_err() && output.get_ref().has_ended {
             self.wait(&mut process)?;
         }
         consumed
@@ -269,6 +290,27 @@ fn cause(errors: &str, has_timed_out: bool) -> Option<String> {
     from_ssh.or(fatal).or(lines.first().map(String::as_str)).map(str::to_owned)
 }
 
+impl Read for Download {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let operator = io::stdin();
+        let mut sources =
+            [operator.as_fd(), self.output.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+        let limit = PollTimeout::try_from(STALL_TIMEOUT).unwrap_or(PollTimeout::MAX);
+
+        // An error of the operating system passes through the reader of the archive unchanged.
+        if poll(&mut sources, limit)? == 0 {
+            return Err(Errno::ETIMEDOUT.into());
+        }
+        if sources[0].any() != Some(false) {
+            return Err(Errno::ECANCELED.into());
+        }
+
+        let length = self.output.read(buffer)?;
+        self.has_ended = length == 0;
+        Ok(length)
+    }
+}
+
 impl Listed {
     fn into_snapshot(self) -> Result<Snapshot> {
         let parse = |tag: &String| {
@@ -285,9 +327,26 @@ impl Process {
     fn spawn(command: &mut Command) -> Result<Self> {
         // A pipe that nobody reads would block the process.
         let errors = tempfile::tempfile_in("/run").or_else(|_| tempfile::tempfile())?;
-        let child = command.stderr(errors.try_clone()?).spawn().context("cannot run restic")?;
+        command.stderr(errors.try_clone()?);
+
+        let spawn = || {
+            // Without the permission for this, the host's own name is the best that there is.
+            let _ = take_unique_name();
+            command.spawn().context("cannot run restic")
+        };
+        let child = thread::scope(|scope| scope.spawn(spawn).join()).ok().context("cannot run restic")??;
         Ok(Self { child, errors })
     }
+}
+
+/// Gives this thread and its children a host name that no other machine has.
+///
+/// restic takes a lock for stale if it has this host's name, but no process here has its PID. With the name
+/// `web1`, it would remove the live lock of another cluster's `web1`, and then prune that backup's data.
+fn take_unique_name() -> Result<()> {
+    let name = format!("weft-{}", boot_id().context("the kernel has no boot ID")?);
+    unshare(CloneFlags::CLONE_NEWUTS)?;
+    Ok(sethostname(name)?)
 }
 
 impl Drop for Process {

@@ -60,10 +60,15 @@ impl Default for Retention {
 }
 
 impl Schedule {
-    /// Returns the time by which the first backup after `now_s` must be complete.
-    pub fn due_after(&self, now_s: i64) -> i64 {
+    /// Returns the first scheduled time after `now_s`.
+    pub fn next_after(&self, now_s: i64) -> i64 {
         let delay = |time: &TimeOfDay| DAY_S - (now_s - i64::from(time.0) * 60).rem_euclid(DAY_S);
-        now_s + self.times.iter().map(delay).min().unwrap_or(DAY_S) + GRACE_S
+        now_s + self.times.iter().map(delay).min().unwrap_or(DAY_S)
+    }
+
+    /// Returns the time by which that backup must be complete.
+    pub fn due_after(&self, now_s: i64) -> i64 {
+        self.next_after(now_s) + GRACE_S
     }
 }
 
