@@ -3,6 +3,7 @@
 
 use anyhow::{Result, ensure};
 use weft_tests::fabric::{Fabric, HOSTS};
+use weft_tests::manual::block;
 
 use super::Site;
 
@@ -90,7 +91,11 @@ fn releases(site: &Site<'_>) -> Result<()> {
     site.expect("V=1 SCHEMA=b cli deploy shop", 0, "shop is up to date")?;
 
     site.ok("V=2 SCHEMA=b cli deploy shop --yes; V=3 SCHEMA=b cli deploy shop --yes")?;
-    site.expect("cli volume restore shop one.tar.gz", 3, "The hosts no longer have that release").map(drop)
+    site.expect("cli volume restore shop one.tar.gz", 3, "The hosts no longer have that release")?;
+
+    let prune = block("docs/guides/volumes.md#deleting-old-data", 0)?.command()?;
+    site.expect(&format!("{prune} --yes"), 0, "_data.weft-old3")?;
+    expect_data("3 b").map(drop)
 }
 
 fn own_disk(site: &Site<'_>) -> Result<()> {

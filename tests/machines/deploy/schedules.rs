@@ -10,7 +10,6 @@ use super::Site;
 use super::restic::{self, CREDENTIAL, PASSWORD};
 use super::volumes::{deploy, expect_all_writes};
 
-const GUIDE: &str = "docs/guides/volumes.md";
 const UNIT: &str = "weft-volume-backup-shop";
 
 /// Returns the hosts of the snapshots as restic itself lists them, beginning with the oldest.
@@ -56,7 +55,7 @@ fn backups_run_by_themselves_follow_the_data_and_report_each_failure() -> Result
 }
 
 fn first_schedule(site: &Site<'_>) -> Result<()> {
-    let schedule = format!("{} --yes", block(&format!("{GUIDE}#scheduling-backups"), 1)?.command()?);
+    let schedule = format!("{} --yes", block("docs/guides/volumes.md#scheduling-backups", 0)?.command()?);
     expect_health(site, 0, "shop: its data on web1 and web3 has no scheduled backup")?;
     site.expect("cli volume schedule shop", 3, "has no schedule yet")?;
     site.expect(&schedule, 3, "web3: restic is not installed. Run there: apt-get install restic")?;
@@ -116,7 +115,7 @@ fn timer_without_the_store(site: &mut Site<'_>) -> Result<()> {
 }
 
 fn restore(site: &Site<'_>) -> Result<()> {
-    let [list, newest, chosen] = block(&format!("{GUIDE}#restoring-a-backup"), 0)?.commands()?;
+    let [list, newest, chosen] = block("docs/guides/volumes.md#restoring-a-backup", 0)?.commands()?;
     let listed = site.ok(&list)?;
     let oldest = listed.lines().nth(1).and_then(|line| line.split(' ').next()).context("no snapshot")?;
 
@@ -160,7 +159,7 @@ fn new_cluster(site: &Site<'_>) -> Result<()> {
     site.ok("cli cluster up root@web1 --yes")?;
 
     site.expect("cli volume restore shop --yes", 3, "--restic-env FILE")?;
-    let commands = block(&format!("{GUIDE}#restoring-in-a-new-cluster"), 0)?.with("web2", "web1")?;
+    let commands = block("docs/guides/volumes.md#restoring-in-a-new-cluster", 0)?.with("web2", "web1")?;
     let [restore, deploy, schedule] = commands.commands()?;
     site.ok(&format!("{restore} --yes; DB=web1 APP=web1 {deploy} --yes; {schedule} --yes"))?;
     site.expect("cli exec app psql -Atc 'select * from writes' | grep -cFf first", 0, "1")?;
