@@ -230,7 +230,7 @@ impl ClientConnection {
             self.slot.state.drain();
             ended = self.supervise(&mut serving).await;
         }
-        ended?.map_err(|error| ConnectionEnd::Broken(error.into()))
+        ended?.map_err(ConnectionEnd::Broken)
     }
 
     /// Returns the request handler. With HTTP/1, the handler moves a waiting watch into `parking`.

@@ -12,7 +12,9 @@
 //! | `server` | sets the connection's limits, and accepts its streams |
 //! | `respond` | sends a response, and resets its stream if the client does not read it |
 //! | `tasks` | runs the requests in the connection's task |
+//! | `batch` | combines small writes |
 
+mod batch;
 mod hpack;
 mod requests;
 mod resets;

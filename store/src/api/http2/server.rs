@@ -2,6 +2,7 @@
 //!
 //! The store uses `h2` directly, because hyper cannot reset a stream that is blocked by flow control.
 
+use std::error::Error;
 use std::future::{pending, poll_fn};
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -18,6 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use super::batch::with_batched_writes;
 use super::respond::{SendError, respond};
 use super::tasks::{NewRequests, RequestTasks};
 use crate::api::admission::Admission;
@@ -49,6 +51,14 @@ impl Http2Server {
     /// # Errors
     /// Fails if the connection breaks, or the client violates the protocol.
     pub(in crate::api) async fn serve(
+        self: Arc<Self>,
+        io: impl AsyncRead + AsyncWrite + Unpin,
+        handler: impl Fn(Request<BodySource>) -> ResponseFuture,
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
+        Ok(with_batched_writes(io, |io| self.serve_streams(io, handler)).await??)
+    }
+
+    async fn serve_streams(
         self: Arc<Self>,
         io: impl AsyncRead + AsyncWrite + Unpin,
         handler: impl Fn(Request<BodySource>) -> ResponseFuture,
