@@ -107,10 +107,10 @@ impl WatchInbox {
         }
     }
 
-    /// Wakes the watch thread if it waits.
+    /// Wakes the watch thread if it waits, and has something to do.
     pub(crate) fn wake(&self) {
         // The thread sets this flag before it releases the queue's lock, so no wake-up is lost.
-        if self.is_waiting.load(Ordering::SeqCst) {
+        if self.is_waiting.load(Ordering::SeqCst) && !self.inner.lock().items.is_empty() {
             self.filled.notify_one();
         }
     }
