@@ -43,7 +43,7 @@ pub async fn follow_member_list(
             if let Some(list) = fetch(peer, &dialler).await
                 && list.index > shared.applied.load(Ordering::SeqCst)
             {
-                send_reliably(&inputs, Input::NewerMembers(list)).await;
+                send_reliably(&inputs, Input::NewerMembers(Box::new(list))).await;
             }
         }
     }

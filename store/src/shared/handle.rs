@@ -205,14 +205,14 @@ impl MemberHandle {
             data.shrink_to_fit();
         }
 
-        self.send_input(Input::Propose(Proposal {
+        self.send_input(Input::Propose(Box::new(Proposal {
             number,
             data: data.into(),
             ttl_ns,
             deadline: begun + self.timeout,
             renewal,
             memory,
-        }))?;
+        })))?;
         Ok(pending)
     }
 

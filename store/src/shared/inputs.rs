@@ -13,9 +13,11 @@ use crate::storage::segments::DiskArchive;
 
 /// The capacity of the Raft thread's input queue.
 pub const INPUT_QUEUE: usize = 16 * 1024;
-/// A message to the raft thread.
+
+/// A message to the raft thread. Large variants are boxed, because the queue's memory is allocated in
+/// advance.
 pub enum Input {
-    Propose(Proposal),
+    Propose(Box<Proposal>),
     /// A group of linearizable reads, to be released once the applied state is recent enough.
     Read(Arc<ReadGroup>),
     /// A message from another member.
@@ -49,7 +51,7 @@ pub enum Input {
         /// The ID of the reporting member.
         by: u64,
     },
-    NewerMembers(NewerMembers),
+    NewerMembers(Box<NewerMembers>),
     Stop,
 }
 

@@ -313,7 +313,7 @@ impl<L: LogStore> Driver<L> {
 
     fn handle_input(&mut self, input: Input) {
         match input {
-            Input::Propose(proposal) => self.replica.propose(proposal),
+            Input::Propose(proposal) => self.replica.propose(*proposal),
             Input::Read(group) => self.replica.read(group),
             Input::Peer(delivery) => {
                 self.permits.extend(delivery.permit);
