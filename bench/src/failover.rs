@@ -8,12 +8,11 @@ use serde::Serialize;
 use serde_json::json;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::fabric::Fabric;
-use weft_tests::faults::{FaultInjector, InjectedFault};
-use weft_tests::rng::Rng;
 use weft_tests::steady_writes::SteadyWrites;
 use weft_tests::tutorial::make_certificates;
 use weft_tests::wait::TIMEOUT;
 
+use crate::any_store::{self, ANY_SERVER};
 use crate::report::{BenchMachine, BenchReport, median};
 
 /// Options of the `failover` benchmark.
@@ -29,15 +28,17 @@ pub(crate) struct FailoverArgs {
 
 #[derive(Debug, Clone, Copy)]
 enum Incident {
-    OfLeader(InjectedFault),
+    KillLeader,
+    CutLeader,
+    BlockLeaderPort,
     /// SIGTERM of a follower that has clients.
     StopFollower,
 }
 
 const INCIDENTS: [(&str, Incident); 4] = [
-    ("kill -9 of the leader", Incident::OfLeader(InjectedFault::KillLeader)),
-    ("the leader is unreachable", Incident::OfLeader(InjectedFault::CutLeader)),
-    ("the leader can send but not receive", Incident::OfLeader(InjectedFault::BlockLeaderPort)),
+    ("kill -9 of the leader", Incident::KillLeader),
+    ("the leader is unreachable", Incident::CutLeader),
+    ("the leader can send but not receive", Incident::BlockLeaderPort),
     ("SIGTERM of the client's own member", Incident::StopFollower),
 ];
 
@@ -54,14 +55,17 @@ struct Measurement {
 pub(crate) fn run(args: &FailoverArgs) -> Result<BenchReport> {
     let certs = tempfile::tempdir()?;
     make_certificates(certs.path())?;
+    let weft_program = Server::Weft.program()?;
+    let etcd_program = args.etcd.clone().map_or_else(|| Server::Debian.program(), Ok)?;
+
     let mut rows = Vec::new();
     let mut rounds = Vec::new();
     for (name, incident) in INCIDENTS {
         let mut weft = Vec::new();
         let mut etcd = Vec::new();
         for _ in 0..args.rounds {
-            weft.push(measure(Server::Weft, None, incident, certs.path())?);
-            etcd.push(measure(Server::Debian, args.etcd.as_deref(), incident, certs.path())?);
+            weft.push(measure(&weft_program, incident, certs.path())?);
+            etcd.push(measure(&etcd_program, incident, certs.path())?);
         }
         let pause = |side: &[Measurement]| median(side.iter().map(|round| round.pause_s));
         let failed = |side: &[Measurement]| side.iter().map(|round| round.failed_writes).sum::<usize>();
@@ -98,36 +102,39 @@ pub(crate) fn run(args: &FailoverArgs) -> Result<BenchReport> {
     })
 }
 
-fn measure(server: Server, program: Option<&Path>, incident: Incident, certs: &Path) -> Result<Measurement> {
+fn measure(program: &Path, incident: Incident, certs: &Path) -> Result<Measurement> {
     let fabric = Fabric::tutorial()?;
-    let mut cluster = Cluster::on_fabric(&fabric, server, certs)?;
-    if let Some(program) = program {
-        cluster.members.iter_mut().for_each(|member| member.set_program(program.to_owned()));
-    }
-    cluster.start()?;
-    let leader = cluster.wait_leader(&[0, 1, 2])?;
+    let mut cluster = Cluster::on_fabric(&fabric, ANY_SERVER, certs)?;
+    let leader = any_store::start(&mut cluster, program)?;
     let followers = [1, 2].map(|offset| (leader + offset) % 3);
     let endpoints = followers.map(|n| cluster.members[n].endpoint());
+
     let writes = SteadyWrites::default();
     writes.during(&endpoints, || {
         writes.wait_more(100)?;
         match incident {
-            Incident::OfLeader(fault) => FaultInjector { fabric: &fabric, cluster: &mut cluster }.inject_at(
-                leader,
-                fault,
-                &mut Rng::new(1),
-                |_| writes.wait_more(50),
-            ),
+            Incident::KillLeader => cluster.members[leader].kill9()?,
+            Incident::CutLeader => fabric.partition(&followers.map(|follower| (leader, follower)))?,
+            Incident::BlockLeaderPort => fabric.drop_input(leader, "tcp dport 2380")?,
             Incident::StopFollower => {
                 cluster.members[followers[1]].process()?.terminate(TIMEOUT)?;
-                writes.wait_more(10)
+                return writes.wait_more(10);
             }
         }
+        writes.wait_more(50)?;
+
+        // The return of the old leader is part of the incident.
+        fabric.heal_partitions()?;
+        if matches!(incident, Incident::KillLeader) {
+            cluster.members[leader].start()?;
+        }
+        cluster.wait_healthy()
     })?;
+
     let summary = writes.check(&endpoints[0])?;
     let failed_writes = match incident {
-        Incident::OfLeader(_) => summary.errors.len(),
         Incident::StopFollower => summary.failed_but_applied,
+        Incident::KillLeader | Incident::CutLeader | Incident::BlockLeaderPort => summary.errors.len(),
     };
     Ok(Measurement { pause_s: summary.pause.as_secs_f64(), failed_writes })
 }

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `requests` | The throughput and latency of a three-tier application: Weft versus Docker Swarm, flannel's set-up and bare hosts |
 //! | `idle` | The traffic and CPU time of hosts without any load: Weft versus etcd with flanneld |
-//! | `store` | Three Weft store members versus three members of Debian's etcd, under the same load |
+//! | `store` | Three Weft store members versus three members of etcd, under the same load |
 //! | `failover` | The pause and the failed writes when a member fails: Weft versus etcd |
 //! | `overlay` | TCP between containers over Weft's overlay, over a manually configured kernel VXLAN device, and over the underlay |
 //! | `leases` | Route installation for thousands of subnet leases: overlayd versus raw netlink requests |
@@ -27,6 +27,7 @@
 //! `cargo bench -p weft-bench -- store`. This is a bench target rather than a binary, because
 //! `cargo install --git` requires all binaries to be in one package.
 
+mod any_store;
 mod api_server;
 mod application;
 mod baseline;

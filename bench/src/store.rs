@@ -1,6 +1,5 @@
-//! The `store` benchmark. It compares a three-member Weft cluster with a three-member cluster of Debian's
-//! etcd, or of another build of the store (the "rival"). The two clusters run alternately under the same
-//! load.
+//! The `store` benchmark. It compares a three-member Weft cluster with a three-member cluster of etcd, or
+//! of another build of the store (the "rival"). The two clusters run alternately under the same load.
 
 use std::fs::Permissions;
 use std::net::SocketAddr;
@@ -16,11 +15,13 @@ use serde_json::json;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::{command, programs};
 
+use crate::any_store::{self, ANY_SERVER};
 use crate::api_server::{self, OBJECT_BYTES, OBJECTS, PAGE};
 use crate::load::{self, KEYS, LoadOperation, LoadResult, VALUE_BYTES};
 use crate::load_v3;
 use crate::report::{BenchMachine, BenchReport, median};
 
+const ENABLE_V2: &str = "--enable-v2=true";
 const WARM_UP: Duration = Duration::from_millis(500);
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const OPERATIONS: [(LoadOperation, &str); 7] = [
@@ -50,7 +51,7 @@ pub(crate) struct StoreBenchArgs {
     /// The API to load.
     #[arg(long, value_enum, default_value_t = StoreLoad::V2)]
     api: StoreLoad,
-    /// The etcd binary to compare with. Defaults to Debian's.
+    /// The etcd binary to compare with. Defaults to Debian's. The v2 API needs etcd 3.4 or 3.5.
     #[arg(long, value_name = "PROGRAM", value_parser = program, conflicts_with = "rival")]
     etcd: Option<PathBuf>,
     /// Numbers of connections (v2) or clients (v3) to measure at.
@@ -228,7 +229,8 @@ pub(crate) fn run(args: &StoreBenchArgs) -> Result<BenchReport> {
         let etcd = args.etcd.clone().map_or_else(|| Server::Debian.program(), Ok)?;
         let version = command::run(Command::new(etcd).arg("--version"))?.stdout;
         let version = version.lines().next().unwrap_or_default();
-        format!("rival: {version} with --enable-v2=true, otherwise its defaults")
+        let flags = if args.api == StoreLoad::V2 { ENABLE_V2 } else { "its defaults" };
+        format!("rival: {version} with {flags}")
     };
     Ok(BenchReport {
         method: vec![
@@ -263,15 +265,18 @@ fn measure_cluster(
     measured: &mut Vec<StoreMeasurement>,
     resident: &mut Vec<MemorySample>,
 ) -> Result<()> {
-    let mut cluster = Cluster::on_loopback(side.server, 3)?;
+    let mut cluster = Cluster::on_loopback(ANY_SERVER, 3)?;
+    if side.server == Server::Debian && args.api == StoreLoad::V2 {
+        cluster.members.iter_mut().for_each(|member| member.push_flag(ENABLE_V2));
+    }
+
     let mut program = side.program.clone().map_or_else(|| side.server.program(), Ok)?;
     let dir = tempfile::tempdir()?;
     if let Some(ms) = args.sync_ms {
         program = with_slow_syncs(&program, ms, dir.path())?;
     }
-    cluster.members.iter_mut().for_each(|member| member.set_program(program.clone()));
-    cluster.start()?;
-    let leader = cluster.wait_leader(&[0, 1, 2])?;
+
+    let leader = any_store::start(&mut cluster, &program)?;
     let targets: Vec<SocketAddr> =
         (0..3).map(|n| cluster.members[(leader + n) % 3].endpoint().address).collect();
     for &connections in &args.connections {
