@@ -126,7 +126,7 @@ impl Peers {
         let Some(link) = self.links.get(&message.to) else { return };
         match message.get_msg_type() {
             MessageType::MsgSnapshot => return self.send_snapshot(link, message),
-            MessageType::MsgAppend => link.peer.stats.count_append_sent(),
+            MessageType::MsgAppend => link.peer.stats.count_append_sent(!message.entries.is_empty()),
             // The response echoes this timestamp, which gives the round-trip time. A heartbeat that confirms
             // a read already has a context.
             MessageType::MsgHeartbeat if message.context.is_empty() => {

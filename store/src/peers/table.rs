@@ -151,7 +151,7 @@ mod tests {
         let [me, kept, removed, added] = ["192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4"].map(member);
         let table = PeerTable::new(me.id);
         table.update(&[me.clone(), kept.clone(), removed.clone()]);
-        table.get(kept.id).unwrap().stats.count_append_sent();
+        table.get(kept.id).unwrap().stats.count_append_sent(true);
         let gone = table.get(removed.id).unwrap();
         assert!(!gone.has_left() && table.get(me.id).is_none());
         let links = table.update(&[me, kept.clone(), added.clone()]);

@@ -282,13 +282,15 @@ impl PeerStats {
         self.disconnects.load(Ordering::Relaxed)
     }
 
-    /// Counts an append to the peer.
-    pub fn count_append_sent(&self) {
+    /// Counts an append to the peer. One without entries is not timed, because it may get no response.
+    pub fn count_append_sent(&self, has_entries: bool) {
         let mut counts = self.inner.lock();
         let now = now();
         let bytes = self.sent_bytes();
         counts.appends_sent += 1;
-        counts.waiting.get_or_insert(now);
+        if has_entries {
+            counts.waiting.get_or_insert(now);
+        }
         counts.sending.add(now, bytes);
     }
 

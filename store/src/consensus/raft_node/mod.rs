@@ -152,6 +152,8 @@ pub struct RaftNode<L: LogStore> {
     pending_change: Option<u64>,
     /// The highest commit index that another voter or a leader has sent since the start.
     peer_commit: u64,
+    /// The term and the index of the last append response that accepted entries.
+    last_acknowledged: (u64, u64),
     /// How many ReadIndex requests this member has handled as leader.
     read_sequence: u64,
     /// Index of the last committed entry that was returned to the caller.
@@ -212,6 +214,7 @@ impl<L: LogStore> RaftNode<L> {
             entries_wait_for: 0,
             pending_change,
             peer_commit: 0,
+            last_acknowledged: (0, 0),
             read_sequence: 0,
             last_returned: applied.index,
             applied: applied.index,
@@ -257,10 +260,40 @@ impl<L: LogStore> RaftNode<L> {
         if !should_step {
             return Ok(());
         }
+
+        let is_append = message.get_msg_type() == MessageType::MsgAppend;
+        let has_entries = !message.entries.is_empty();
+        let committed = self.committed();
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, "raft message ignored");
         }
+
+        if is_append {
+            let is_commit_notice = !has_entries && self.committed() > committed;
+            self.drop_redundant_response(is_commit_notice);
+        }
         Ok(())
+    }
+
+    /// Drops the response to an append that has only announced a commit, if it repeats the previous response.
+    /// These responses would be up to a quarter of all messages.
+    ///
+    /// If the previous response was lost, the leader sends another append after each heartbeat. That append
+    /// gets a response as soon as it commits nothing new.
+    fn drop_redundant_response(&mut self, is_commit_notice: bool) {
+        let Some(response) = self.raw.raft.msgs.last() else { return };
+        if response.get_msg_type() != MessageType::MsgAppendResponse || response.reject {
+            return;
+        }
+
+        let acknowledged = (response.term, response.index);
+        let is_repeated = acknowledged == self.last_acknowledged;
+        self.last_acknowledged = acknowledged;
+
+        // A leader that removes itself waits for the commit index in the response.
+        if is_commit_notice && is_repeated && self.pending_change.is_none() {
+            self.raw.raft.msgs.pop();
+        }
     }
 
     /// Returns whether this member may start an election.

@@ -508,6 +508,29 @@ fn a_leader_whose_disk_stalls_commits_what_the_others_have_saved() {
     );
 }
 
+#[test]
+fn a_commit_notice_gets_a_response_only_when_it_is_repeated() {
+    let (mut cluster, leader) = cluster_with_leader();
+    let id = leader % 3 + 1;
+    let node = &mut cluster.members.get_mut(&id).unwrap().node;
+    let term = node.leadership().term;
+    let last = node.last_index();
+    let empty = Message { to: id, log_term: term, ..message_from(leader, MessageType::MsgAppend, term) };
+    let acknowledgement = vec![(MessageType::MsgAppendResponse, last + 1)];
+
+    let entries = vec![Entry { index: last + 1, term, ..Entry::default() }].into();
+    node.step(Message { index: last, commit: last, entries, ..empty.clone() }).unwrap();
+    assert_eq!(processed(node), (acknowledgement.clone(), None));
+
+    let notice = Message { index: last + 1, commit: last + 1, ..empty };
+    node.step(notice.clone()).unwrap();
+    assert_eq!(processed(node), (vec![], Some(last + 1)));
+
+    // The leader repeats the append if it has not received the acknowledgement.
+    node.step(notice).unwrap();
+    assert_eq!(processed(node), (acknowledgement, None));
+}
+
 /// Creates member 1 with the given configuration and an empty log.
 fn first_member(voters: Voters) -> RaftNode<MemLog> {
     let config =
