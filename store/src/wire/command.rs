@@ -183,14 +183,16 @@ pub fn encoded_len(part: &impl Serialize) -> usize {
 impl CommandWithId {
     /// Encodes the data of an entry.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
         if let Command::V3(request) = &self.command {
+            let mut bytes = Vec::with_capacity(1 + size_of::<RequestId>() + request.encoded_len());
             bytes.push(PROTOBUF);
             bytes.extend(self.id.member.to_be_bytes());
             bytes.extend(self.id.number.to_be_bytes());
             request.encode(&mut bytes).expect("encoding into a Vec cannot fail");
             return bytes;
         }
+
+        let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
         bytes.push(POSTCARD);
         postcard::to_extend(self, bytes).expect("postcard can encode any command")
     }

@@ -15,7 +15,7 @@ use crate::state_machine::{Applied, ApplyError, Machine, Position};
 const MAX_DIRTY_PATHS: usize = 100_000;
 /// The memory use of new v3 records that triggers a checkpoint write. After the write, the kernel's page
 /// cache holds them.
-const MAX_RECENT_MEMORY: usize = 4 << 20;
+const MAX_RECENT_MEMORY: usize = 1 << 20;
 /// The amount of unwritten v3 data at which applying waits for the write.
 const MAX_UNWRITTEN_BYTES: usize = 128 << 20;
 
