@@ -92,7 +92,7 @@ pub(super) const FLAGS: &[FlagRow] = &[
         "Token from which the IDs of a new cluster are derived."),
     ("heartbeat-interval", Kind::Value, "100", Full, "Milliseconds between a leader's heartbeats."),
     ("election-timeout", Kind::Value, "1000", Full, "Milliseconds without a leader before an election."),
-    ("snapshot-count", Kind::Value, "100000", Full,
+    ("snapshot-count", Kind::Value, "10000", Full,
         "Number of applied entries after which the Raft log is compacted."),
     ("experimental-corrupt-check-time", Kind::Value, "10s", Full,
         "Interval between corruption checks, which compare the members' states, such as 1m. 0 disables \

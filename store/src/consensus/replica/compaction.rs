@@ -17,8 +17,7 @@ use std::collections::VecDeque;
 use crate::storage::raft_log::{LogError, LogStore};
 
 /// The size of applied entries that triggers a checkpoint sync, after which the log can be compacted. It is
-/// about the size of the log's files, and large enough that with values of 1 to 2 kB `--snapshot-count`
-/// (100,000) is reached at about the same time.
+/// about the size of the log's files. With the default `--snapshot-count`, only values above 13 kB reach it.
 pub const CHECKPOINT_BYTES: u64 = 128 << 20;
 /// The maximum size of entries kept for followers that are a little behind. A follower that missed more gets
 /// a snapshot.
