@@ -29,6 +29,7 @@
 
 mod change;
 mod failover;
+mod follower_reads;
 mod logger;
 mod start;
 mod storage;
@@ -245,6 +246,10 @@ impl<L: LogStore> RaftNode<L> {
             return Ok(());
         }
 
+        if message.get_msg_type() == MessageType::MsgReadIndex && self.confirms_leadership(&message) {
+            self.answer_read_request(message);
+            return Ok(());
+        }
         if message.get_msg_type() == MessageType::MsgReadIndex
             && let Some(request) = message.entries.first_mut()
         {
@@ -412,7 +417,9 @@ impl<L: LogStore> RaftNode<L> {
     /// retry after a timeout.
     pub fn read_index(&mut self, context: Vec<u8>) {
         let context = self.unique_context(context);
+        let queued_before = self.raw.raft.msgs.len();
         self.raw.read_index(context);
+        self.add_term_to_read_request(queued_before);
     }
 
     /// If this member is the leader, appends a sequence number to the context of a ReadIndex request.

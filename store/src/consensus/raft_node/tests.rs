@@ -712,6 +712,69 @@ fn reads_are_confirmed_by_a_quorum_only() {
     assert_eq!(confirmed, 1);
 }
 
+/// Passes the ReadIndex request of a follower in `term` to `leader`, and returns whether it is answered without
+/// a round of heartbeats.
+fn answers_read_at_once(leader: &mut RaftNode<MemLog>, from: u64, term: u64) -> bool {
+    let entries = vec![entry(Bytes::from_static(b"question"))].into();
+    let request = message_from(from, MessageType::MsgReadIndex, 0);
+    leader.step(Message { log_term: term, entries, ..request }).unwrap();
+    processed(leader).0.iter().any(|(kind, _)| *kind == MessageType::MsgReadIndexResp)
+}
+
+/// Makes member 1 the leader of `voters`. It has not committed an entry yet.
+fn new_leader(voters: &[u64]) -> RaftNode<MemLog> {
+    let mut node = first_member(voters.to_vec().into());
+    node.campaign();
+    let term = node.leadership().term + 1;
+    for kind in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
+        for &voter in &voters[1..] {
+            node.step(message_from(voter, kind, term)).unwrap();
+        }
+        drain_messages(&mut node);
+    }
+    assert!(node.leadership().is_leader);
+    node
+}
+
+#[test]
+fn a_read_request_replaces_the_heartbeats_only_if_it_completes_a_quorum_of_the_term() {
+    for (voters, is_quorum) in [(&[1, 2, 3][..], true), (&[1, 2, 3, 4], false), (&[1, 2, 3, 4, 5], false)] {
+        let mut node = new_leader(voters);
+        let term = node.leadership().term;
+        assert!(!answers_read_at_once(&mut node, 2, term), "the leader has committed nothing yet");
+
+        for &voter in &voters[1..] {
+            let response = message_from(voter, MessageType::MsgAppendResponse, term);
+            node.step(Message { index: node.last_index(), ..response }).unwrap();
+        }
+        drain_messages(&mut node);
+
+        assert_eq!(answers_read_at_once(&mut node, 2, term), is_quorum);
+        assert!(!answers_read_at_once(&mut node, 9, term), "the sender is not a voter");
+        assert!(!answers_read_at_once(&mut node, 2, term + 1), "the sender may follow a later leader");
+        assert!(!answers_read_at_once(&mut node, 2, 0), "the sender runs an earlier release");
+    }
+}
+
+#[test]
+fn a_follower_of_three_members_confirms_a_read_with_two_messages() {
+    let (mut cluster, leader) = cluster_with_leader();
+    let id = leader % 3 + 1;
+    let follower = &mut cluster.members.get_mut(&id).unwrap().node;
+    follower.read_index(b"question".to_vec());
+    let [request] = drain_messages(follower).try_into().unwrap();
+
+    let node = &mut cluster.members.get_mut(&leader).unwrap().node;
+    let committed = node.committed();
+    node.step(request).unwrap();
+    let [response] = drain_messages(node).try_into().unwrap();
+
+    let follower = &mut cluster.members.get_mut(&id).unwrap().node;
+    follower.step(response).unwrap();
+    let reads = follower.process().unwrap().unwrap().reads;
+    assert_eq!(reads, [ReadState { index: committed, request_ctx: b"question".to_vec() }]);
+}
+
 #[test]
 fn a_late_answer_to_a_repeated_request_confirms_no_later_read() {
     for is_local_request in [true, false] {

@@ -1,0 +1,53 @@
+//! Answers the ReadIndex request of a follower in one round trip, if that follower and the leader are a
+//! quorum. That is the case in a cluster of three members.
+//!
+//! Before a leader answers, it must know that no later leader had been elected when the read began. Raft
+//! learns that from a round of heartbeats: the members of a quorum respond that they are still in the
+//! leader's term. But a follower sends its request after its reads began, so the term in that request is such
+//! a response already. The leader itself is the second member.
+//!
+//! The term is sent as `log_term`, because Raft forbids `term` in a request. Releases before 0.7.0 neither
+//! set nor read that field, so their requests and their leaders use heartbeats.
+
+use raft::eraftpb::{Message, MessageType};
+
+use super::RaftNode;
+use crate::storage::raft_log::LogStore;
+
+impl<L: LogStore> RaftNode<L> {
+    /// Adds this member's term to the ReadIndex request that raft has just queued for the leader.
+    pub(super) fn add_term_to_read_request(&mut self, queued_before: usize) {
+        let term = self.raw.raft.term;
+        if let Some(request) = self.raw.raft.msgs.get_mut(queued_before)
+            && request.get_msg_type() == MessageType::MsgReadIndex
+        {
+            request.log_term = term;
+        }
+    }
+
+    /// Returns whether a ReadIndex request itself confirms that this member is the leader.
+    pub(super) fn confirms_leadership(&self, request: &Message) -> bool {
+        let raft = &self.raw.raft;
+        if !self.leadership().is_leader || request.log_term != raft.term {
+            return false;
+        }
+
+        // A new leader's commit index may be too low until it has committed an entry of its own.
+        raft.commit_to_current_term() && raft.prs().has_quorum(&[raft.id, request.from].into_iter().collect())
+    }
+
+    /// Answers a ReadIndex request as raft would after a round of heartbeats.
+    ///
+    /// Raft must not get the request as a heartbeat response instead. It would then confirm all its pending
+    /// requests, whose reads may have begun after this one was sent.
+    pub(super) fn answer_read_request(&mut self, request: Message) {
+        self.send(Message {
+            msg_type: MessageType::MsgReadIndexResp,
+            to: request.from,
+            term: self.raw.raft.term,
+            index: self.committed(),
+            entries: request.entries,
+            ..Message::default()
+        });
+    }
+}
