@@ -16,6 +16,7 @@ use cli_protocol::projects::{
     requests,
 };
 use cli_ssh::screen::Screen;
+use nix::fcntl::{Flock, FlockArg};
 use overlay_api::{containers::Name, services::backups::Status};
 use time::OffsetDateTime;
 use tokio::time::sleep;
@@ -187,7 +188,7 @@ impl Run<'_> {
     async fn save(&mut self, restic: &Restic<'_>, host: &str, schedule: &Schedule) -> Result<Option<i64>> {
         let turn =
             File::options().append(true).create(true).mode(0o600).open(TURN_LOCK).context(TURN_LOCK)?;
-        turn.lock().context(TURN_LOCK)?;
+        let turn = Flock::lock(turn, FlockArg::LockExclusive).map_err(|(_, why)| why).context(TURN_LOCK)?;
 
         let cluster = Cluster::of_this_host(host).await?;
         let mut session = Session::lock(cluster, self.screen, self.project.clone()).await?;
@@ -232,7 +233,7 @@ impl Run<'_> {
         manifest: &Manifest,
         writers: &Users,
         file: &File,
-        turn: File,
+        turn: Flock<File>,
     ) -> Result<()> {
         let working = writers.only(|_, container| container.is_ready());
         let paused = backup::pause(session, manifest, writers, file).await;
