@@ -712,8 +712,8 @@ fn reads_are_confirmed_by_a_quorum_only() {
     assert_eq!(confirmed, 1);
 }
 
-/// Passes the ReadIndex request of a follower in `term` to `leader`, and returns whether it is answered without
-/// a round of heartbeats.
+/// Passes the ReadIndex request of a follower in `term` to `leader`, and returns whether it is answered
+/// without a round of heartbeats.
 fn answers_read_at_once(leader: &mut RaftNode<MemLog>, from: u64, term: u64) -> bool {
     let entries = vec![entry(Bytes::from_static(b"question"))].into();
     let request = message_from(from, MessageType::MsgReadIndex, 0);
