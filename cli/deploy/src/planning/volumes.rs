@@ -3,12 +3,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::{Path, PathBuf},
+    path::Path,
     slice,
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::section::english_list;
+pub(crate) use cli_protocol::projects::data_names::{operators_path, shown};
 use cli_protocol::projects::{Container, Measurement, Parcel, listing::Listing, paths::normalize};
 use overlay_api::services::deployment::{CopyIdentity, DataKey, DataRecord, Ledger};
 use serde::{Deserialize, Serialize};
@@ -19,7 +20,6 @@ use super::{
     usage::Usage,
     world::Place,
 };
-use crate::project::paths;
 
 /// One host's copy of a volume, a directory or a file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -54,17 +54,6 @@ impl Item {
     pub(crate) fn local_key(&self) -> DataKey {
         self.name.as_str().into()
     }
-}
-
-/// Returns the name of data for people, such as `shop_data`, `./uploads` or `db:/data`.
-pub(crate) fn shown(key: &DataKey, ledger: &Ledger, project_dir: &str) -> String {
-    let path = operators_path(key, project_dir).map(|path| paths::display(&path));
-    path.or_else(|| ledger.data.get(key)?.source.clone()).unwrap_or_else(|| key.to_string())
-}
-
-/// Returns the path from the operator's project directory for a path in the hosts' tree of data.
-pub(super) fn operators_path(key: &DataKey, project_dir: &str) -> Option<PathBuf> {
-    paths::from_data_path(key.local_name()?.strip_prefix(project_dir)?)
 }
 
 /// Returns the current copies in a ledger, except for those inside others.

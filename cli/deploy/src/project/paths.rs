@@ -10,32 +10,14 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use cli_protocol::projects::{
-    MIRROR,
-    paths::{join, normalize},
-};
-
-/// The number of directories above the project in the mirror, and so the number of `..` that a path may have.
-const DEPTH: usize = 12;
+pub(crate) use cli_protocol::projects::data_names::{display, from_data_path};
+use cli_protocol::projects::{MIRROR, data_names::MAX_DEPTH, paths::normalize};
 
 /// Returns the path that leads from the directory `base` to `path`. Both must be absolute and normalized.
 pub(crate) fn relative(base: &Path, path: &Path) -> PathBuf {
     let common = base.components().zip(path.components()).take_while(|(left, right)| left == right).count();
     let upwards = base.components().skip(common).map(|_| Component::ParentDir);
     upwards.chain(path.components().skip(common)).collect()
-}
-
-/// Formats a path from the project's directory as the Compose file would have it.
-pub(crate) fn display(path: &Path) -> String {
-    if path.starts_with("..") { path.display().to_string() } else { format!("./{}", path.display()) }
-}
-
-/// Returns the path relative to the operator's project that a result of [`Mirror::data_path`] stands for.
-pub(crate) fn from_data_path(place: &str) -> Option<PathBuf> {
-    let (top, rest) = place.split_once('/').unwrap_or((place, ""));
-    let levels = if top == "data" { 0 } else { top.strip_prefix("data-up-")?.parse().ok()? };
-    let upwards: PathBuf = std::iter::repeat_n("..", DEPTH.min(levels)).collect();
-    Some(join(&upwards, Path::new(rest)))
 }
 
 #[derive(Debug, Clone)]
@@ -49,7 +31,7 @@ pub(super) struct Mirror {
 impl Mirror {
     pub(super) fn new(local: PathBuf) -> Self {
         let mut mirrored = PathBuf::from(MIRROR);
-        mirrored.extend(["_"; DEPTH]);
+        mirrored.extend(["_"; MAX_DEPTH]);
         // Compose derives the project's default name from the directory's.
         mirrored.push(local.file_name().unwrap_or("project".as_ref()));
         Self { local, mirrored }

@@ -7,6 +7,7 @@
 //! | [`ingress`] | Describes the settings and the state of the entry hosts | Yes |
 //! | [`probes`] | Describes the responses of replicas | Yes |
 //! | [`mounts`] | Decides which mounts hold data | Yes |
+//! | [`data_names`] | Names the data as the operator knows it | Yes |
 //! | [`listing`] | Merges the operator's changes into files that containers can write to | Yes |
 //! | [`image`] | Identifies and exports images | |
 //! | [`backups`] | Describes schedules and snapshots, and runs restic | |
@@ -17,6 +18,7 @@
 pub mod backups;
 pub mod blocks;
 mod config;
+pub mod data_names;
 mod files;
 pub mod hash;
 pub mod ignore;
