@@ -226,6 +226,17 @@ impl Cluster {
             .transpose()
     }
 
+    /// Falls back to the newest copy of the registry that a host has saved, if there is one. Only a command
+    /// that changes nothing in the store may do that.
+    pub(crate) async fn use_saved_registry(&mut self) {
+        let copies =
+            join_all(self.docker_hosts().map(|host| host.request(requests::ReadSavedRegistry))).await;
+        if let Some(newest) = copies.into_iter().flatten().max_by_key(Registry::version) {
+            self.registry = Ok(newest.clone());
+            self.saved_registry = Some(newest);
+        }
+    }
+
     pub(crate) async fn change_registry(&self, change: RegistryChange) -> Result<()> {
         self.through_store_host(requests::ChangeRegistry(change)).await
     }

@@ -27,6 +27,23 @@ pub(super) async fn connect(ssh: &Ssh, args: &ClusterArgs, skip: &[String]) -> R
     Ok(cluster)
 }
 
+/// Works like [`connect`], but can do without the store. The command must change nothing there.
+pub(super) async fn connect_for_reading(
+    ssh: &Ssh,
+    args: &ClusterArgs,
+    skip: &[String],
+) -> Result<Cluster, Refusal> {
+    let mut cluster = Cluster::connect_briefly(ssh, args, skip).await?;
+    if !can_exclude(&cluster) {
+        cluster.wait_for_all(ssh).await?;
+    }
+    if cluster.registry.is_err() {
+        cluster.use_saved_registry().await;
+    }
+    require_exclusion(&cluster)?;
+    Ok(cluster)
+}
+
 fn can_exclude(cluster: &Cluster) -> bool {
     let mut voters = Vec::new();
     for listed in &cluster.listed {

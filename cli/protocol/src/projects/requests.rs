@@ -10,6 +10,7 @@ use std::{
 use overlay_api::{
     containers::Name,
     services::{
+        Registry,
         backups::Status,
         domains::{Domain, Location},
     },
@@ -33,6 +34,8 @@ requests! {
     Describe -> Facts;
     /// Reads the store. Only a host with a store member can answer.
     ReadCluster -> ClusterState;
+    /// Reads the copy of the service registry that overlayd has saved.
+    ReadSavedRegistry -> Registry;
     /// Changes the service registry. Only a host with a store member can do that.
     ChangeRegistry(RegistryChange) -> ();
     /// Runs `compose config` on copies of the operator's files.

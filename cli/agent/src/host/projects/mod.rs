@@ -222,6 +222,7 @@ impl Agent {
                 call.respond(facts)
             }
             Request::ReadCluster(call) => call.respond(registry::read().await?),
+            Request::ReadSavedRegistry(call) => call.respond(registry::read_saved()?),
             Request::ChangeRegistry(call) => call.respond(Box::pin(registry::change(call.0.clone())).await?),
             Request::Config(call) => call.respond(self.compose()?.config(&call.0).await?),
             Request::Containers(call) => {

@@ -68,6 +68,11 @@ pub(super) async fn read() -> Result<ClusterState> {
     Ok(ClusterState { roster, registry, has_quorum })
 }
 
+pub(super) fn read_saved() -> Result<Registry> {
+    let json = fs::read(files::SAVED_SERVICES).context(files::SAVED_SERVICES)?;
+    serde_json::from_slice(&json).context(files::SAVED_SERVICES)
+}
+
 pub(super) async fn change(change: RegistryChange) -> Result<()> {
     let client = connect().await?;
     match change {

@@ -85,7 +85,7 @@ impl Output {
 
 pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &BackupArgs) -> Result<Exit, Refusal> {
     let output = Output::open(args.file.as_deref())?;
-    let cluster = access::connect(ssh, &args.change.cluster, &args.change.skip).await?;
+    let cluster = access::connect_for_reading(ssh, &args.change.cluster, &args.change.skip).await?;
     let needed = |_: &Session<'_>, world: &World| Ok(needs::of_data(world));
     let (session, world) =
         access::lock(ssh, cluster, screen, &args.project, &BTreeSet::new(), needed).await?;
