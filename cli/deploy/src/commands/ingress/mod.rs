@@ -1,5 +1,6 @@
 //! `cli ingress`: gives the entry hosts their shared key, and deploys Caddy on them as a project.
 
+mod absent;
 mod own;
 mod plan;
 mod project;
@@ -85,7 +86,9 @@ pub(super) async fn up(ssh: &Ssh, screen: &Screen, args: &UpArgs) -> Result<Exit
     }
 
     match result? {
-        Exit::Success => Ok(domains::announce(&session, &plan.hosts, &session.registry.routes()).await),
+        Exit::Success => {
+            Ok(domains::announce(&session, &plan.hosts, &absent::routes_to_check(&session).await).await)
+        }
         failure => Ok(failure),
     }
 }
