@@ -136,10 +136,12 @@ pub(crate) async fn dns_notes(
     hosts: &BTreeSet<String>,
     domains: impl Iterator<Item = &Domain>,
 ) -> Vec<String> {
+    // The record still names the entry hosts that have left the cluster.
+    let hosts: BTreeSet<&String> =
+        hosts.iter().filter(|name| session.cluster.resolve(name).is_ok()).collect();
     if hosts.is_empty() {
-        return domains
-            .map(|domain| format!("no host serves {domain} until you run `cli ingress up HOST`"))
-            .collect();
+        let up = up_command(session);
+        return domains.map(|domain| format!("no host serves {domain} until you run {up}")).collect();
     }
 
     let mut known: BTreeSet<IpAddr> = BTreeSet::new();
@@ -168,6 +170,15 @@ pub(crate) async fn dns_notes(
         ))
     };
     join_all(domains.map(check)).await.into_iter().flatten().collect()
+}
+
+/// Returns the command for a cluster in which no entry host responds. Only former ones know the CA.
+fn up_command(session: &Session<'_>) -> &'static str {
+    if session.registry.entry_hosts().next().is_some() {
+        "`cli ingress up HOST --ca CA`"
+    } else {
+        "`cli ingress up HOST`"
+    }
 }
 
 async fn resolve(domain: &Domain) -> BTreeSet<IpAddr> {
@@ -210,7 +221,7 @@ pub(crate) async fn announce(session: &Session<'_>, hosts: &BTreeSet<String>, ro
     let hosts: Vec<&Host> = hosts.iter().flat_map(|name| session.cluster.host(name)).collect();
     if hosts.is_empty() && !domains.is_empty() {
         let shown = english_list(domains);
-        session.screen.fail(&format!("no entry host is known to serve {shown}: run `cli ingress up HOST`"));
+        session.screen.fail(&format!("no entry host is known to serve {shown}: run {}", up_command(session)));
         return Exit::Failure;
     }
 

@@ -194,6 +194,8 @@ impl Check<'_> {
             return None;
         }
 
+        // A restore cannot add a copy beside that of another replica.
+        let has_other_copy = homes.iter().any(|home| self.world.hosts.contains_key(home));
         let (homes, flag) = (english_list(homes), self.flag());
         let Some(source) = abandoned else {
             return Some(format!(
@@ -204,10 +206,16 @@ impl Check<'_> {
         if !self.world.hosts.contains_key(source) {
             let state =
                 if self.world.skipped.contains(source) { "is skipped" } else { "has left the cluster" };
-            return Some(format!(
-                "its data is on {source}, which {state}. Run `cli volume restore` with --host {target}, or \
-                 restore the data there yourself, and add {flag}"
-            ));
+            let fix = if has_other_copy {
+                format!("To start the replica on {target} without that data, add {flag}")
+            } else {
+                format!(
+                    "To restore its backup, run `{} --host {target}`, and name the file if it is an archive. \
+                     To start with whatever data {target} has, add {flag}",
+                    self.world.restore_command()
+                )
+            };
+            return Some(format!("its data is on {source}, which {state}. {fix}"));
         }
 
         let fix = match self.intent {
@@ -289,8 +297,9 @@ impl Check<'_> {
                     Presence::Intact => {}
                     Presence::Missing => {
                         return Some(format!(
-                            "{host} no longer has {shown}. Run `cli volume restore`, or add {flag} to start \
-                             with whatever data is there"
+                            "{host} no longer has {shown}. Run `{}`, or add {flag} to start with whatever \
+                             data is there",
+                            self.world.restore_command()
                         ));
                     }
                     Presence::Recreated => {

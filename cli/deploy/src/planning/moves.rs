@@ -96,8 +96,9 @@ impl Move {
             let is_recorded = world.ledger.data.contains_key(&item.key);
             if let Some(doubt) = volumes::doubt(item, world).filter(|_| is_recorded) {
                 return Some(format!(
-                    "{shown} cannot move, because it {doubt}. Run `cli volume restore`, or add {flag} to \
-                     start without it, and move nothing"
+                    "{shown} cannot move, because it {doubt}. Run `{}`, or add {flag} to start without it, \
+                     and move nothing",
+                    world.restore_command()
                 ));
             }
 

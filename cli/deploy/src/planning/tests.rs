@@ -204,7 +204,9 @@ fn every_way_to_lose_sight_of_the_data_needs_consent() {
         (undeployed, "renamed", Value::Null, "would be the empty shop_renamed"),
         (prepared, "renamed", Value::Null, "would be the empty shop_renamed"),
         (replaced, "data", json!(["web2"]), "web1, which has left the cluster"),
+        (replaced, "data", json!(["web2"]), "`cli volume restore shop --missing --host web2`"),
         (skipped, "data", json!(["web2"]), "web1, which is skipped"),
+        (skipped, "data", json!(["web2"]), "`cli volume restore shop --missing --skip web1 --host web2`"),
     ] {
         let mut model = with_database();
         event(&mut model);

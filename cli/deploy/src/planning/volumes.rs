@@ -228,7 +228,11 @@ fn destination(item: &Item, hosts: &BTreeMap<Option<String>, String>, world: &Wo
     let chosen = hosts.get(&Some(item.host.clone()));
     if homes.is_empty() {
         let host = chosen.or(hosts.get(&None)).unwrap_or(&item.host);
-        ensure!(world.hosts.contains_key(host), "{host} is not available: choose its host with --host");
+        ensure!(
+            world.hosts.contains_key(host),
+            "{host} is not available: choose its host with --host. To leave the data on the other hosts as \
+             it is, add --missing too"
+        );
         return Ok(host.clone());
     }
 

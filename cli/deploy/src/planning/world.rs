@@ -101,6 +101,13 @@ impl HostState {
 }
 
 impl World {
+    /// Returns the command that restores the lost data, and leaves the rest as it is.
+    pub(super) fn restore_command(&self) -> String {
+        let project = self.project_dir.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
+        let skips = self.skipped.iter().flat_map(|host| [" --skip ", host]);
+        format!("cli volume restore {project} --missing{}", skips.collect::<String>())
+    }
+
     pub(crate) fn has_host(&self, host: &str) -> bool {
         self.hosts.contains_key(host) || self.skipped.contains(host)
     }

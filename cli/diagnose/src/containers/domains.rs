@@ -3,7 +3,7 @@
 use cli_common::section::english_list;
 use overlay_api::services::domains::{INGRESS, PROXY, Report, checksum};
 
-use super::inventory::Inventory;
+use super::inventory::{Host, Inventory};
 use crate::problem::{Code, Problems};
 
 pub(super) fn check(inventory: &Inventory, problems: &mut Problems) {
@@ -35,8 +35,8 @@ pub(super) fn check(inventory: &Inventory, problems: &mut Problems) {
         let Some(list) = host.list() else { continue };
         let report = list.ingress.clone().unwrap_or_default();
         if report.routes != Some(checksum(&routes)) {
-            let text = "the proxy's routes or settings are outdated: run `cli ingress up`";
-            found.push((host.name.clone(), Code::DomainRoute, text.to_owned()));
+            let text = format!("the proxy's routes or settings are outdated: run {}", up_command(inventory));
+            found.push((host.name.clone(), Code::DomainRoute, text));
         }
         for (domain, problem) in report.problems.iter().take(Report::MAX_PROBLEMS) {
             found.push((
@@ -47,4 +47,22 @@ pub(super) fn check(inventory: &Inventory, problems: &mut Problems) {
         }
     }
     problems.add_each(found);
+}
+
+/// Returns the command that repairs the entry hosts. It needs the CA if none of them has the settings.
+pub(super) fn up_command(inventory: &Inventory) -> &'static str {
+    let staying: Vec<&String> =
+        inventory.registry.entry_hosts().filter(|name| !inventory.has_left(name)).collect();
+    let lacks_settings = |name: &&String| {
+        let list = inventory.hosts.iter().filter(|host| host.name == **name).find_map(Host::list);
+        list.is_some_and(|list| list.ingress.is_none())
+    };
+
+    if staying.is_empty() {
+        "`cli ingress up HOST --ca CA`"
+    } else if staying.iter().all(lacks_settings) {
+        "`cli ingress up --ca CA`"
+    } else {
+        "`cli ingress up`"
+    }
 }

@@ -107,6 +107,11 @@ impl Inventory {
         self.is_managed && !self.roster.contains(name) && !self.hosts.iter().any(|host| host.subnet == subnet)
     }
 
+    /// Returns whether the cluster has no host of this name any more.
+    pub(super) fn has_left(&self, name: &str) -> bool {
+        self.is_managed && !self.roster.contains(name)
+    }
+
     /// Returns whether any host publishes its containers for DNS.
     pub(super) fn has_dns(&self) -> bool {
         self.hosts.iter().any(|host| host.published.is_some())

@@ -6,13 +6,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use cli_common::section::{count, english_list, grouped};
 use overlay_api::{
     containers::{Name, Runtime},
+    dns::known::project_of,
     services::{
         Registry,
         availability::{Availability, Failure},
+        domains::INGRESS,
     },
 };
 
-use super::inventory::{Entry, Host, Inventory};
+use super::{
+    domains::up_command,
+    inventory::{Entry, Host, Inventory},
+};
 use crate::problem::{Code, Problems};
 
 pub(super) fn check_availability(inventory: &Inventory, problems: &mut Problems) {
@@ -70,7 +75,24 @@ fn describe(inventory: &Inventory, name: &Name, replicas: Availability) -> Strin
         .map(|(number, state)| format!("{number} {state}"))
         .collect();
 
-    let fix = if replicas.deployed.is_some() {
+    let recorded = inventory.registry.deployed(name.as_str()).into_iter();
+    let hosts = recorded.flat_map(|record| record.replicas.keys());
+    let gone = english_list(hosts.filter(|host| inventory.has_left(host)));
+    let is_ingress = project_of(name.as_str()) == INGRESS;
+
+    let fix = if is_ingress && !gone.is_empty() {
+        format!(
+            "The cluster no longer has {gone}: correct your DNS records, and run {}",
+            up_command(inventory)
+        )
+    } else if is_ingress {
+        format!(
+            "`cli ps` and `cli logs` show the cause, and {} starts missing replicas",
+            up_command(inventory)
+        )
+    } else if !gone.is_empty() {
+        format!("The cluster no longer has {gone}: see `cli help lost-host`")
+    } else if replicas.deployed.is_some() {
         "`cli ps` and `cli logs` show the cause, and `cli deploy` starts missing replicas".to_owned()
     } else {
         format!("`docker compose logs` on {} shows the cause", english_list(failing_hosts(inventory, name)))
