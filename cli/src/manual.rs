@@ -19,7 +19,7 @@ macro_rules! pages {
 }
 
 /// The topics and their pages.
-const PAGES: [(&str, &str); 26] = [
+const PAGES: [(&str, &str); 27] = [
     ("application", pages!("start/application.md")),
     ("authentication", pages!("guides/authentication.md", "reference/access-control.md")),
     ("changelog", pages!("../CHANGELOG.md")),
@@ -40,6 +40,7 @@ const PAGES: [(&str, &str); 26] = [
             "guides/kubernetes-manual.md"
         ),
     ),
+    ("lost-host", pages!("guides/lost-host.md")),
     ("manual-install", pages!("install/manual.md")),
     ("migration", pages!("install/migration.md")),
     ("monitoring", pages!("guides/monitoring.md", "reference/alerts.md")),

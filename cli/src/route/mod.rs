@@ -111,6 +111,16 @@ async fn take_route(
                 "{shown}: neither SSH nor the store's port works:\n  {}",
                 reasons.join("\n  ")
             ));
+            let mut members = hosts::parse_lenient(text);
+            members.retain(|host| host.is_store);
+            if let [only] = &members[..] {
+                print_stderr(format_args!(
+                    "{} has the store's only member. If it is permanently lost, `cli cluster check` prints \
+                     the commands that bring the applications back.",
+                    only.name
+                ));
+            }
+
             // The command still runs, so that scripts get its own exit code and JSON for an unreachable
             // store.
             without_files.adopt();

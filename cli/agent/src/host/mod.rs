@@ -42,6 +42,7 @@ use cli_protocol::{
         wire::{BACKUP_TIMEOUT, LOCK, LOCKED, OptionalLine, READY, Response, VerifiedFeatures},
     },
     decode,
+    projects::backups::{files::read_assignment, restic::Restic},
 };
 use nix::{
     errno::Errno,
@@ -270,6 +271,10 @@ async fn handle_request(
         }
         Request::OpenBackup(call) => call.respond(backup.open(call.path.clone())?),
         Request::ReadBackup(call) => call.respond(backup.next_chunk()?),
+        Request::ReadSchedule(call) => {
+            call.respond(read_assignment(&call.project)?.map(|assignment| assignment.versioned))
+        }
+        Request::ListSnapshots(call) => call.respond(Restic::new(&call.repository, &call.project)?.list()?),
         Request::OpenPorts(call) => call.respond(firewall::open(call.firewall, &call.openings).await?),
         Request::ClosePorts(call) => call.respond(firewall::close(|_| true).await?),
         Request::RemoveRules(call) => call.respond(firewall::close(|rule| call.rules.contains(rule)).await?),

@@ -128,6 +128,9 @@ Exit codes: 0 done, or nothing to do; 1 incomplete, or a host was unreachable; 2
         /// Also uninstall Weft, and delete the store's data, its backups and the hosts' keys
         #[arg(long)]
         purge: bool,
+        /// This unreachable host is permanently lost, so do not wait for it. Repeatable
+        #[arg(long, value_name = "NAME")]
+        lost: Vec<String>,
         #[command(flatten)]
         maintenance: MaintenanceArgs,
     },

@@ -99,10 +99,12 @@ async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>)
             up::run(session, change, None, Some(Departure { name, is_replaced: false })).await
         }
         ClusterCommand::Check(_) => check::run(session).await,
-        ClusterCommand::Down { purge: true, maintenance } if !maintenance.hosts.hosts.is_empty() => {
+        ClusterCommand::Down { purge: true, maintenance, .. } if !maintenance.hosts.hosts.is_empty() => {
             purge::named_hosts(session, &maintenance.consent).await
         }
-        ClusterCommand::Down { purge, maintenance } => down::run(session, &maintenance.consent, *purge).await,
+        ClusterCommand::Down { purge, lost, maintenance } => {
+            down::run(session, &maintenance.consent, *purge, lost).await
+        }
         ClusterCommand::Upgrade(args) => upgrade::run(session, &args.consent).await,
         ClusterCommand::Renew(args) => renew::run(session, &args.maintenance.consent, args.new_ca).await,
         ClusterCommand::Backup { file, .. } => backup::run(session, file.as_deref()).await,

@@ -12,6 +12,8 @@ use cli_protocol::cluster::{
     store_wire::{StoreChange, StoreState},
     wire::{AllowRule, Diagnosis, Firewall, Service},
 };
+use cli_protocol::projects::backups::{Listing, Repository, Versioned};
+use overlay_api::containers::Name;
 use pki::identity::Revocation;
 
 use super::planning::{dns, docker, inspected::InspectedHost, ports::ProbeResult};
@@ -152,6 +154,17 @@ pub(crate) trait Remote {
         endpoints: &[String],
         diagnosis: Diagnosis,
     ) -> Result<Output>;
+
+    /// Reads a host's copy of a project's backup schedule.
+    async fn read_schedule(&self, from: &InspectedHost, project: &Name) -> Result<Option<Versioned>>;
+
+    /// Lists a project's snapshots with the restic of the host `through`.
+    async fn list_snapshots(
+        &self,
+        through: &InspectedHost,
+        project: &Name,
+        repository: &Repository,
+    ) -> Result<Listing>;
 
     /// Waits for a second.
     async fn pause(&self);

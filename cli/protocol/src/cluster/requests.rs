@@ -3,6 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use cli_common::run::Output;
+use overlay_api::containers::Name;
 
 use super::{
     store_wire::{StoreChange, StoreState},
@@ -11,7 +12,11 @@ use super::{
         PartialFailures, Port, ProbeTarget, Reachability, STEP_TIMEOUT, Service, VerifiedFeatures,
     },
 };
-use crate::{Protocol, call::requests};
+use crate::{
+    Protocol,
+    call::requests,
+    projects::backups::{Listing, Repository, Versioned},
+};
 
 requests! {
     /// Collects the facts that the checks and the plan need.
@@ -93,6 +98,10 @@ requests! {
     /// Reads the next chunk of the backup that was saved or opened. Returns base64, which is empty at the
     /// end.
     ReadBackup -> String;
+    /// Reads the host's copy of a project's backup schedule.
+    ReadSchedule { project: Name } -> Option<Versioned>;
+    /// Lists a project's snapshots with the host's restic.
+    ListSnapshots { project: Name, repository: Repository } -> Listing;
 }
 
 impl Protocol for Request {

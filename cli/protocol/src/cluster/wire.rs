@@ -187,6 +187,8 @@ pub struct Facts {
     /// checked, so that a cluster that needs no Compose is warned only once.
     #[serde(default)]
     pub lacks_compose: bool,
+    #[serde(default)]
+    pub lacks_restic: bool,
     /// Whether containerd, or podman with CNI, is installed.
     #[serde(default)]
     pub has_other_runtime: bool,

@@ -4,7 +4,7 @@
 use anyhow::Result;
 use cli_common::exit::Exit;
 
-use super::{session::Session, survey};
+use super::{loss, session::Session, survey};
 use crate::cluster::{
     apply::steps::Cluster,
     planning::{
@@ -46,6 +46,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {
     let mut cluster = Cluster::new(session.remote, session.screen, &layout);
     cluster.has_failed = session.has_problems(&mut findings);
     session.screen.print_check_results(layout.survey.machines.len(), &findings);
+    Box::pin(loss::explain_lost_store(session, &layout)).await;
     if layout.targets.iter().any(|target| target.machine.has_data() && target.credentials.has("admin")) {
         // Test only the current hosts, without those that `up` would add.
         cluster.roster = layout.survey.current_roster();

@@ -28,22 +28,29 @@ pub(crate) async fn run<R: Remote>(
     session: &Session<'_, R>,
     consent: &ConsentArgs,
     should_purge: bool,
+    lost_names: &[String],
 ) -> Result<Exit> {
     let desired = DesiredChange { stops_store: true, ..DesiredChange::default() };
     let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
     let mut remaining: Vec<Host> = layout.inventory();
     remaining.retain(|host| !layout.is_reached(host));
+    let (lost, mut remaining): (Vec<Host>, Vec<Host>) =
+        remaining.into_iter().partition(|host| lost_names.iter().any(|name| host.is_called(name)));
+
     let mut found = findings(&layout, &remaining);
+    found.retain(|finding| lost.iter().all(|host| host.name != finding.host));
+    found.extend(check_lost(session.remote, &layout, &lost).await?);
     let has_problems = session.has_problems(&mut found);
     session.screen.print_check_results(layout.survey.machines.len(), &found);
-    if has_problems || layout.survey.machines.is_empty() {
+    if has_problems || layout.survey.machines.is_empty() && lost.is_empty() {
         return Ok(session.abort_on_problems());
     }
 
     let targets = targets(&layout);
     let mut to_purge = if should_purge { hosts_to_purge(&layout, &targets) } else { Vec::new() };
-    if !targets.is_empty() || !to_purge.is_empty() {
-        let plan = describe_plan(&targets, should_purge) + &purge::describe(&to_purge);
+    if !targets.is_empty() || !to_purge.is_empty() || !lost.is_empty() {
+        let plan =
+            describe_plan(&targets, should_purge) + &purge::describe(&to_purge) + &describe_lost(&lost);
         let stops_containers = targets.iter().any(plan::has_containers);
         if let Some(exit) = session.confirm(consent, &plan, stops_containers)? {
             return Ok(exit);
@@ -82,6 +89,8 @@ pub(crate) async fn run<R: Remote>(
         let names: Vec<&str> = targets.iter().map(|target| target.host.name.as_str()).collect();
         if !targets.is_empty() {
             session.screen.step(&format!("there is no cluster any more on {}", names.join(", ")));
+        } else if !lost.is_empty() {
+            session.screen.step("the cluster is forgotten");
         } else if to_purge.is_empty() {
             session.screen.step("nothing to do: none of these hosts is in the cluster any more");
         }
@@ -98,6 +107,27 @@ pub(crate) async fn run<R: Remote>(
     Ok(Exit::Failure)
 }
 
+/// Reports the hosts that the operator takes for lost, although another host reaches them.
+async fn check_lost(remote: &impl Remote, layout: &Layout, lost: &[Host]) -> Result<Vec<Finding>> {
+    let mut findings = Vec::new();
+    let Some(witness) = layout.targets.first() else { return Ok(findings) };
+    for host in lost {
+        if remote.reaches(&witness.machine, host.reached_at()).await? {
+            findings.push(cluster_checks::still_reachable(host, &witness.host.name));
+        }
+    }
+    Ok(findings)
+}
+
+fn describe_lost(lost: &[Host]) -> String {
+    let mut text = String::new();
+    for Host { name, .. } in lost {
+        let _ =
+            writeln!(text, "  {name}: forget it. Keep it off, because it would still run the old cluster");
+    }
+    text
+}
+
 /// Returns the findings that matter for `down`. These concern only logins, because no other problem prevents
 /// a teardown.
 fn findings(layout: &Layout, unreachable: &[Host]) -> Vec<Finding> {
@@ -105,8 +135,8 @@ fn findings(layout: &Layout, unreachable: &[Host]) -> Vec<Finding> {
         finding.check == "login"
             && (finding.is_problem || unreachable.iter().any(|host| host.name == finding.host))
     };
-    let text =
-        "it would keep its services, keys and data. With --ignore login, only the other hosts are torn down";
+    let text = "it would keep its services, keys and data. With --ignore login, only the other hosts are \
+        torn down. If it is permanently lost, name it with --lost";
     let problems = unreachable.iter().map(|host| Finding::problem("login", &host.name, text));
     let other_cluster =
         cluster_checks::other_cluster(&layout.survey).map(|note| Finding { is_problem: true, ..note });

@@ -4,6 +4,7 @@
 pub(super) mod backup;
 pub(super) mod check;
 pub(super) mod down;
+mod loss;
 mod maintenance;
 mod new_address;
 pub(super) mod pack;

@@ -16,6 +16,7 @@ use overlay_api::{config::network::NetworkConfig, wire::env::SubnetFile};
 use overlay_types::{Family, Subnet};
 
 use super::{
+    loss,
     new_address::{self, Next},
     session::Session,
     survey,
@@ -32,6 +33,7 @@ use crate::cluster::{
         dns::Scope,
         encryption, firewall,
         layout::{Departure, DesiredChange, Layout, Status},
+        loss::Loss,
         maintenance, network, plan,
         plan::{OptionalFeatures, VERSION},
         recognize::has_host_address,
@@ -47,6 +49,8 @@ struct Plan {
     network: Subnet,
     /// The cluster's CA, if it already exists and certificates must be signed.
     authority: Option<Authority>,
+    /// The effect of a departure on the deployed projects.
+    loss: Option<Loss>,
 }
 
 /// Does the remaining work, and removes the host in `departure`. The argument `up` is set only for
@@ -115,6 +119,7 @@ pub(crate) async fn run<R: Remote>(
         }
         if plan::is_empty(&plan.layout) && plan.layout.departing.is_none() {
             let exit = finish_without_changes(session, &plan.layout).await?;
+            loss::print(session, plan.loss.as_ref().map(Loss::describe));
             if features.metrics == Some(true) {
                 show_prometheus_settings(session, &plan.layout);
             }
@@ -137,6 +142,7 @@ pub(crate) async fn run<R: Remote>(
             return Ok(session.abort_on_problems());
         };
         let exit = verify(session, &mut cluster, &plan, &removed).await?;
+        loss::print(session, plan.loss.as_ref().map(Loss::describe_remaining_work));
         if features.metrics == Some(true)
             || plan.layout.targets.iter().any(|target| target.work.maintenance.enables_metrics)
         {
@@ -226,10 +232,16 @@ async fn plan<R: Remote>(
         findings.push(cluster_checks::no_quorum(&layout));
     }
     session.screen.print_check_results(layout.survey.machines.len(), &findings);
-    Ok(match network {
-        Some(network) if !has_problems && !is_stuck => Ok(Plan { layout, network, authority: None }),
-        None | Some(_) => Err(session.abort_on_problems()),
-    })
+    let (Some(network), false) = (network, has_problems || is_stuck) else {
+        let is_explained = departure.is_some() && Box::pin(loss::explain_lost_store(session, &layout)).await;
+        return Ok(Err(if is_explained { session.abort(".") } else { session.abort_on_problems() }));
+    };
+
+    let mut plan = Plan { layout, network, authority: None, loss: None };
+    if let Some(departure) = departure {
+        plan.loss = Box::pin(loss::of_departure(session, &plan.layout, departure.name)).await;
+    }
+    Ok(Ok(plan))
 }
 
 /// Returns the cluster's existing IPv4 container network, or chooses a new one.
@@ -297,11 +309,15 @@ fn confirm<R: Remote>(
     if !trusted.is_empty() && layout.targets.iter().any(|target| !target.work.certificates.is_empty()) {
         match session.authorities.find(trusted, consent.ca.as_deref()) {
             Ok(authority) => plan.authority = Some(authority),
-            Err(error) => return Ok(Some(session.abort(&format!(": {}.", with_causes(&error))))),
+            Err(error) => {
+                let why = format!(": {}. If the key is lost, see `cli help lost-host`.", with_causes(&error));
+                return Ok(Some(session.abort(&why)));
+            }
         }
     }
 
     session.print_plan(&plan::describe(layout, &plan.network.to_string()));
+    loss::print(session, plan.loss.as_ref().map(Loss::describe));
     if layout.status == Status::Missing
         && let Some(current) = &session.bypassed_inventory
     {
@@ -338,7 +354,7 @@ async fn restart_store<R: Remote>(cluster: &mut Cluster<'_, R>, authority: Optio
 async fn apply<R: Remote>(
     session: &Session<'_, R>,
     cluster: &mut Cluster<'_, R>,
-    Plan { layout, network, authority }: &mut Plan,
+    Plan { layout, network, authority, .. }: &mut Plan,
     consent: &ConsentArgs,
     requested: &NetworkOptions,
 ) -> Result<Option<Vec<LeavingHost>>> {

@@ -24,7 +24,9 @@ use cli_protocol::cluster::{
     store_wire::{StoreChange, StoreState},
     wire::{Diagnosis, LOCKED},
 };
+use cli_protocol::projects::backups::{Listing, Repository, Versioned};
 use cli_ssh::screen::Screen;
+use overlay_api::containers::Name;
 use rand::RngExt as _;
 use tempfile::TempDir;
 
@@ -265,6 +267,14 @@ impl Remote for SimulatedRemote {
 
     async fn back_up(&self, through: &InspectedHost, endpoints: &[String]) -> Result<String> {
         self.read_store(through, endpoints).await.map(|_| "backup.db".to_owned())
+    }
+
+    async fn read_schedule(&self, from: &InspectedHost, _: &Name) -> Result<Option<Versioned>> {
+        self.run_on(from, |_, _| Ok(None)).await
+    }
+
+    async fn list_snapshots(&self, through: &InspectedHost, _: &Name, _: &Repository) -> Result<Listing> {
+        self.run_on(through, |_, _| Ok(Listing::Snapshots(Vec::new()))).await
     }
 
     async fn fetch_backup(&self, through: &InspectedHost, endpoints: &[String], file: &Path) -> Result<bool> {

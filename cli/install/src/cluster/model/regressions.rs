@@ -286,3 +286,22 @@ fn remove_does_not_enable_declined_features() {
     sim.expect(0, "up", Success, "web4 has only the permissions that overlayd needs");
     sim.assert_works();
 }
+
+#[test]
+fn a_cluster_can_be_given_up_with_its_only_store_host() {
+    for (hosts, is_alone) in [("@1", true), ("@1 @2", false)] {
+        let mut sim = cluster(hosts);
+        if !is_alone {
+            sim.world().machines[0].has_ssh = false;
+            sim.expect(0, "down --lost web1", Unchanged, "web2 reaches it, so it is not lost");
+        }
+
+        sim.world().machines[0].is_on = false;
+        sim.expect(0, "check", Failure, "`cli cluster down --lost web1`");
+        sim.expect(0, "replace web1 @3", Unchanged, "`cli cluster down --lost web1`");
+        sim.expect(0, "down --lost web1", Success, "web1: forget it");
+
+        // The model has only one store, so `tests/machines/deploy/losses.rs` creates the next cluster.
+        assert!(sim.admins[0].inventory().is_empty());
+    }
+}

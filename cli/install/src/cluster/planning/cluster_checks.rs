@@ -11,6 +11,7 @@ use cli_ssh::finding::Finding;
 use super::{
     inspected::InspectedHost,
     layout::{Layout, Status},
+    loss::lost_store_host,
     recognize::{Survey, has_host_address},
     target::Target,
 };
@@ -88,7 +89,10 @@ pub(crate) fn no_quorum(layout: &Layout) -> Finding {
     let members: Vec<String> =
         layout.roster.hosts.iter().filter(|entry| entry.host.is_store).map(state).collect();
     let why = layout.survey.store_failure.as_ref().map_or(String::new(), |why| format!(" ({why})"));
-    let fix = if layout.has_had_quorum() || layout.targets.iter().any(|target| target.machine.has_data()) {
+    let fix = if layout.has_had_quorum() && lost_store_host(layout).is_some() {
+        "Start that host. If the members have moved to other hosts, name one of those: `cli cluster up \
+         HOST`. If the host is permanently lost, see `cli help lost-host`"
+    } else if layout.has_had_quorum() || layout.targets.iter().any(|target| target.machine.has_data()) {
         "Bring a majority of the members back up. If the members have moved to other hosts, name one of \
          those: `cli cluster up HOST`. If most are lost, `cli cluster restore FILE` recovers from a backup, \
          and `cli help recovery` explains how to recover without one"
@@ -156,6 +160,9 @@ pub(crate) fn removal_blocker(layout: &Layout, is_replaced: bool) -> Option<Find
     }
     if is_reached && layout.roster.hosts.is_empty() {
         return None;
+    }
+    if lost_store_host(layout).is_some_and(|lost| lost.name == host.name) {
+        return problem("store", "it has the store's only member, so the cluster cannot go on without it");
     }
     if layout.targets.is_empty() {
         return problem(

@@ -11,6 +11,7 @@
 //! | Computing the desired state of the cluster | [`layout`], [`stores`], [`address`], [`nat`], [`sites`], [`encryption`], [`moves`], [`change`], [`network`], [`journal`], [`restored_network`] |
 //! | Preflight checks | [`checks`], [`cluster_checks`], [`logins`], [`ports`] |
 //! | Computing the remaining work on each host | [`plan`], [`target`], [`firewall`], [`docker`], [`dns`], [`discovery`], [`tunnel`], [`maintenance`] |
+//! | Advice for the projects on a host that leaves | [`loss`] |
 
 pub(super) mod address;
 pub(super) mod change;
@@ -27,6 +28,7 @@ pub(super) mod inspected;
 pub(super) mod journal;
 pub(super) mod layout;
 mod logins;
+pub(super) mod loss;
 pub(super) mod maintenance;
 pub(super) mod moves;
 pub(super) mod nat;

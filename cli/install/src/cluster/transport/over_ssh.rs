@@ -22,6 +22,7 @@ use cli_protocol::cluster::{
     store_wire::{StoreChange, StoreState},
     wire::{Diagnosis, OpenedBackup, OptionalLine, Port, ProbeTarget},
 };
+use cli_protocol::projects::backups::{Listing, Repository, Versioned};
 use cli_ssh::{
     binaries::Binaries,
     connection::Connection,
@@ -29,6 +30,7 @@ use cli_ssh::{
     ssh::{Login, LoginError, Ssh},
 };
 use futures_util::{StreamExt as _, stream};
+use overlay_api::containers::Name;
 use overlay_types::Subnet;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use weft_common::progress::Progress;
@@ -226,6 +228,21 @@ impl Remote for OverSsh<'_> {
             .connection
             .request(requests::Diagnose { endpoints: endpoints.to_vec(), what })
             .await
+    }
+
+    async fn read_schedule(&self, from: &InspectedHost, project: &Name) -> Result<Option<Versioned>> {
+        let request = requests::ReadSchedule { project: project.clone() };
+        self.login(&from.ssh).await?.connection.request(request).await
+    }
+
+    async fn list_snapshots(
+        &self,
+        through: &InspectedHost,
+        project: &Name,
+        repository: &Repository,
+    ) -> Result<Listing> {
+        let request = requests::ListSnapshots { project: project.clone(), repository: repository.clone() };
+        self.login(&through.ssh).await?.connection.request(request).await
     }
 
     async fn pause(&self) {

@@ -1,0 +1,134 @@
+//! Reads the age of a departing host's backups for its [`Loss`]. A failure becomes part of the text, and
+//! never stops the command.
+
+use std::path::Path;
+
+use cli_common::{
+    hosts::LIST,
+    output::{to_error_line, with_causes},
+};
+use cli_protocol::{
+    cluster::packages::Software,
+    projects::backups::{Listing, Repository, Snapshot, Versioned},
+};
+use overlay_api::containers::Name;
+
+use super::session::Session;
+use crate::cluster::{
+    planning::{
+        layout::Layout,
+        loss::{Backups, Loss},
+        target::Target,
+    },
+    remote::Remote,
+};
+
+/// Returns the loss of the host that `remove` or `replace` calls `name`.
+pub(super) async fn of_departure<R: Remote>(
+    session: &Session<'_, R>,
+    layout: &Layout,
+    name: &str,
+) -> Option<Loss> {
+    let loss = Loss::of_departure(layout, name)?;
+    Some(with_backups(session, layout, loss).await)
+}
+
+/// Prints the way back if the store's only host is unreachable. Returns whether it has done so.
+pub(super) async fn explain_lost_store<R: Remote>(session: &Session<'_, R>, layout: &Layout) -> bool {
+    // An inventory may also be written by hand, before there is a cluster.
+    if !layout.has_had_quorum() && session.fingerprints().is_empty() {
+        return false;
+    }
+
+    // The remembered copy of an inventory is deleted with its cluster.
+    let path = &session.inventory.path;
+    let is_copy = session.authorities.0.as_ref().is_some_and(|config| path.starts_with(config));
+    let Some(loss) = Loss::of_store(layout, if is_copy { Path::new(LIST) } else { path }) else {
+        return false;
+    };
+
+    session.screen.print(&with_backups(session, layout, loss).await.describe());
+    true
+}
+
+/// Prints one of the texts of a [`Loss`], unless it is empty.
+pub(super) fn print<R>(session: &Session<'_, R>, text: Option<String>) {
+    if let Some(text) = text.filter(|text| !text.is_empty()) {
+        session.screen.print(text.trim_end());
+    }
+}
+
+async fn with_backups<R: Remote>(session: &Session<'_, R>, layout: &Layout, mut loss: Loss) -> Loss {
+    let mut reader = Reader { remote: session.remote, failures: Vec::new() };
+    for project in loss.projects_with_data() {
+        let is_trusted =
+            |target: &&Target| target.host.is_store || loss.involves(&project, &target.host.name);
+        let hosts: Vec<&Target> =
+            layout.targets.iter().chain(&layout.departures).filter(is_trusted).collect();
+
+        session.screen.progress(&format!("reading the backups of {project}"));
+        let backups = reader.read(&project, &hosts).await;
+        loss.backups.insert(project, backups);
+    }
+    loss
+}
+
+struct Reader<'a, R> {
+    remote: &'a R,
+    /// The repositories that have failed, each with the reason. Another attempt could take another minute.
+    failures: Vec<(Repository, String)>,
+}
+
+impl<R: Remote> Reader<'_, R> {
+    async fn read(&mut self, project: &Name, hosts: &[&Target]) -> Backups {
+        let mut copies: Vec<(&Target, Versioned)> = Vec::new();
+        let mut failure = None;
+        for target in hosts.iter().filter(|target| !target.credentials.is_empty()) {
+            match self.remote.read_schedule(&target.machine, project).await {
+                Ok(copy) => copies.extend(copy.map(|copy| (*target, copy))),
+                Err(error) => failure = Some(blame(target, &with_causes(&error))),
+            }
+        }
+
+        let newest = copies.into_iter().max_by_key(|(holder, copy)| (copy.version, holder.host.is_store));
+        let Some((holder, Versioned { schedule, .. })) = newest else {
+            return failure.map_or(Backups::Unscheduled, Backups::Unknown);
+        };
+        let Some(schedule) = schedule else { return Backups::Unscheduled };
+
+        // The settings are the environment of a program that runs as root, so those of a worker host must not
+        // reach another host.
+        let others = if holder.host.is_store { hosts } else { &[] };
+        let mut candidates = [holder].into_iter().chain(others.iter().copied());
+        let snapshots = if let Some(target) = candidates.find(|target| !target.machine.facts.lacks_restic) {
+            self.list(target, project, &schedule.repository).await
+        } else {
+            let fix = Software::Restic.install_advice(holder.machine.facts.package_manager);
+            Err(blame(holder, &format!("restic is not installed. Run there: {fix}")))
+        };
+        Backups::Scheduled(schedule, snapshots)
+    }
+
+    async fn list(
+        &mut self,
+        through: &Target,
+        project: &Name,
+        repository: &Repository,
+    ) -> Result<Vec<Snapshot>, String> {
+        if let Some((_, why)) = self.failures.iter().find(|(other, _)| other == repository) {
+            return Err(why.clone());
+        }
+
+        let why = match self.remote.list_snapshots(&through.machine, project, repository).await {
+            Ok(Listing::Snapshots(snapshots)) => return Ok(snapshots),
+            Ok(Listing::Missing(why)) => blame(through, &why),
+            Err(error) => blame(through, &with_causes(&error)),
+        };
+        self.failures.push((repository.clone(), why.clone()));
+        Err(why)
+    }
+}
+
+fn blame(target: &Target, why: &str) -> String {
+    format!("{}: {}", target.host.name, to_error_line(why))
+}
