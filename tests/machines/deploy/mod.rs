@@ -13,6 +13,7 @@ mod handovers;
 mod https;
 mod image_stores;
 mod inputs;
+mod losses;
 mod operator;
 mod projects;
 mod restic;
