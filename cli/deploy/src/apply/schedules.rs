@@ -34,9 +34,14 @@ pub(crate) async fn read(cluster: &Cluster, project: &Name) -> Result<Copies> {
     let read = async |host: &Host| host.request(requests::ReadSchedule { project: project.clone() }).await;
     let answers = all(capable_hosts(cluster).map(read)).await?;
 
+    // A schedule says where the data goes, and is the environment of a program that runs as root. A worker
+    // host must not decide that for the others.
+    let has_store_host = capable_hosts(cluster).any(|host| host.listed.is_store);
+
     let mut copies = Copies { newest: Versioned::default(), statuses: BTreeMap::new() };
     for (host, (assignment, status)) in capable_hosts(cluster).zip(answers) {
-        if let Some(newer) = assignment.filter(|own| own.versioned.version > copies.newest.version) {
+        let trusted = assignment.filter(|_| host.listed.is_store || !has_store_host);
+        if let Some(newer) = trusted.filter(|own| own.versioned.version > copies.newest.version) {
             copies.newest = newer.versioned;
         }
         copies.statuses.extend(status.map(|status| (host.name().to_owned(), status)));

@@ -22,7 +22,7 @@ use super::{
     repository::{read_file, require_restic},
 };
 use crate::{
-    apply::schedules,
+    apply::schedules::{self, Copies},
     args::ScheduleArgs,
     cluster::{Cluster, Host, all},
     commands::access,
@@ -36,12 +36,12 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &ScheduleArgs) -> Resu
     let (session, world) =
         access::lock(ssh, cluster, screen, &args.project, &BTreeSet::new(), needed).await?;
 
-    let present = schedules::read(&session.cluster, &args.project).await?.newest;
+    let Copies { newest: present, statuses } = schedules::read(&session.cluster, &args.project).await?;
     let now_s = OffsetDateTime::now_utc().unix_timestamp();
     // The time outranks the copy of a host that does not respond now, which may be newer than any other.
     let version = (present.version + 1).max(now_s.unsigned_abs());
     if args.off {
-        return turn_off(&session, args, present.schedule.is_some(), version).await;
+        return turn_off(&session, args, !statuses.is_empty(), version).await;
     }
 
     let schedule = merge(args, present.schedule, now_s)?;
@@ -217,7 +217,6 @@ async fn turn_off(
     version: u64,
 ) -> Result<Exit, Refusal> {
     if !is_on {
-        schedules::follow(session, None).await;
         session.screen.print(&format!("nothing to do: {} has no schedule", args.project));
         return Ok(Exit::Success);
     }
