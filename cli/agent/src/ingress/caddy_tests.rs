@@ -251,7 +251,8 @@ fn longest_prefix_wins_unless_servers_could_read_the_path_differently() -> Resul
     for path in ambiguous.split(' ') {
         lab.expect(&format!("{SHOP}{path}"), "HTTP/2 400")?;
     }
-    Ok(())
+    lab.expect(&format!("--http1.1 --request-target x:https://shop.test/api {SHOP}"), "HTTP/1.1 400")
+        .map(drop)
 }
 
 #[test]

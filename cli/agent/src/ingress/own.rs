@@ -23,6 +23,8 @@ const REPLACE: &str = "replace it with `cli ingress up --cert FILE --key FILE`";
 
 /// Checks the contents of both files, which may be the same one.
 pub(crate) fn read(chain: &str, key: &str, now: OffsetDateTime) -> Result<OwnCertificate> {
+    // `cat` joins two markers if a file lacks its last line break. The parser would skip the second block.
+    let [chain, key] = [chain, key].map(|text| text.replace("----------BEGIN", "-----\n-----BEGIN"));
     let der = PrivateKeyDer::from_pem_slice(key.as_bytes())
         .ok()
         .context("the file of --key has no private key in PEM format, or one with a password")?;

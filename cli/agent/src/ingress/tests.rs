@@ -217,6 +217,9 @@ fn unusable_certificate_of_the_operator_is_refused() {
 
     let both = format!("{key}{chain}");
     assert_eq!(own::read(&both, &both, now).unwrap(), own::read(&chain, &key, now).unwrap());
+
+    let glued = format!("{}{nameless}", chain.trim_end());
+    assert_eq!(own::read(&glued, &key, now).unwrap().chain.matches("BEGIN CERTIFICATE").count(), 2);
 }
 
 #[test]

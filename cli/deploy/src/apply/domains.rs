@@ -24,7 +24,7 @@ use cli_protocol::projects::{
 };
 use futures_util::future::join_all;
 use overlay_api::services::domains::{
-    Domain, INGRESS, Location, Routes, Target, domains_of, extended_domains,
+    Destination, Domain, INGRESS, Location, Routes, Target, domains_of, extended_domains,
 };
 use tokio::{
     net::{TcpStream, lookup_host},
@@ -73,6 +73,19 @@ pub(crate) async fn preview(
         if current.get(domain) != Some(targets) {
             let preposition = if targets[0].port().is_some() { "from" } else { "with" };
             writeln!(lines, "  serve https://{domain} {preposition} {shown}")?;
+        }
+    }
+
+    let served = domains_of(&session.registry.routes());
+    for (location, targets) in wanted.iter().filter(|(location, new)| current.get(*location) != Some(*new)) {
+        if let Destination::Redirect(next) = &targets[0].destination
+            && !served.contains(next)
+            && !domains_of(&wanted).contains(next)
+        {
+            notes.push(format!(
+                "{location} redirects to {next}, which this cluster does not serve. Check its spelling, \
+                 because browsers remember the redirect"
+            ));
         }
     }
 

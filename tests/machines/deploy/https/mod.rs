@@ -252,6 +252,13 @@ fn own_certificate_is_served_and_removed(site: &Site<'_>) -> Result<()> {
     let public = site.store()? + &site.ok("cli logs weft-ingress")?;
     ensure!(!public.contains(key.trim()), "the certificate's key has leaked");
 
+    // Go rejects this certificate, so the working one must come back.
+    site.ok("openssl req -x509 -key privkey.pem -out negative.pem -set_serial -5 -subj /CN=x -addext \
+             'subjectAltName=DNS:*.example.net' -addext basicConstraints=CA:FALSE")?;
+    let rejected = "cli ingress up --cert negative.pem --key privkey.pem --yes";
+    site.expect(rejected, 1, "the earlier certificates stay")?;
+    client.connect(1, "blog.example.net")?;
+
     let remove = "cli ingress up --remove-cert '*.example.net' --yes";
     site.expect(remove, 1, "blog.example.net has no valid certificate").map(drop)
 }

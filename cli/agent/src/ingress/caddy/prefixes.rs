@@ -37,7 +37,14 @@ pub(super) fn choose_route() -> Value {
     let leniently =
         look_up(DECODED_PATH, r"(?:(?:;[^/\\]*)?[/\\])+", ";|$", &only_if(&differs, &respond(400)));
 
-    in_order(&[route(&has_dots, &respond(400)), always(&literally), route(&is_unusual, &leniently)])
+    // A target such as `x:https://host/api` has no path for Caddy, but one for the application.
+    let has_no_path = matches(RAW_URI, "opaque", "^[^/]");
+    in_order(&[
+        route(&has_no_path, &respond(400)),
+        route(&has_dots, &respond(400)),
+        always(&literally),
+        route(&is_unusual, &leniently),
+    ])
 }
 
 /// Returns a handler that finds the file of a path's longest prefix, and then runs `handler`. A segment

@@ -15,7 +15,7 @@ use cli_protocol::projects::{
     requests,
 };
 use cli_ssh::{screen::Screen, ssh::Ssh};
-use overlay_api::services::domains::{Domain, INGRESS, domains_of};
+use overlay_api::services::domains::{Domain, INGRESS, PROXY, domains_of};
 
 use self::plan::{Hosts, Plan, connected};
 use super::deploy::{deploy, resolver};
@@ -54,7 +54,19 @@ pub(super) async fn up(ssh: &Ssh, screen: &Screen, args: &UpArgs) -> Result<Exit
 
     let required = required_domains(&session, &plan, current.as_ref()).await;
     let mut settings = new_settings(&session, &plan, current.as_ref(), args).await?;
-    let result = apply(&mut session, &plan, &mut settings, &required, args).await;
+    let mut result = apply(&mut session, &plan, &mut settings, &required, args).await;
+
+    if let (Ok(Exit::Success), Some(file)) = (&result, &args.cert)
+        && let Some(host) = connected(&session, &plan.hosts).next()
+        && let Some(domain) = own::find_rejected(&session, &plan.options, host).await
+    {
+        screen.fail(&format!(
+            "Caddy cannot serve {domain} with {}, so the earlier certificates stay: `cli logs {PROXY}` shows \
+             the reason",
+            file.display()
+        ));
+        result = Ok(Exit::Failure);
+    }
 
     if let (Ok(Exit::Success), Some(previous)) = (&result, &settings.previous) {
         deactivate(&session, &plan, previous).await;

@@ -4,10 +4,10 @@ use std::{collections::BTreeSet, fmt::Write as _, fs, path::Path};
 
 use anyhow::{Context as _, Result, ensure};
 use cli_common::section::english_list;
-use cli_protocol::projects::{Secret, ingress::Options, requests};
-use overlay_api::services::domains::Domain;
+use cli_protocol::projects::{Secret, ingress::Options, probes::Answer, requests};
+use overlay_api::services::domains::{Domain, Location, domains_of};
 
-use crate::{args::ingress::UpArgs, cluster::Host};
+use crate::{args::ingress::UpArgs, cluster::Host, session::Session};
 
 /// Changes the certificates in `options`. The entry host checks a new one by its own clock.
 pub(super) async fn change(options: &mut Options, args: &UpArgs, host: Option<&Host>) -> Result<()> {
@@ -25,6 +25,19 @@ pub(super) async fn change(options: &mut Options, args: &UpArgs, host: Option<&H
         options.add_certificate(host.context("all entry hosts are skipped")?.request(call).await?);
     }
     Ok(())
+}
+
+/// Returns a domain for which a proxy refuses the handshake, although it has the operator's certificate. Go
+/// rejects some certificates that other libraries accept, such as one with a negative serial number.
+pub(super) async fn find_rejected(session: &Session<'_>, options: &Options, host: &Host) -> Option<Location> {
+    let served = domains_of(&session.registry.routes());
+    let newest = options.certificates.first()?;
+    let domain = served.into_iter().find(|domain| newest.covers(domain.as_str()))?;
+
+    let answers = host.request(requests::ProbeProxy { domains: vec![domain.into()] }).await.ok()?;
+    let is_refusal =
+        |answer: &Answer| matches!(answer, Answer::Unreachable(why) if why.contains("fatal alert"));
+    answers.into_iter().find(|(_, answer)| is_refusal(answer)).map(|(location, _)| location)
 }
 
 fn read(path: &Path) -> Result<Secret> {

@@ -144,8 +144,8 @@ impl Plan {
         notes.extend(self.rate_limit_notes(session));
         if !self.serving.is_empty() {
             // Only the hosts know whether their release of Weft generates another configuration.
-            let note = "a new key, image, list of trusted proxies or release of Weft restarts the proxies, \
-                        which closes each host's ports in turn";
+            let note = "a new CA, shared key, image, list of trusted proxies or release of Weft restarts the \
+                        proxies, which closes each host's ports in turn";
             notes.push(note.to_owned());
         }
 
