@@ -137,6 +137,8 @@ fn moved_data(site: &Site<'_>) -> Result<()> {
     site.on(0, &format!("! systemctl cat {UNIT}.timer"))?;
     site.on(1, &format!("systemctl is-active {UNIT}.timer"))?;
 
+    expect_health(site, 1, "web2: the backup of shop has failed (restic is not installed")?;
+
     restic::install(site, 1)?;
     site.on(1, &format!("systemctl start {UNIT}"))?;
     expect_health(site, 0, "min old on web2")?;

@@ -103,7 +103,9 @@ pub(crate) async fn follow(session: &Session<'_>, upcoming: Option<&Release>) {
     let obstacles = followed.await.unwrap_or_else(|error| vec![with_causes(&error)]);
     let project = &session.project;
     let note = |why: &String| {
-        format!("the scheduled backups will fail. {why}, and then run `cli volume schedule {project}`")
+        format!(
+            "the scheduled backups will fail ({why}). When that is fixed, run `cli volume schedule {project}`"
+        )
     };
     session.print_notes(&obstacles.iter().map(note).collect::<Vec<_>>());
 }

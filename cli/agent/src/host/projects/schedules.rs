@@ -8,11 +8,11 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::{output::with_causes, replace::write_durably};
 use cli_protocol::{
     cluster::files::CLI,
-    projects::backups::{Assignment, RUN_COMMAND, Schedule, TimeOfDay, files, restic::Restic},
+    projects::backups::{Assignment, Listing, RUN_COMMAND, Schedule, TimeOfDay, files, restic::Restic},
 };
 use overlay_api::{containers::Name, services::backups::Status};
 use time::OffsetDateTime;
@@ -80,6 +80,11 @@ pub(super) async fn assign(project: &Name, wanted: Option<&Assignment>) -> Resul
     let present = files::read_assignment(project).unwrap_or_default();
     let schedule = active(wanted);
 
+    // A host that gets the data may lack the key for the repository, which must not wait until the night.
+    let is_new = active(present.as_ref()).is_none();
+    let obstacle = schedule.and_then(|schedule| check_access(project, schedule, is_new).err());
+    let obstacle = obstacle.as_ref().map(with_causes);
+
     // The assignment comes last, so that the next command repeats all of this after an interruption.
     if present.as_ref() != wanted {
         match schedule {
@@ -89,13 +94,22 @@ pub(super) async fn assign(project: &Name, wanted: Option<&Assignment>) -> Resul
 
         let has_schedule = wanted.is_some_and(|wanted| wanted.versioned.schedule.is_some());
         let host = wanted.map(|wanted| wanted.host.clone().into());
-        let status = Status { host, ..next_status(project, active(present.as_ref()), schedule) };
+        let mut status = Status { host, ..next_status(project, active(present.as_ref()), schedule) };
+        status.failure = obstacle.clone().map(Into::into).or(status.failure);
         files::write_status(project, Some(&status).filter(|_| has_schedule))?;
         files::write_assignment(project, wanted)?;
     }
 
-    let obstacle = schedule.and_then(|schedule| Restic::for_writing(&schedule.repository, project).err());
-    Ok(obstacle.map(|error| with_causes(&error)))
+    Ok(obstacle)
+}
+
+/// Fails unless the host can run restic and, with `opens_repository`, read the repository.
+fn check_access(project: &Name, schedule: &Schedule, opens_repository: bool) -> Result<()> {
+    let restic = Restic::for_writing(&schedule.repository, project)?;
+    if opens_repository && let Listing::Missing(why) = restic.list()? {
+        bail!(why);
+    }
+    Ok(())
 }
 
 /// Keeps as much of the backups' state as still holds under another schedule.

@@ -46,7 +46,7 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &PruneArgs) -> Result<
     let deletions = Deletions::plan(&session, &args.exclude, &world).await?;
     if deletions.text.is_empty() {
         session.print_notes(&deletions.notes);
-        screen.print(&format!("nothing to do: {} has no old copies and no unused data", args.project));
+        screen.print(&format!("nothing to do: {} has nothing that can be deleted", args.project));
         return Ok(Exit::Success);
     }
     if !session.confirm(&args.change, &deletions.text, &deletions.notes)? {

@@ -68,10 +68,13 @@ impl<'a> Reader<'a> {
 
         // A host that makes backups is known to reach the repository. The others need not get its password.
         let rank = |host: &&Host| {
-            let makes_backups = copies.statuses.get(host.name()).is_some_and(|status| status.due_s.is_some());
+            let status = copies.statuses.get(host.name());
+            let makes_backups = status.is_some_and(|status| status.due_s.is_some());
+            let has_never_worked =
+                status.is_some_and(|status| status.failure.is_some() && status.saved_s.is_none());
             let is_target = targets.contains(&host.listed.name);
             let is_trusted = makes_backups || is_target || host.listed.is_store;
-            (!is_trusted, require_restic(host).is_err(), !makes_backups, !is_target)
+            (!is_trusted, require_restic(host).is_err(), has_never_worked, !makes_backups, !is_target)
         };
         let host = cluster.docker_hosts().min_by_key(rank).context("no host with Docker responds")?;
         require_restic(host)?;

@@ -286,8 +286,12 @@ fn cause(errors: &str, has_timed_out: bool) -> Option<String> {
 
     // After a timeout, the fatal error is only the interruption. The first retry has the cause.
     let fatal = lines.iter().find_map(|line| line.strip_prefix("Fatal: ")).filter(|_| !has_timed_out);
-    let from_ssh = lines.iter().find_map(|line| line.strip_prefix("subprocess "));
-    from_ssh.or(fatal).or(lines.first().map(String::as_str)).map(str::to_owned)
+
+    // ssh also prints the server's banner, so its last line counts, and only if it has failed.
+    let mut from_ssh = lines.iter().rev().filter_map(|line| line.strip_prefix("subprocess "));
+    let ssh_failure = from_ssh.next().filter(|_| errors.contains("unable to start the sftp session"));
+    let own = lines.iter().find(|line| !line.starts_with("subprocess "));
+    ssh_failure.or(fatal).or(own.map(String::as_str)).map(str::to_owned)
 }
 
 impl Read for Download {
@@ -374,5 +378,25 @@ impl Upload<'_> {
             return error;
         }
         self.restic.wait(&mut self.process).err().unwrap_or(error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cause_is_found_among_other_messages() {
+        let banner = "subprocess ssh: Authorized use only";
+        let sftp = "subprocess ssh: Permission denied\nFatal: unable to start the sftp session, error: EOF";
+        let retry = "Stat(<config/>) returned error, retrying after 1s: connection refused";
+        for (rest, has_timed_out, expected) in [
+            ("Fatal: wrong password or no key found", false, "wrong password or no key found"),
+            (r#"{"code":12,"message":"Fatal: wrong password\nmore"}"#, false, "wrong password"),
+            (sftp, false, "ssh: Permission denied"),
+            (&format!("{retry}\nFatal: context canceled"), true, retry),
+        ] {
+            assert_eq!(cause(&format!("{banner}\n{rest}\n"), has_timed_out).as_deref(), Some(expected));
+        }
     }
 }
