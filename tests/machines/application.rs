@@ -138,7 +138,7 @@ fn the_first_containers_find_each_other(app: &Application<'_>) -> Result<()> {
     wait_for_pong(1, &client)?;
     run_on(0, "docker rm --force db")?.ok()?;
 
-    let [db, web] = block("README.md#three-hosts", 2)?
+    let [db, web] = block("README.md#running-an-application", 2)?
         .with(" postgres", " redis")?
         .with(" adminer", " my-shop")?
         .commands()?;

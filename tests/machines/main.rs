@@ -12,6 +12,7 @@ mod install_guide;
 mod kernel_modules;
 mod mixed_hosts;
 mod package;
+mod readme;
 mod release;
 mod restarts;
 mod store_timers;

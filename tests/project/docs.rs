@@ -217,6 +217,7 @@ const RUN_MANUALLY: &[(&str, usize)] = &[
 /// `tests/machines/image.rs` builds and imports an image of the tested binaries.
 const BUILDS: &[(&str, usize)] = &[
     ("README.md#weft", 0),
+    ("README.md#building-for-real-hosts", 0),
     ("docs/start/demo.md#running-the-demo", 0),
     ("docs/guides/kubernetes.md#building-the-image", 0),
 ];

@@ -96,7 +96,7 @@ impl<'f> ComposeHosts<'f> {
     /// # Errors
     /// Fails if the command fails.
     pub fn create_cluster(&self) -> Result<()> {
-        let [_install, up] = block("README.md#three-hosts", 0)?.commands()?;
+        let [up, _ingress, _deploy, _curl] = block("README.md#running-an-application", 0)?.commands()?;
         self.run(&format!("{up} --yes"))?.ok().map(drop)
     }
 

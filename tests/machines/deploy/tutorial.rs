@@ -8,7 +8,7 @@ use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::manual::block;
 use weft_tests::wait::{TIMEOUT, wait_for};
 
-use super::{Site, https::client::Client};
+use super::{Site, https::client::Client, restic};
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples");
 
@@ -24,13 +24,16 @@ fn example_is_deployed_updated_and_removed_as_documented() -> Result<()> {
         "redis",
         &[r#"CMD ["/usr/bin/redis-server", "--protected-mode", "no"]"#],
     )?;
-    site.ok(&format!("cp -r {EXAMPLES} ."))?;
+    let copy = block("docs/start/application.md#deploying-the-example", 0)?.command()?;
+    site.ok(&format!("cp -r {EXAMPLES} .; {copy}"))?;
 
-    let [up, ingress, deploy, curl] =
-        block("docs/start/application.md#deploying-the-example", 0)?.commands()?;
-    let readme: [String; 3] = block("README.md#three-hosts", 1)?.commands()?;
-    ensure!(readme.each_ref() == [&ingress, &deploy, &curl], "the README and the tutorial differ");
-    site.ok(&format!("{up} --yes"))?;
+    let in_project = |command: String| format!("cd ~/shop; {command}");
+    let commands = block("docs/start/application.md#deploying-the-example", 1)?.commands()?;
+    let readme = block("README.md#running-an-application", 0)?.commands()?;
+    ensure!(readme == commands, "the README and the tutorial differ");
+    let [up, ingress, deploy, curl] = commands;
+    let [up, ingress, deploy] = [up, ingress, deploy].map(in_project);
+    site.ok(&format!("{up} --yes; test -s weft.hosts"))?;
     fabric.outside.nft(
         "add table ip cloud; add chain ip cloud out { type filter hook output priority 0; }; add rule ip \
          cloud out tcp dport 2379 reject",
@@ -53,10 +56,11 @@ fn example_is_deployed_updated_and_removed_as_documented() -> Result<()> {
     site.expect(&exec, 0, "Welcome to the shop")?;
 
     let unchanged = [site.containers("weft-ingress")?, site.containers("shop-redis")?];
-    site.expect("cd examples/shop && cli deploy", 0, "shop is up to date")?;
+    site.expect("cli deploy shop", 0, "shop is up to date")?;
     site.ok("cli ingress root >root.pem")?;
     Client::new(site, "root.pem")?.fails_no_request(&[0], "This is visit", || {
-        let [edit, deploy] = block("docs/start/application.md#updating-the-application", 0)?.commands()?;
+        let [edit, deploy] =
+            block("docs/start/application.md#updating-the-application", 0)?.commands()?.map(in_project);
         site.expect(&format!("{edit}\n{deploy} --yes"), 0, "web: replace 3 replicas on web1, web2 and web3")?;
         site.expect(&format!("no_proxy='*' {curl}"), 0, "Hello again")?;
 
@@ -68,6 +72,12 @@ fn example_is_deployed_updated_and_removed_as_documented() -> Result<()> {
         [site.containers("weft-ingress")?, site.containers("shop-redis")?] == unchanged,
         "an unchanged service was touched"
     );
+
+    let _repository = restic::start_server(site)?;
+    restic::install(site, 0)?;
+    let schedule = in_project(block("README.md#running-an-application", 1)?.command()?);
+    site.ok(&format!("{schedule} --yes"))?;
+    site.expect("cli volume snapshots shop", 0, "web1")?;
 
     let reach = block("docs/start/application.md#isolating-the-application", 0)?.command()?;
     wait_for("the reason", TIMEOUT, || expect_stdout(&site.run(&reach)?, "refused by the label"))?;
