@@ -13,6 +13,8 @@ mod repository;
 pub mod restic;
 mod schedule;
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 pub use self::{
@@ -63,4 +65,33 @@ impl Snapshot {
 /// Returns the snapshot with the most recent data.
 pub fn newest<'a>(snapshots: impl IntoIterator<Item = &'a Snapshot>) -> Option<&'a Snapshot> {
     snapshots.into_iter().max_by_key(|snapshot| (snapshot.order, snapshot.time_s))
+}
+
+/// Returns the orders of a host's snapshots that are followed by one with more outdated data.
+fn overtaken_orders(snapshots: &[Snapshot], host: &str) -> BTreeSet<Order> {
+    let own = || snapshots.iter().filter(|snapshot| snapshot.host == host);
+    let is_overtaken = |snapshot: &&Snapshot| {
+        own().any(|later| later.time_s >= snapshot.time_s && later.order < snapshot.order)
+    };
+    own().filter(is_overtaken).map(|snapshot| snapshot.order).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_later_snapshot_of_the_same_name_with_older_data_overtakes() {
+        let overtaken = |history: &[(&str, u64)]| {
+            let mut snapshots = Vec::new();
+            for (time_s, &(host, ledger)) in (0..).zip(history) {
+                let order = Order { schedule: 1, ledger };
+                snapshots.push(Snapshot { id: String::new(), host: host.to_owned(), time_s, order });
+            }
+            Vec::from_iter(overtaken_orders(&snapshots, "web1").iter().map(|order| order.ledger))
+        };
+
+        assert!(overtaken(&[("web1", 1), ("web1", 2), ("web1", 2), ("web2", 1)]).is_empty());
+        assert_eq!(overtaken(&[("web1", 1), ("web1", 2), ("web1", 3), ("web1", 1), ("web1", 4)]), [2, 3]);
+    }
 }

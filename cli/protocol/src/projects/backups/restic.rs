@@ -28,7 +28,7 @@ use serde_json::Value;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use weft_common::host::boot_id;
 
-use super::{Listing, Order, Repository, Retention, Snapshot};
+use super::{Listing, Order, Repository, Retention, Snapshot, overtaken_orders};
 use crate::cluster::packages::{PackageManager, Software};
 
 /// How long a command that transfers no data may take, in seconds. restic 0.17 and later would retry an
@@ -243,7 +243,7 @@ impl<'a> Restic<'a> {
         let mut command = self.command("restic");
         command.args(["backup", "--quiet", "--stdin", &format!("--stdin-filename={}", self.file_name())]);
         command.args([format!("--host={host}"), self.tag()]);
-        command.arg(format!("--tag={ORDER_TAG}{}.{}", order.schedule, order.ledger));
+        command.arg(format!("--tag={}", order_tag(order)));
         let process = Process::spawn(command.stdin(reader))?;
 
         // The guard's input closes when this process ends.
@@ -267,8 +267,18 @@ impl<'a> Restic<'a> {
             format!("--keep-weekly={weekly}"),
             format!("--keep-monthly={monthly}"),
         ]);
+
+        // restic keeps a day's last snapshot, even if a replaced host of the same name has made that one.
+        if let Listing::Snapshots(snapshots) = self.list()? {
+            let protected = overtaken_orders(&snapshots, host).into_iter().map(order_tag);
+            command.args(protected.map(|tag| format!("--keep-tag={tag}")));
+        }
         self.wait(&mut Process::spawn(&mut command)?)
     }
+}
+
+fn order_tag(order: Order) -> String {
+    format!("{ORDER_TAG}{}.{}", order.schedule, order.ledger)
 }
 
 fn is_missing(error: &anyhow::Error) -> bool {
