@@ -148,6 +148,10 @@ fn describe(schedule: &Schedule, world: &World) -> Result<String> {
     let writers: BTreeSet<&String> = writers.iter().map(|(_, container)| &container.service).collect();
     if !writers.is_empty() {
         writeln!(text, "  stop {} each time, while the data is copied", english_list(writers))?;
+        writeln!(
+            text,
+            "  keep them stopped during the upload too, if less than twice the data's size is free"
+        )?;
     }
 
     match schedule.retention {
