@@ -10,7 +10,7 @@ mod daily_work;
 mod data;
 mod dockerignore;
 mod handovers;
-mod https;
+pub(crate) mod https;
 mod image_stores;
 mod inputs;
 mod losses;
@@ -34,7 +34,7 @@ use weft_tests::compose_hosts::ComposeHosts;
 use weft_tests::fabric::Fabric;
 
 /// The hosts of a test, with helpers for the operator's projects.
-struct Site<'f>(ComposeHosts<'f>);
+pub(crate) struct Site<'f>(pub(crate) ComposeHosts<'f>);
 
 impl<'f> Deref for Site<'f> {
     type Target = ComposeHosts<'f>;
@@ -83,17 +83,17 @@ impl<'f> Site<'f> {
     }
 
     /// Runs a script on a host, and returns its output.
-    fn on(&self, host: usize, script: &str) -> Result<String> {
+    pub(crate) fn on(&self, host: usize, script: &str) -> Result<String> {
         Ok(self.machine(host)?.run(script)?.ok()?.trim().to_owned())
     }
 
     /// Runs a script as the operator, and returns its output.
-    fn ok(&self, script: &str) -> Result<String> {
+    pub(crate) fn ok(&self, script: &str) -> Result<String> {
         Ok(self.run(script)?.ok()?.to_owned())
     }
 
     /// Runs a command that must exit with `code`, and print `text`.
-    fn expect(&self, command: &str, code: i32, text: &str) -> Result<Output> {
+    pub(crate) fn expect(&self, command: &str, code: i32, text: &str) -> Result<Output> {
         let output = self.run(command)?;
         ensure!(output.code == Some(code), "`{command}` should exit with {code}: {output}");
         ensure!(
@@ -103,7 +103,7 @@ impl<'f> Site<'f> {
         Ok(output)
     }
 
-    fn write(&self, path: &str, text: &str) -> Result<()> {
+    pub(crate) fn write(&self, path: &str, text: &str) -> Result<()> {
         let path = self.directory().join(path);
         fs::create_dir_all(path.parent().context("the path has no parent")?)?;
         Ok(fs::write(path, text)?)
@@ -123,7 +123,7 @@ impl<'f> Site<'f> {
     }
 
     /// Returns the IDs and start times of the containers whose names contain `name`, on all running hosts.
-    fn containers(&self, name: &str) -> Result<Vec<String>> {
+    pub(crate) fn containers(&self, name: &str) -> Result<Vec<String>> {
         let script = format!(
             "docker ps -aqf name={name} | xargs -r docker inspect -f '{{{{.Id}}}} {{{{.State.StartedAt}}}}' \
              | sort"

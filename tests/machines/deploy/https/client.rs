@@ -24,7 +24,7 @@ pub(crate) struct Client<'f> {
     config: Arc<ClientConfig>,
 }
 
-pub(super) struct Connection {
+pub(crate) struct Connection {
     domain: String,
     stream: BufReader<StreamOwned<ClientConnection, TcpStream>>,
 }
@@ -40,7 +40,7 @@ impl<'f> Client<'f> {
         Ok(Self { network: &site.fabric().outside, config: config.into() })
     }
 
-    pub(super) fn connect(&self, host: usize, domain: &str) -> Result<Connection> {
+    pub(crate) fn connect(&self, host: usize, domain: &str) -> Result<Connection> {
         let mut socket =
             self.network.enter(|| TcpStream::connect_timeout(&(HOSTS[host], 443).into(), TIMEOUT))??;
         socket.set_read_timeout(Some(TIMEOUT))?;
@@ -82,7 +82,7 @@ impl<'f> Client<'f> {
 }
 
 impl Connection {
-    pub(super) fn certificate(&self) -> Option<Vec<u8>> {
+    pub(crate) fn certificate(&self) -> Option<Vec<u8>> {
         Some(self.stream.get_ref().conn.peer_certificates()?.first()?.to_vec())
     }
 

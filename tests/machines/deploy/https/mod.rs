@@ -1,7 +1,7 @@
 //! Follows `docs/guides/ingress.md` with the real Caddy and Pebble.
 
-pub(super) mod client;
-mod pebble;
+pub(crate) mod client;
+pub(crate) mod pebble;
 mod responses;
 
 use std::thread;

@@ -14,8 +14,8 @@ use crate::deploy::Site;
 const LIFETIME_S: u32 = 360;
 const HMAC_KEY: &str = "c2VjcmV0LW9mLXRoZS10ZXN0LWFjY291bnQtMDEyMzQ1Njc4OQ";
 
-pub(super) struct Pebble {
-    pub(super) server: Process,
+pub(crate) struct Pebble {
+    pub(crate) server: Process,
     _dns: Process,
 }
 
@@ -25,6 +25,11 @@ impl Pebble {
     /// All names in example.com point to web1, and those in example.org to web2, so each host has orders that
     /// only the other can answer. Those in example.net point to web3.
     pub(super) fn start(site: &Site<'_>) -> Result<Self> {
+        Self::with_lifetime(site, LIFETIME_S)
+    }
+
+    /// Starts the server like [`Self::start`], for certificates that are valid for this many seconds.
+    pub(crate) fn with_lifetime(site: &Site<'_>, lifetime_s: u32) -> Result<Self> {
         let (network, directory) = (&site.fabric().outside, site.directory());
         let mut dns = network.command("dnsmasq")?;
         dns.args(["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--port=8053"]);
@@ -39,7 +44,7 @@ impl Pebble {
         ))?;
         let config = json!({"pebble": {
             "listenAddress": ":14000", "managementListenAddress": ":15000", "httpPort": 80, "tlsPort": 443,
-            "certificate": "pebble.pem", "privateKey": "pebble.key", "certificateValidityPeriod": LIFETIME_S,
+            "certificate": "pebble.pem", "privateKey": "pebble.key", "certificateValidityPeriod": lifetime_s,
             "externalAccountBindingRequired": true, "externalAccountMACKeys": {"test": HMAC_KEY},
         }});
         site.write("pebble.json", &config.to_string())?;
@@ -61,7 +66,7 @@ impl Pebble {
     }
 
     /// Returns the options of `cli ingress up` that choose this server.
-    pub(super) fn options() -> String {
+    pub(crate) fn options() -> String {
         format!(
             "--ca https://{ROUTER}:14000/dir --ca-root pebble.pem --eab-key-id test --eab-hmac-key {HMAC_KEY}"
         )
