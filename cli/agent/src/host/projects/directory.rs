@@ -34,7 +34,6 @@ use serde_json::Value;
 use time::OffsetDateTime;
 use weft_common::file::{Writers, replace};
 
-use super::received::Received;
 use crate::host::try_lock;
 
 const HISTORY: &str = "history.json";
@@ -241,13 +240,8 @@ impl Directory {
         entries(&self.path.join(FILES)).map(|directory| directory.join(ARCHIVE_ENTRY))
     }
 
-    /// Deletes all revisions except `keep`, and the files that only those have needed, except `copies`.
-    /// Returns the text of the remaining definitions.
-    pub(super) fn clean(
-        &self,
-        keep: &BTreeSet<(String, Revision)>,
-        copies: &BTreeSet<String>,
-    ) -> Result<String> {
+    /// Deletes all revisions except `keep`. Returns the text of the remaining definitions.
+    pub(super) fn clean_revisions(&self, keep: &BTreeSet<(String, Revision)>) -> Result<String> {
         let kept: Vec<PathBuf> = keep
             .iter()
             .map(|(service, revision)| self.revision_dir(service, revision))
@@ -259,22 +253,6 @@ impl Directory {
             } else {
                 fs::remove_dir_all(&directory)?;
             }
-        }
-
-        let mut received = Received::load(self)?;
-        let recorded = received.entries.len();
-        for copy in self.copies() {
-            let name = copy.to_string_lossy();
-            if definitions.contains(&*name) || copies.contains(&*name) || received.is_written(&copy) {
-                continue;
-            }
-
-            fs::remove_dir_all(copy.parent().unwrap_or(&copy))?;
-            received.entries.remove(&copy);
-            received.sources.remove(&copy);
-        }
-        if received.entries.len() != recorded {
-            received.save(self)?;
         }
         Ok(definitions)
     }

@@ -16,7 +16,13 @@ use cli_protocol::projects::{
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tempfile::TempDir;
 
-use super::{directory::Directory, drains::Drains, merge, received::Received, unpack::unpack};
+use super::{
+    directory::Directory,
+    drains::Drains,
+    merge,
+    received::{Received, clean_copies},
+    unpack::unpack,
+};
 
 struct Fixture {
     root: TempDir,
@@ -275,7 +281,8 @@ fn cleaning_keeps_the_written_file_of_release_0_5_0() {
 
     let directory = Directory::at(root.path().join("shop"));
     assert_eq!(directory.revisions().len(), 2);
-    directory.clean(&[].into(), &[].into()).unwrap();
+    let definitions = directory.clean_revisions(&[].into()).unwrap();
+    clean_copies(&directory, &definitions, &[].into()).unwrap();
     let kept: Vec<String> = directory.copies().map(|copy| fs::read_to_string(copy).unwrap()).collect();
     assert_eq!(kept, ["sample\nrow\n"]);
 }

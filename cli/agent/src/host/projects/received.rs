@@ -2,7 +2,8 @@
 //! them. A comparison with it shows what the containers have changed.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    fs,
     path::{Path, PathBuf},
 };
 
@@ -66,4 +67,25 @@ impl Received {
         let unpacked = copy.parent().and_then(|directory| directory.metadata().ok()?.modified().ok());
         metadata.modified().ok() > unpacked
     }
+}
+
+/// Deletes the copies of the operator's files, except those that `definitions` mention, those in `keep`, and
+/// those that a container has written to.
+pub(super) fn clean_copies(directory: &Directory, definitions: &str, keep: &BTreeSet<String>) -> Result<()> {
+    let mut received = Received::load(directory)?;
+    let recorded = received.entries.len();
+    for copy in directory.copies() {
+        let name = copy.to_string_lossy();
+        if definitions.contains(&*name) || keep.contains(&*name) || received.is_written(&copy) {
+            continue;
+        }
+
+        fs::remove_dir_all(copy.parent().unwrap_or(&copy))?;
+        received.entries.remove(&copy);
+        received.sources.remove(&copy);
+    }
+    if received.entries.len() != recorded {
+        received.save(directory)?;
+    }
+    Ok(())
 }

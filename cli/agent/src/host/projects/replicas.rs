@@ -26,6 +26,7 @@ use super::{
     drains::Drains,
     hooks, images,
     owned::Owned,
+    received,
 };
 use crate::{network::fixed_addresses, runtime_api::docker::Docker};
 
@@ -245,7 +246,8 @@ impl Replicas<'_> {
             let label = |name| running.label(name).map(str::to_owned);
             keep.extend(label("com.docker.compose.service").zip(label(REVISION_LABEL).map(Revision::from)));
         }
-        let definitions = self.directory.clean(&keep, copies)?;
+        let definitions = self.directory.clean_revisions(&keep)?;
+        received::clean_copies(self.directory, &definitions, copies)?;
         images::clean(self.docker, project, &definitions).await?;
 
         let mut cache_limit = builds::MAX_CACHE_BYTES;
