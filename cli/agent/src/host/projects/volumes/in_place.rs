@@ -3,7 +3,6 @@
 
 use std::{
     collections::BTreeSet,
-    ffi::OsStr,
     fs::{self, DirBuilder, File, Metadata},
     io::ErrorKind,
     os::unix::fs::{DirBuilderExt as _, MetadataExt as _, lchown},
@@ -14,10 +13,8 @@ use anyhow::{Context as _, Result, ensure};
 use cli_protocol::projects::paths::join;
 use nix::unistd::syncfs;
 
-use super::{attributes, kept};
+use super::{attributes, reserved::is_reserved};
 
-/// The beginning of the name of a staging directory inside the data.
-pub(super) const STAGING_PREFIX: &str = ".weft-staging-";
 /// The file in a staging directory that shows that the old entries are out of the way.
 const EMPTIED: &str = "emptied";
 
@@ -33,11 +30,6 @@ pub(super) fn roots(live: &Path) -> Result<Vec<PathBuf>> {
         roots.insert(live.to_owned());
     }
     Ok(roots.into_iter().collect())
-}
-
-/// Returns whether an entry inside data is one of ours, and no part of the data.
-pub(super) fn is_reserved(name: &OsStr) -> bool {
-    name.to_str().is_some_and(|name| name.starts_with(STAGING_PREFIX) || kept::is_kept_inside(name))
 }
 
 /// Returns the paths that a swap renames, relative to `root`. The `holes`, which are mount points, and the

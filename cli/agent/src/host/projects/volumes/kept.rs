@@ -1,4 +1,4 @@
-//! Names, finds and deletes the data that restores and moves have replaced, and deletes unused data.
+//! Finds and deletes the data that restores and moves have replaced, and deletes unused data.
 
 use std::{
     collections::BTreeSet,
@@ -9,7 +9,10 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_protocol::projects::{KeptCopy, ROOT, listing::Listing};
 
-use super::{find_volume, in_place, locate, pack};
+use super::{
+    find_volume, in_place, locate, pack,
+    reserved::{KEPT_SUFFIX, is_numbered},
+};
 use crate::{
     host::projects::{
         directory::{Directory, entries},
@@ -18,39 +21,21 @@ use crate::{
     runtime_api::docker::Docker,
 };
 
-/// A number follows. No other program uses this name, so all such paths are ours to delete.
-const SUFFIX: &str = ".weft-old";
 /// The suffix of release 0.6.0. Outside the directories of Weft and Docker, it may be the operator's own.
 const FORMER_SUFFIX: &str = ".old";
-
-/// Returns an unused path beside `live`, or inside it.
-pub(super) fn free_path(live: &Path, is_inside: bool) -> Option<PathBuf> {
-    let separator = if is_inside { "/" } else { "" };
-    let paths = (1..u32::MAX).map(|number| format!("{}{separator}{SUFFIX}{number}", live.display()));
-    paths.map(PathBuf::from).find(|path| path.symlink_metadata().is_err())
-}
-
-pub(super) fn is_kept_inside(name: &str) -> bool {
-    is_numbered(name, SUFFIX)
-}
-
-fn is_numbered(text: &str, beginning: &str) -> bool {
-    let number = text.strip_prefix(beginning).unwrap_or_default();
-    !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())
-}
 
 async fn paths(docker: &Docker<'_>, name: &str) -> Result<Vec<PathBuf>> {
     let Some(live) = locate(docker, name).await? else { return Ok(Vec::new()) };
     let is_plain_volume = find_volume(docker, name).await?.is_some_and(|volume| volume.is_plain_directory());
 
-    let mut beginnings = vec![format!("{}{SUFFIX}", live.display())];
+    let mut beginnings = vec![format!("{}{KEPT_SUFFIX}", live.display())];
     if is_plain_volume || live.starts_with(ROOT) {
         beginnings.push(format!("{}{FORMER_SUFFIX}", live.display()));
     }
 
     let mut candidates: Vec<PathBuf> = live.parent().into_iter().flat_map(entries).collect();
     for root in in_place::roots(&live)? {
-        beginnings.push(format!("{}/{SUFFIX}", root.display()));
+        beginnings.push(format!("{}/{KEPT_SUFFIX}", root.display()));
         candidates.extend(entries(&root));
     }
 

@@ -8,6 +8,7 @@
 //! | [`staging`] | Keeps new data beside the old until all of it is complete |
 //! | `in_place` | Swaps data that is or contains a mount point |
 //! | [`kept`] | Finds and deletes replaced and unused data |
+//! | `reserved` | Names the staging directories and the kept copies |
 //! | [`snapshots`] | Reads the snapshots of scheduled backups |
 
 mod attributes;
@@ -15,6 +16,7 @@ mod extract;
 mod in_place;
 pub(super) mod kept;
 mod pack;
+mod reserved;
 pub(super) mod snapshots;
 pub(super) mod staging;
 #[cfg(test)]

@@ -17,7 +17,7 @@ use cli_protocol::projects::{paths::join, section};
 use rustix::fs::{major, minor};
 use tar::{Builder, EntryType, Header};
 
-use super::{BUFFER_BYTES, attributes, in_place};
+use super::{BUFFER_BYTES, attributes, reserved::is_reserved};
 
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
@@ -40,7 +40,7 @@ fn walk(root: &Path, is_live: bool, mut visit: impl FnMut(&Path, &Metadata) -> R
         path = loop {
             let Some(directory) = open.last_mut() else { return Ok(()) };
             match directory.next() {
-                Some(Ok(entry)) if in_place::is_reserved(&entry.file_name()) => {}
+                Some(Ok(entry)) if is_reserved(&entry.file_name()) => {}
                 Some(entry) => break entry?.path(),
                 None => drop(open.pop()),
             }

@@ -26,7 +26,7 @@ use serde_json::json;
 use super::{
     RESERVE_BYTES, check_unused,
     extract::{Elsewhere, extract},
-    free_bytes, in_place, kept, locate,
+    free_bytes, in_place, locate, reserved,
 };
 use crate::{
     host::projects::{directory::Directory, received::Received},
@@ -139,7 +139,7 @@ pub(super) fn plan_swaps(live: &Path, id: &str, is_foreign: bool) -> Result<Vec<
     let swap = |root: &PathBuf| {
         let inner = roots.iter().filter(|other| *other != root);
         let holes = inner.filter_map(|other| Some(other.strip_prefix(root).ok()?.to_owned())).collect();
-        let staging = root.join(format!("{}{id}", in_place::STAGING_PREFIX));
+        let staging = root.join(format!("{}{id}", reserved::STAGING_PREFIX));
         Swap { live: root.clone(), staging, is_foreign, kept_as: None, holes: Some(holes) }
     };
     Ok(roots.iter().map(swap).collect())
@@ -222,7 +222,7 @@ pub(in crate::host::projects) fn commit(directory: &Directory, keeps_previous: b
         }
 
         if has_contents && (keeps_previous || swap.is_foreign) {
-            swap.kept_as = kept::free_path(&swap.live, swap.holes.is_some());
+            swap.kept_as = reserved::free_path(&swap.live, swap.holes.is_some());
             kept.extend(swap.kept_as.iter().map(|path| path.display().to_string()));
         }
     }
