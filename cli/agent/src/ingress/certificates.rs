@@ -11,19 +11,16 @@ use std::{
 use anyhow::{Context as _, Result};
 use cli_protocol::projects::ingress::Status;
 use overlay_api::services::domains::{Domain, Report, checksum, domains_of};
-use pki::inspect::{self, Certificate, Item};
 use serde::Deserialize;
-use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+use time::OffsetDateTime;
 
 use super::{
+    chain::{OVERDUE_SHARE, validity},
     files::{Files, modified},
     own,
     stored::Stored,
 };
 
-/// Caddy renews a certificate when a third of its lifetime remains, or earlier. For one of 90 days, this
-/// share allows three days of failures.
-pub(super) const OVERDUE_SHARE: f64 = 0.3;
 /// The errors of an order that a restart has cancelled, or that another host has completed. The next attempt
 /// decides.
 const TRANSIENT_ERRORS: [&str; 4] =
@@ -118,20 +115,6 @@ fn judge<'a>(
 
     let why = reason().unwrap_or("see `cli logs weft-ingress`");
     Status::Overdue(format!("has a certificate that expires on {}, and was not renewed: {why}", end.date()))
-}
-
-/// Returns the first certificate of a PEM file.
-pub(super) fn leaf(chain: &[u8], now: OffsetDateTime) -> Option<Box<Certificate>> {
-    let Item::Certificate(leaf) = inspect::parse("", chain, now).ok()?.into_iter().next()? else {
-        return None;
-    };
-    Some(leaf)
-}
-
-pub(super) fn validity(chain: &[u8], now: OffsetDateTime) -> Option<[OffsetDateTime; 2]> {
-    let leaf = leaf(chain, now)?;
-    let parse = |text| OffsetDateTime::parse(text, &Rfc3339).ok();
-    Some([parse(&leaf.not_before)?, parse(&leaf.not_after)?])
 }
 
 /// Returns the last error of each domain, from messages such as `[example.com] Obtain: REASON`.

@@ -5,6 +5,7 @@
 //! | `caddy` | Generates Caddy's configuration | Yes |
 //! | `files` | Keeps that configuration and the routes on the disk | |
 //! | `stored` | Checks that Caddy can load a domain's files | |
+//! | `chain` | Reads the leaf of a certificate chain, and its validity period | Yes |
 //! | [`own`] | Checks and judges the operator's certificates | Yes |
 //! | `certificates` | Finds the certificates that are missing or overdue, and the reasons | |
 //! | [`authority`] | Registers and deactivates the ACME account, or creates the internal CA | |
@@ -15,6 +16,7 @@ mod caddy;
 #[cfg(test)]
 mod caddy_tests;
 mod certificates;
+mod chain;
 mod files;
 pub(crate) mod https;
 pub(crate) mod own;

@@ -13,7 +13,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 use time::{Duration, OffsetDateTime};
 
 use super::{
-    certificates::{OVERDUE_SHARE, leaf, validity},
+    chain::{OVERDUE_SHARE, leaf, validity},
     stored::is_pair,
 };
 
