@@ -4,10 +4,9 @@
 
 use std::{
     collections::BTreeSet,
-    fs::{self, File},
-    os::unix::fs::OpenOptionsExt as _,
+    fs,
     path::{Path, PathBuf},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -16,14 +15,13 @@ use cli_common::{
     replace::replace,
 };
 use cli_protocol::cluster::settings::Layout;
-use nix::fcntl::{Flock, FlockArg};
 use overlay::exports::host::Backoff;
 use overlay_api::containers::{INTERNAL_MARKER, RESOLV_CONF, inspect::InspectedContainer};
 use overlay_types::Subnet;
-use serde_json::{Value, json};
 
 use super::{
     NAME, STATUS_HINT,
+    docker_access::{MEMBERS_QUERY, disconnect, lock, members, network, read_members},
     docker_network::{DesiredNetwork, Member, Network, lost_macs},
     fixed_addresses,
 };
@@ -35,12 +33,8 @@ use crate::runtime_api::{
 /// The record of the containers that are disconnected while the network is replaced. After an interruption,
 /// the next run reads it to reconnect them.
 const MOVE_JOURNAL: &str = "/var/lib/weft/network/moving.json";
-/// The lock file that serializes changes to the network between the reconciler and `cli cluster`.
-const LOCK: &str = "/run/weft-network.lock";
 const RETRY_HINT: &str =
     "Weft retries at increasing intervals, or at once after `systemctl restart weft-containers`";
-/// The query for all containers in the network, including stopped ones. The filter is `{"network":["weft"]}`.
-pub(super) const MEMBERS_QUERY: &str = "all=1&filters=%7B%22network%22%3A%5B%22weft%22%5D%7D";
 
 /// Returns the /proc directory of the dockerd in the host's network namespace, ignoring rootless and
 /// containerized ones. It scans /proc because connecting to the socket would start a stopped Docker.
@@ -59,22 +53,6 @@ pub(super) fn is_dockerd(process: &Path) -> bool {
 /// Returns whether the error only means that Docker is stopped or still starting.
 pub(crate) fn is_stopped(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(ApiError::Stopped))
-}
-
-pub(super) async fn lock() -> Result<Flock<File>> {
-    let mut file = File::options().append(true).create(true).mode(0o600).open(LOCK).context(LOCK)?;
-    loop {
-        match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-            Ok(lock) => return Ok(lock),
-            Err((unlocked, nix::Error::EWOULDBLOCK)) => file = unlocked,
-            Err((_, error)) => return Err(error).context(LOCK),
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
-pub(super) async fn network(docker: &Docker<'_>, name: &str) -> Result<Option<Network>> {
-    Ok(docker.get::<Vec<Network>>("networks").await?.into_iter().find(|network| network.name == name))
 }
 
 /// Returns the desired `weft` network and the existing one, if any. Fails if Weft did not create the existing
@@ -117,17 +95,6 @@ pub(super) async fn check(layout: &Layout) -> Result<DesiredNetwork> {
     }
 }
 
-fn members(containers: &[InspectedContainer]) -> Vec<Member> {
-    containers.iter().filter_map(Member::from_container).collect()
-}
-
-/// Disconnects a container from the network. A move can ignore errors, because its next request then fails
-/// too.
-pub(super) async fn disconnect(docker: &Docker<'_>, member: &Member) -> Result<(), ApiError> {
-    let body = json!({"Container": member.id, "Force": true});
-    docker.post(&format!("networks/{NAME}/disconnect"), Some(&body)).await
-}
-
 /// The network is outdated, but it is too early to disconnect its containers again.
 #[derive(Debug, thiserror::Error)]
 #[error("the last attempt to replace the network {NAME} has failed")]
@@ -156,20 +123,6 @@ pub(super) async fn apply(layout: &Layout, socket: &Path, backoff: &mut Backoff)
 
     drop(lock);
     fixed_addresses::start_displaced(&docker).await
-}
-
-/// Returns the containers in the network, with their fixed MAC addresses. Only Docker's files distinguish
-/// such an address from a generated one.
-pub(super) async fn read_members(docker: &Docker<'_>) -> Result<Vec<Member>> {
-    let mut members = members(&docker.containers(MEMBERS_QUERY).await?);
-    let Ok(root) = docker.data_root().await else { return Ok(members) };
-    for member in &mut members {
-        let saved = fs::read(format!("{root}/containers/{}/config.v2.json", member.id)).unwrap_or_default();
-        let saved: Value = serde_json::from_slice(&saved).unwrap_or_default();
-        let mac = saved["NetworkSettings"]["Networks"][NAME]["DesiredMacAddress"].as_str();
-        member.fixed_mac = mac.filter(|mac| !mac.is_empty()).map(str::to_owned);
-    }
-    Ok(members)
 }
 
 /// The containers that are in the network before Docker restarts. The reconciler's process may be the one

@@ -23,7 +23,7 @@ use serde_json::json;
 use super::{
     NAME,
     address_owners::Owners,
-    docker::{MEMBERS_QUERY, disconnect, lock, network, read_members},
+    docker_access::{MEMBERS_QUERY, disconnect, lock, network, read_members},
     docker_network::{Member, Network},
 };
 use crate::runtime_api::docker::Docker;

@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | [`settings`] | decides which slices of the host's subnet the runtimes get | yes |
 //! | [`docker_network`] | computes the desired state of Docker's network | yes |
+//! | [`docker_access`] | locks and reads Docker's network, and disconnects its containers | |
 //! | [`docker`], [`podman`] | inspect, create and remove a runtime's network | |
 //! | [`address_owners`] | chooses the fixed addresses of deployed containers | yes |
 //! | [`fixed_addresses`] | assigns those addresses | |
@@ -14,6 +15,7 @@
 
 mod address_owners;
 pub(crate) mod docker;
+mod docker_access;
 pub(crate) mod docker_network;
 pub(crate) mod fixed_addresses;
 mod internal_marker;
