@@ -7,6 +7,7 @@
 //! | [`usage`] | Which service uses which data |
 //! | [`ledger`] | What is recorded about the place of the data |
 //! | [`adoption`] | Where a project that was started by hand has its data |
+//! | `homes` | Which hosts have a service's current data |
 //! | `data` | Whether a service would start without its data |
 //! | [`moves`], [`volumes`] | Which data a move, a backup or a restore copies |
 //! | [`snapshots`], [`restored`] | Which snapshots a restore reads, and which release runs afterwards |
@@ -29,6 +30,7 @@ pub(crate) mod describe;
 pub(crate) mod domains;
 mod existing;
 mod groups;
+mod homes;
 pub(crate) mod images;
 mod layer;
 pub(crate) mod ledger;

@@ -8,7 +8,8 @@ use cli_protocol::projects::release::Release;
 use overlay_api::services::deployment::DataKey;
 
 use super::{
-    World, data,
+    World,
+    homes::homes,
     steps::{self, Stage},
     usage::{Usage, Usages},
     volumes::{self, Item},
@@ -35,8 +36,7 @@ pub(super) fn find(names: &[&str], release: &Release, usages: &Usages<'_>, world
         keys.extend(usage.records(world).into_keys().cloned());
 
         let wanted: BTreeSet<String> = service.replicas.keys().cloned().collect();
-        for homes in data::homes(name, service, usage, world).iter().filter(|homes| !wanted.is_subset(homes))
-        {
+        for homes in homes(name, service, usage, world).iter().filter(|homes| !wanted.is_subset(homes)) {
             routes.insert((only(homes - &wanted)?, only(&wanted - homes)?));
         }
     }

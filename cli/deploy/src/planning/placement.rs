@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cli_common::section::english_list;
 
-use super::{Options, Problems, World, data, groups, usage::Usages};
+use super::{Options, Problems, World, groups, homes::homes, usage::Usages};
 use crate::project::{Draft, Hosts, Project};
 
 type HostSet = BTreeSet<String>;
@@ -161,7 +161,7 @@ impl Placer<'_> {
         let is_new = group.iter().all(|name| self.recorded_hosts(name).is_empty());
         for name in group {
             let recorded = self.recorded_hosts(name);
-            let homes = data::homes(name, &self.draft(name).service, self.usages.of(name), self.world);
+            let homes = homes(name, &self.draft(name).service, self.usages.of(name), self.world);
             let mut homes = homes.into_iter().min_by_key(BTreeSet::len).unwrap_or_default();
             homes.retain(|host| self.world.has_host(host));
 
