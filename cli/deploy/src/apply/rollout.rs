@@ -28,7 +28,8 @@ use crate::{
     cluster::{Host, all},
     planning::{
         World, adoption, ledger, moves,
-        steps::{self, Action, Stage, Step},
+        stage::{Action, Stage, Step},
+        steps,
     },
     session::Session,
 };

@@ -12,7 +12,7 @@ use crate::{
         World,
         domains::{self, Handover},
         restore::{self, Failed, Restore},
-        steps::Stage,
+        stage::Stage,
     },
     session::Session,
 };

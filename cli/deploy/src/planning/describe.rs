@@ -16,7 +16,8 @@ use super::{
     ledger,
     moves::Move,
     routes,
-    steps::{self, Action, Step},
+    stage::{Action, Step},
+    steps,
     usage::Usages,
     volumes,
 };

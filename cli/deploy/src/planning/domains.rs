@@ -22,7 +22,7 @@ use overlay_api::{
 
 use super::{
     World,
-    steps::{Action, Stage, Step},
+    stage::{Action, Stage, Step},
 };
 
 /// Two targets must fit into a file name on the entry hosts.

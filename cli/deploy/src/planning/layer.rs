@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use cli_protocol::projects::release::Release;
 
-use super::steps::{Stage, Step};
+use super::stage::{Stage, Step};
 
 /// The steps of one layer of the dependency order. They run in the order of the fields.
 #[derive(Default)]

@@ -13,7 +13,8 @@ use cli_protocol::projects::release::{Release, Service};
 
 use super::{
     Plan, Problems, World, add_written_copies, check_current,
-    steps::{self, Purpose, Stage},
+    stage::Stage,
+    steps::{self, Purpose},
 };
 
 type Names = BTreeSet<String>;

@@ -12,6 +12,7 @@
 //! | [`moves`], [`volumes`] | Which data a move, a backup or a restore copies |
 //! | [`snapshots`], [`restored`] | Which snapshots a restore reads, and which release runs afterwards |
 //! | [`unused`] | Which data may be deleted |
+//! | [`stage`] | What a step can do to a container |
 //! | [`steps`] | Which containers start and stop, and in which order |
 //! | `layer` | Which of those steps run together |
 //! | [`lifecycle`] | Which services `start`, `restart` and `run` start |
@@ -50,6 +51,7 @@ pub(crate) mod rollback;
 mod routes;
 mod shell;
 pub(crate) mod snapshots;
+pub(crate) mod stage;
 pub(crate) mod steps;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
@@ -70,7 +72,8 @@ use cli_protocol::projects::{
 use self::{
     data::Intent,
     images::{Fetched, ImagePlan},
-    steps::{Purpose, Stage},
+    stage::Stage,
+    steps::Purpose,
     usage::Usage,
 };
 pub(crate) use self::{

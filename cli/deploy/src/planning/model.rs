@@ -32,7 +32,7 @@ use serde_json::{Value, json};
 use super::{
     HostState, Options, World, ledger, plan, plan_rollback, records,
     restore::{self, Failed},
-    steps::{Action, Stage, Step},
+    stage::{Action, Stage, Step},
 };
 use crate::project::resolved_project;
 

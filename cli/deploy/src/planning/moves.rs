@@ -10,7 +10,8 @@ use overlay_api::services::deployment::DataKey;
 use super::{
     World,
     homes::homes,
-    steps::{self, Stage},
+    stage::Stage,
+    steps,
     usage::{Usage, Usages},
     volumes::{self, Item},
     world::Place,

@@ -11,7 +11,8 @@ use cli_protocol::projects::{
 
 use super::{
     World,
-    steps::{self, Purpose, Stage},
+    stage::Stage,
+    steps::{self, Purpose},
     usage::Usage,
 };
 

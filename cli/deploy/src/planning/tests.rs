@@ -17,7 +17,7 @@ use super::{
     model::{Model, image},
     moves, plan, records,
     restore::{self, Failed},
-    steps::Stage,
+    stage::Stage,
     volumes,
 };
 use crate::project::resolved_project;

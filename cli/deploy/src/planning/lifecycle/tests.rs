@@ -7,7 +7,7 @@ use serde_json::{Value, from_value, json};
 use super::*;
 use crate::planning::{
     HostState, records,
-    steps::{Action, Step},
+    stage::{Action, Step},
 };
 
 /// Returns a project with one container of each service on web1, of which only these run.

@@ -14,7 +14,7 @@ use cli_protocol::projects::{
 use super::{HOSTS, Model, disk::Disk};
 use crate::planning::{
     World, ledger,
-    steps::{Action, Step},
+    stage::{Action, Step},
 };
 
 /// The directory in which the project may have been started by hand.
