@@ -38,7 +38,7 @@ use overlay_api::{
 use crate::{
     args::ChangeArgs,
     cluster::{Cluster, Host, all},
-    planning::{HostState, World, ledger, volumes::Item},
+    planning::{HostState, World, item::Item, ledger},
 };
 
 /// The problems that have ended a command before it changed any container.

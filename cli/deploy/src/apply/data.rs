@@ -11,10 +11,7 @@ use super::{
 };
 use crate::{
     cluster::{Host, all},
-    planning::{
-        Plan, World,
-        volumes::{self, Item},
-    },
+    planning::{Plan, World, item::Item, volumes},
     session::Session,
 };
 

@@ -17,7 +17,7 @@ use tokio::{
 
 use crate::{
     cluster::{Cluster, Host, all},
-    planning::{World, volumes::Item},
+    planning::{World, item::Item},
     session::Session,
 };
 

@@ -9,7 +9,7 @@
 //! | [`adoption`] | Where a project that was started by hand has its data |
 //! | `homes` | Which hosts have a service's current data |
 //! | `data` | Whether a service would start without its data |
-//! | [`moves`], [`volumes`] | Which data a move, a backup or a restore copies |
+//! | [`moves`], [`volumes`], [`item`] | Which data a move, a backup or a restore copies |
 //! | [`snapshots`], [`restored`] | Which snapshots a restore reads, and which release runs afterwards |
 //! | [`unused`] | Which data may be deleted |
 //! | [`stage`] | What a step can do to a container |
@@ -33,6 +33,7 @@ mod existing;
 mod groups;
 mod homes;
 pub(crate) mod images;
+pub(crate) mod item;
 mod layer;
 pub(crate) mod ledger;
 pub(crate) mod lifecycle;

@@ -10,10 +10,11 @@ use overlay_api::services::deployment::DataKey;
 use super::{
     World,
     homes::homes,
+    item::Item,
     stage::Stage,
     steps,
     usage::{Usage, Usages},
-    volumes::{self, Item},
+    volumes,
     world::Place,
 };
 

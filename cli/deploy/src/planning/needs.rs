@@ -10,10 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cli_protocol::projects::release::{History, Release, Service};
 use overlay_api::services::deployment::{Deployment, Ledger};
 
-use super::{
-    World,
-    volumes::{self, Item},
-};
+use super::{World, item::Item, volumes};
 
 /// The needed hosts. Each text completes the sentence "The host is needed, because ...".
 pub(crate) type Needs = BTreeMap<String, String>;

@@ -11,11 +11,12 @@ use cli_protocol::projects::{
 use super::{
     Plan, Problems, World, add_written_copies,
     data::{self, Intent},
+    item::Item,
     needs::Needs,
     rollback,
     steps::{self, Purpose},
     usage::Usage,
-    volumes::{self, Item},
+    volumes,
 };
 
 /// What happens after the data has been swapped.

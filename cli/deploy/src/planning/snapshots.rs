@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail};
 use cli_protocol::projects::backups::{self, Snapshot};
 use overlay_api::services::deployment::DataKey;
 
-use super::volumes::Item;
+use super::item::Item;
 
 /// A host repeats a failed attempt for this long, so a later snapshot belongs to another backup.
 pub(crate) const RETRY_PERIOD_S: i64 = 3600;

@@ -3,12 +3,7 @@
 use cli_protocol::projects::release::Service;
 use overlay_api::services::deployment::{DataKey, Deployment};
 
-use super::{
-    World, ledger,
-    usage::Usage,
-    volumes::{self, Item},
-    world::Place,
-};
+use super::{World, item::Item, ledger, usage::Usage, volumes, world::Place};
 
 /// Returns whether the store's record has a service that may use the data.
 pub(crate) fn is_deployed(key: &DataKey, record: &Deployment) -> bool {

@@ -10,51 +10,16 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::section::english_list;
 pub(crate) use cli_protocol::projects::data_names::{operators_path, shown};
-use cli_protocol::projects::{Container, Measurement, Parcel, listing::Listing, paths::normalize};
+use cli_protocol::projects::{Container, Measurement, paths::normalize};
 use overlay_api::services::deployment::{CopyIdentity, DataKey, DataRecord, Ledger};
-use serde::{Deserialize, Serialize};
 
 use super::{
     HostState, World, is_within,
+    item::Item,
     ledger::{self, Presence},
     usage::Usage,
     world::Place,
 };
-
-/// One host's copy of a volume, a directory or a file.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Item {
-    pub(crate) host: String,
-    /// Its key in the ledger. The anonymous volumes of a service's replicas share one.
-    pub(crate) key: DataKey,
-    /// The name of the volume, or the path.
-    pub(crate) name: String,
-    #[serde(flatten)]
-    pub(crate) measurement: Measurement,
-    /// The operator's files inside it as the host had received them, by the paths of their mounts.
-    pub(crate) received: BTreeMap<String, Listing>,
-}
-
-impl Item {
-    /// Describes the item for a host on which it is called `name`.
-    pub(crate) fn parcel_as(&self, name: &str) -> Parcel {
-        let kind = if matches!(self.key, DataKey::Path(_)) { "" } else { "/volumes/" };
-        Parcel {
-            name: name.to_owned(),
-            prefix: format!("{}{kind}{}", self.host, self.name),
-            measurement: self.measurement.clone(),
-        }
-    }
-
-    pub(crate) fn parcel(&self) -> Parcel {
-        self.parcel_as(&self.name)
-    }
-
-    /// Returns the key under which a container knows the item. An anonymous volume has a name there.
-    pub(crate) fn local_key(&self) -> DataKey {
-        self.name.as_str().into()
-    }
-}
 
 /// Returns the current copies in a ledger, except for those inside others.
 pub(crate) fn items(ledger: &Ledger) -> Vec<Item> {

@@ -10,7 +10,7 @@ use cli_protocol::projects::{
 };
 use overlay_api::services::deployment::{CopyIdentity, DataKey, Deployment, Ledger};
 
-use super::{groups::is_within, volumes::Item};
+use super::{groups::is_within, item::Item};
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct World {

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-use crate::planning::volumes::{self, Item};
+use crate::planning::{item::Item, volumes};
 
 const FORMAT: u64 = 1;
 const BUFFER_BYTES: usize = 256 << 10;

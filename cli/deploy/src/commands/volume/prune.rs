@@ -11,10 +11,7 @@ use crate::{
     apply::schedules,
     args::PruneArgs,
     cluster::Cluster,
-    planning::{
-        World, ledger, unused,
-        volumes::{self, Item},
-    },
+    planning::{World, item::Item, ledger, unused, volumes},
     session::{Refusal, Session, require_whole_cluster},
 };
 

@@ -29,9 +29,11 @@ use crate::{
         release::{Settings, roll_out},
     },
     planning::{
-        World, needs,
+        World,
+        item::Item,
+        needs,
         restored::{self, Restoring, Sequel},
-        volumes::{self, Item},
+        volumes,
     },
     session::{Refusal, Session},
 };

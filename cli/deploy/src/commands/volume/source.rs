@@ -28,9 +28,10 @@ use crate::{
     apply::transfer::{Meter, Sender},
     cluster::Host,
     planning::{
+        item::Item,
         restored,
         snapshots::{self, Wanted},
-        volumes::{self, Item},
+        volumes,
     },
     session::Session,
 };

@@ -10,10 +10,11 @@ use rand::{RngExt as _, rngs::StdRng};
 use super::hosts::Hosts;
 use crate::{
     planning::{
-        Options, Plan, World, adoption, ledger, moves, plan, plan_rollback, records,
+        Options, Plan, World, adoption,
+        item::Item,
+        ledger, moves, plan, plan_rollback, records,
         restore::{self, Failed},
-        steps,
-        volumes::{self, Item},
+        steps, volumes,
     },
     project::{self, Project, Source},
 };
