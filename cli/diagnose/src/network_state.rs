@@ -23,7 +23,7 @@ use store_client::{ClientError, Node, Response};
 use crate::{
     host_names::HostNames,
     kube::nodes::Membership,
-    ping_mesh::fix::Requirements,
+    ping_mesh::requirements::Requirements,
     problem::{Code, Problems},
 };
 

@@ -40,10 +40,7 @@ use super::{
 };
 use crate::{
     host_names::{self, HostNames},
-    ping_mesh::{
-        fix::{self, Requirements},
-        old_reports,
-    },
+    ping_mesh::{fix, old_reports, requirements::Requirements},
     problem::{Code, Problems, Severity},
     response::exit_reason,
 };

@@ -27,7 +27,7 @@ use store_client::ClientError;
 
 use crate::{
     network_state::{NetworkState, describe_missing_lease, hosts_without_lease},
-    ping_mesh::fix::Requirements,
+    ping_mesh::requirements::Requirements,
     problem::{Code, Problems},
 };
 

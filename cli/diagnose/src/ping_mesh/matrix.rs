@@ -21,8 +21,8 @@ use overlay_types::{Family, Subnet};
 
 use super::{
     Reports,
-    fix::Requirements,
     path_fault::{PathFault, PathSide, first_fault},
+    requirements::Requirements,
     silence::is_answered,
 };
 use crate::{

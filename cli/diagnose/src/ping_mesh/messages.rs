@@ -15,9 +15,10 @@ use overlay_types::{
 };
 
 use super::{
-    fix::{self, Requirements},
+    fix,
     matrix::{EARLIER_RELEASE, MeshHost},
     path_fault::PathFault,
+    requirements::Requirements,
 };
 use crate::{problem::Code, response::NoResponse};
 

@@ -13,6 +13,7 @@
 //! - [`path_fault`] locates the fault between two hosts.
 //! - [`problems`] and [`notes`] describe the results.
 //! - [`fix`] and [`config`] suggest commands that fix the faults.
+//! - [`requirements`] decides which of the reported commands are safe to suggest.
 //! - [`old_reports`] parses the text of older hosts.
 
 mod config;
@@ -27,6 +28,7 @@ pub(crate) mod old_reports;
 mod path_fault;
 mod problems;
 pub(crate) mod query;
+pub(crate) mod requirements;
 mod show;
 mod silence;
 mod survey;

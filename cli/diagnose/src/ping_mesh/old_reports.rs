@@ -12,7 +12,7 @@ use overlay_api::{
 };
 use overlay_types::{Encapsulation, Family, Subnet};
 
-use super::fix::{
+use super::requirements::{
     DOUBLE_CONNTRACK_MAX, MIN_CONNTRACK_MAX, RULE_FILES, Requirements, is_device, is_safe_name, is_tunnel,
 };
 use crate::problem::Code;
