@@ -426,6 +426,35 @@ impl Mesh {
             || !self.missing.is_empty()
     }
 
+    /// Returns the hosts that have neither reported nor answered a probe.
+    pub(super) fn absent_hosts(&self) -> impl Iterator<Item = &MeshHost> {
+        self.nodes
+            .iter()
+            .filter(|node| self.is_absent(node, |reason| matches!(reason, Inconclusive::Absent { .. })))
+    }
+
+    /// Returns whether a host that is known to run overlayd does not even answer a ping on the underlay. A
+    /// host with flanneld never reports, so its silence may only mean that its firewall drops pings and
+    /// probes.
+    pub(super) fn is_down(&self, node: &MeshHost) -> bool {
+        node.has_lost_overlayd()
+            && self.is_absent(node, |reason| reason == Inconclusive::Absent { is_down: true })
+    }
+
+    /// Returns whether a host has not reported, and every probe of it is inconclusive for an accepted reason.
+    fn is_absent(&self, node: &MeshHost, accepts: fn(Inconclusive) -> bool) -> bool {
+        if node.no_report.is_none() {
+            return false;
+        }
+
+        let incoming = self.nodes.iter().filter_map(|from| self.path(from.id, node.id));
+        let mut reported = incoming.filter(|path| **path != PathResult::NoReport).peekable();
+        reported.peek().is_some()
+            && reported.all(
+                |path| matches!(path, PathResult::NotTested { received: 0, reason, .. } if accepts(*reason)),
+            )
+    }
+
     /// Returns each path as its sender, receiver and result.
     pub(super) fn pairs(&self) -> impl Iterator<Item = (&MeshHost, &MeshHost, &PathResult)> {
         self.paths.iter().map(|((from, to), path)| (&self.nodes[*from], &self.nodes[*to], path))
