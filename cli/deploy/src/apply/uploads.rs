@@ -15,11 +15,11 @@ use cli_protocol::projects::{
     stream::Chunks,
 };
 use cli_ssh::screen::Screen;
+use overlay_api::services::deployment::is_within;
 
 use super::transfer::{Meter, Sender};
 use crate::{
     cluster::{Host, all},
-    planning::is_within,
     project::{Upload, Uploads},
     session::Session,
 };

@@ -13,8 +13,9 @@ use cli_protocol::projects::{
     release::{Data, Revision, Service},
     requests::Introduce,
 };
+use overlay_api::services::deployment::is_within;
 
-use super::{HostState, World, groups::is_within, shell};
+use super::{HostState, World, shell};
 use crate::project::{Project, paths::relative};
 
 /// Returns the containers that were started by hand in a project directory of the host.

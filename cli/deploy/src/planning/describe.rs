@@ -8,10 +8,10 @@ use cli_protocol::projects::{
     Launch,
     release::{Revision, Service},
 };
-use overlay_api::services::deployment::DataKey;
+use overlay_api::services::deployment::{DataKey, is_within};
 
 use super::{
-    Plan, World, groups,
+    Plan, World,
     images::Fetch,
     ledger,
     moves::Move,
@@ -270,7 +270,7 @@ fn new_data(project: &Project, plan: &Plan, world: &World) -> Vec<String> {
             notes.push(missing_note(&files.seeds[path].shown));
         }
         for (path, writable) in &project.writable {
-            let is_seeded = files.seeds.keys().any(|seed| groups::is_within(seed, path)) && is_missing(path);
+            let is_seeded = files.seeds.keys().any(|seed| is_within(seed, path)) && is_missing(path);
             let mut copies = files.copies.iter().filter(|(_, upload)| upload.shown == writable.shown);
             let is_copied = writable.is_copy
                 && is_new

@@ -18,10 +18,3 @@ pub(super) fn connected<'a>(
     }
     groups
 }
-
-/// Returns whether `inner` is the volume or path `outer`, or a path inside it.
-pub(crate) fn is_within(inner: &str, outer: &str) -> bool {
-    inner
-        .strip_prefix(outer)
-        .is_some_and(|rest| rest.is_empty() || rest.starts_with('/') && outer.starts_with('/'))
-}

@@ -6,8 +6,9 @@ use cli_protocol::projects::{
     Container,
     release::{Mount, Service},
 };
+use overlay_api::services::deployment::is_within;
 
-use super::{HostState, World, groups::is_within, usage::Usage, world::Place};
+use super::{HostState, World, usage::Usage, world::Place};
 
 /// Returns the hosts that have each part of a service's current data. They may have left the cluster.
 pub(super) fn homes(name: &str, service: &Service, usage: &Usage, world: &World) -> Vec<BTreeSet<String>> {

@@ -70,16 +70,13 @@ use cli_protocol::projects::{
     release::{Data, Exclusive, Mount, PinnedImage, Release, Service},
 };
 
+pub(crate) use self::world::{HostState, World};
 use self::{
     data::Intent,
     images::{Fetched, ImagePlan},
     stage::Stage,
     steps::Purpose,
     usage::Usage,
-};
-pub(crate) use self::{
-    groups::is_within,
-    world::{HostState, World},
 };
 use crate::project::{Draft, Project};
 

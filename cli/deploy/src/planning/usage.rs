@@ -7,13 +7,9 @@ use cli_protocol::projects::{
     Container, ROOT,
     release::{Data, Mount, Service},
 };
-use overlay_api::services::deployment::{DataKey, DataRecord};
+use overlay_api::services::deployment::{DataKey, DataRecord, is_within};
 
-use super::{
-    World,
-    groups::{connected, is_within},
-    world::Place,
-};
+use super::{World, groups::connected, world::Place};
 
 /// Some of the ledger's records.
 pub(super) type Records<'a> = BTreeMap<&'a DataKey, &'a DataRecord>;

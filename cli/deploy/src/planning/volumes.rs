@@ -11,10 +11,10 @@ use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::section::english_list;
 pub(crate) use cli_protocol::projects::data_names::{operators_path, shown};
 use cli_protocol::projects::{Container, Measurement, paths::normalize};
-use overlay_api::services::deployment::{CopyIdentity, DataKey, DataRecord, Ledger};
+use overlay_api::services::deployment::{CopyIdentity, DataKey, DataRecord, Ledger, is_within};
 
 use super::{
-    HostState, World, is_within,
+    HostState, World,
     item::Item,
     ledger::{self, Presence},
     usage::Usage,

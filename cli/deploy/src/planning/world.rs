@@ -8,9 +8,9 @@ use cli_protocol::projects::{
     is_copy,
     release::{Data, Release, Service},
 };
-use overlay_api::services::deployment::{CopyIdentity, DataKey, Deployment, Ledger};
+use overlay_api::services::deployment::{CopyIdentity, DataKey, Deployment, Ledger, is_within};
 
-use super::{groups::is_within, item::Item};
+use super::item::Item;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct World {

@@ -22,6 +22,7 @@ use cli_protocol::projects::{
     stream::Consumer,
 };
 use cli_ssh::{screen::Screen, ssh::Ssh};
+use overlay_api::services::deployment::is_within;
 use tempfile::TempPath;
 use time::OffsetDateTime;
 use tokio::time::timeout;
@@ -36,7 +37,7 @@ use crate::{
     args::BackupArgs,
     cluster::{Host, all},
     commands::access,
-    planning::{World, is_within, needs, volumes},
+    planning::{World, needs, volumes},
     session::{Refusal, Session},
 };
 

@@ -3,8 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use cli_protocol::projects::{CopyState, Identity, Survey, is_copy};
-
-use crate::planning::is_within;
+use overlay_api::services::deployment::is_within;
 
 /// A volume, a directory or a file. All times are ticks of the model's clock.
 #[derive(Debug, Clone, Copy)]

@@ -49,9 +49,7 @@ impl DataKey {
     /// Returns whether this is the data `outer`, or a path inside it.
     pub fn is_within(&self, outer: &Self) -> bool {
         match (self, outer) {
-            (Self::Path(inner), Self::Path(outer)) => {
-                inner.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-            }
+            (Self::Path(inner), Self::Path(outer)) => is_within(inner, outer),
             _ => self == outer,
         }
     }
@@ -147,6 +145,13 @@ impl From<CopyIdentity> for Option<String> {
             CopyIdentity::Volumes(names) => Some(names.join(" ")),
         }
     }
+}
+
+/// Returns whether `inner` is the volume or path `outer`, or a path inside it.
+pub fn is_within(inner: &str, outer: &str) -> bool {
+    inner
+        .strip_prefix(outer)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('/') && outer.starts_with('/'))
 }
 
 /// Reads a ledger's records, whose keys say what their identities mean.
