@@ -150,7 +150,8 @@ impl DockerSource {
         use PackageManager::{Apt, Dnf, Pacman, Zypper};
         match (self, manager) {
             (Self::DockerApt, Some(Apt)) => "apt-get install docker-compose-plugin".to_owned(),
-            (Self::Debian, Some(Apt)) => "apt-get install docker-compose".to_owned(),
+            // Debian's packages only recommend the client and buildx.
+            (Self::Debian, Some(Apt)) => "apt-get install docker-compose docker-cli docker-buildx".to_owned(),
             (Self::Ubuntu, Some(Apt)) => "apt-get install docker-compose-v2".to_owned(),
             (Self::Fedora, Some(Dnf)) => "dnf install docker-compose".to_owned(),
             (_, Some(Zypper)) => "zypper install docker-compose".to_owned(),
@@ -172,7 +173,7 @@ mod tests {
     fn advice_fits_the_distribution_of_the_host() {
         for (id, version, paths, docker, compose) in [
             ("debian", "12", &[DEBIAN, DNF][..], "apt-get install docker.io", DOWNLOAD_COMPOSE),
-            ("debian", "13", &[DEBIAN], "apt-get install docker.io", "apt-get install docker-compose"),
+            ("debian", "13", &[DEBIAN], "apt-get install docker.io", "install docker-compose docker-cli"),
             ("debian", "", &[DEBIAN], "apt-get install docker.io", "apt-get install docker-compose"),
             ("ubuntu", "24.04", &[DEBIAN], "apt-get install docker.io", "docker-compose-v2"),
             ("rocky", "9.4", &["/usr/bin/yum", DNF], "docker-ce.repo", "docker-compose-plugin"),

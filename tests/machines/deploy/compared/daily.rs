@@ -11,7 +11,7 @@ use super::generate::Generator;
 use super::hosts::{self, CLUSTER, REFERENCE};
 use super::project::Project;
 use super::relations::HOOK_MARK;
-use super::sides::Sides;
+use super::sides::{COMPOSE, Sides};
 use super::tree::WRITTEN;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -116,7 +116,7 @@ fn compare(sides: &mut Sides<'_>, project: &Project, command: &Command<'_>) -> R
     sides.log.push(format!("$ {line}\n{actual}"));
 
     let target = service.map_or("", String::as_str);
-    let line = format!("{} {head} {target} {program} </dev/null", project.command("docker-compose"));
+    let line = format!("{} {head} {target} {program} </dev/null", project.command(COMPOSE));
     let expected = sides.site.machine(REFERENCE)?.run(&format!("cd {}; {line}", hosts::directory(&name)))?;
     sides.log.push(format!("web3$ {line}\n{expected}"));
 

@@ -20,6 +20,8 @@ pub(super) const FAILED: i32 = 1;
 pub(super) const REFUSED: i32 = 3;
 pub(super) const KILLED: i32 = 128 + 9;
 
+/// Debian 12 has no buildx, and that of Debian 13 is too old for the tests' Compose.
+pub(super) const COMPOSE: &str = "DOCKER_BUILDKIT=0 docker-compose";
 pub(super) const UP: &str = "up -d --build --remove-orphans";
 
 pub(super) struct Sides<'s> {
@@ -90,7 +92,7 @@ impl<'s> Sides<'s> {
         let update = update_script(&hosts::directory(&self.name), &self.host_files[host], &files);
         self.host_files[host] = files;
 
-        let command = format!("{} {arguments}", project.command("docker-compose"));
+        let command = format!("{} {arguments}", project.command(COMPOSE));
         self.log.push(format!("web{}$ {command}", host + 1));
         let output = self.site.machine(host)?.run(&format!("{update}\n{command}"))?;
         ensure!(output.code == Some(0), "plain Compose has failed: {}", output.stderr);

@@ -8,6 +8,7 @@ use std::{
     cmp::Reverse,
     fs::{self, File},
     path::PathBuf,
+    process::ExitStatus,
 };
 
 use anyhow::{Result, bail};
@@ -15,6 +16,7 @@ use cli_common::json::fields;
 use cli_protocol::projects::{BUILDS, requests::Build};
 use overlay_api::containers::engine::ApiVersion;
 use serde::Deserialize;
+use tokio::process::Command;
 
 use super::{compose::Compose, directory::Directory, failure::failure, logins, owned::Owned};
 use crate::runtime_api::docker::{Docker, filter};
@@ -24,6 +26,8 @@ pub(super) const MAX_CACHE_BYTES: u64 = 4_000_000_000;
 /// Docker 23 is the first that lists its build cache without also measuring every volume.
 const LISTS_CACHE: ApiVersion = ApiVersion(1, 42);
 const SHORT_ID_LENGTH: usize = 12;
+const OLD_BUILDX: &str = ". This was Docker's classic builder, because the host's buildx is too old for its \
+    Compose. If the build needs BuildKit, install both plugins from the same source";
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -70,8 +74,13 @@ pub(super) async fn build(
     let _loan = logins::lend(&call.logins, &mut command)?;
 
     let before = cache_records(docker).await;
-    let log = File::create(log_file(directory))?;
-    let status = command.stdout(log.try_clone()?).stderr(log).status().await?;
+    let mut status = run_logged(&mut command, directory).await?;
+
+    let is_buildx_too_old = !status.success() && refuses_buildx(&fs::read(log_file(directory))?);
+    if is_buildx_too_old {
+        // Compose itself uses the classic builder if buildx is missing, but not if it is too old.
+        status = run_logged(command.env("DOCKER_BUILDKIT", "0"), directory).await?;
+    }
 
     if let (Some(before), Some(after)) = (before, cache_records(docker).await) {
         let mut owned = Owned::load(directory)?;
@@ -87,10 +96,22 @@ pub(super) async fn build(
     }
 
     if !status.success() {
-        bail!(failure(&record_steps(docker, directory, None).await?, status));
+        let cause = failure(&record_steps(docker, directory, None).await?, status);
+        bail!("{cause}{}", if is_buildx_too_old { OLD_BUILDX } else { "" });
     }
     let service = fields(&call.definition.document["services"]).next().map(|(name, _)| name);
     record_steps(docker, directory, service).await.map(drop)
+}
+
+async fn run_logged(command: &mut Command, directory: &Directory) -> Result<ExitStatus> {
+    let log = File::create(log_file(directory))?;
+    Ok(command.stdout(log.try_clone()?).stderr(log).status().await?)
+}
+
+/// Returns whether Compose has not started the build, because it needs a newer buildx. A step's output does
+/// not count, because `BuildKit` gives its lines a prefix.
+fn refuses_buildx(output: &[u8]) -> bool {
+    String::from_utf8_lossy(output).lines().any(|line| line.starts_with("compose build requires buildx "))
 }
 
 /// Returns whether a record has files of the build that has just ended. `BuildKit` copies a context into the
@@ -203,6 +224,12 @@ fn surplus(mut records: Vec<CacheRecord>, limit: u64) -> Vec<CacheRecord> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_composes_own_refusal_selects_the_classic_builder() {
+        assert!(refuses_buildx(b"compose build requires buildx 0.17.0 or later\n"));
+        assert!(!refuses_buildx(b"#5 0.12 compose build requires buildx 0.17.0 or later\n"));
+    }
 
     #[test]
     fn base_images_and_cached_steps_are_not_the_builds_own() {
