@@ -101,9 +101,13 @@ pub fn fix_hint(error: &str) -> &'static str {
         FailureCause::DefaultEndpoint => {
             "\nNo cluster is selected for this command. Run `cli cluster use`, or, for the commands of \
              etcdctl, set WEFT_CLUSTER to a name from `cli cluster list`.\n\
-             If you have installed the store by hand, specify it with --endpoints or WEFT_ENDPOINTS"
+             If you have installed the store by hand, start it on this host, or specify it with \
+             --endpoints or WEFT_ENDPOINTS"
         }
-        FailureCause::NoResponse => "\n`cli health` shows whether too many members are down",
+        FailureCause::NoResponse => {
+            "\n`cli health` shows whether too many members are down. A new store responds only after most of \
+             its members have started"
+        }
         FailureCause::Refused => {
             "\nNo store is running there: `systemctl status store` on its hosts shows why"
         }

@@ -56,7 +56,8 @@ codes! {
         store` on the member's host. If quorum is lost, start the other members.",
     MemberUnreachable NotTested "A store member is unreachable from the machine that runs `cli`." => "Start \
         the member, or open TCP port 2379. If its host has a new address, run `cli cluster up root@NEW`. If \
-        its host is permanently lost, run `cli cluster replace`.",
+        its host is permanently lost, run `cli cluster replace`. If you have installed the store by hand, \
+        use `cli member` instead of those two.",
     MemberTls NotTested "A store member is running, but the TLS handshake between it and `cli` \
         fails." => "Fix the reported TLS error. If this host was removed or replaced, add it again with `cli \
             cluster up root@HOST`.",
