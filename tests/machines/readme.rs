@@ -23,7 +23,7 @@ fn store_and_overlayd_connect_the_containers_of_three_hosts() -> Result<()> {
     }
 
     let machines = boot(&fabric, &disks)?;
-    let journal = |machine: &Machine| machine.run("journalctl -u 'run-*' -n 40").ok();
+    let journal = |machine: &Machine| machine.run("journalctl -u 'trial-*' -n 40").ok();
     follow_the_readme(&machines)
         .with_context(|| machines.iter().filter_map(journal).map(|output| output.stdout).collect::<String>())
 }
