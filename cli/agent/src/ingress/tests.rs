@@ -10,7 +10,7 @@ use serde_json::json;
 use tempfile::TempDir;
 use time::{Duration, OffsetDateTime};
 
-use super::{Files, authority::create_internal, files::list, own};
+use super::{Files, authority::create_internal, caddy, files::list, own};
 
 fn domain() -> Domain {
     "shop.example.com".parse().unwrap()
@@ -139,6 +139,30 @@ fn files_of_release_0_6_0_keep_their_places_and_cause_no_order() {
     files.set_routes(&settings, &serde_json::from_value(released.clone()).unwrap()).unwrap();
     assert_eq!(json!(files.routes().unwrap()), released);
     assert_eq!(files.check([&domain()], None, now).unwrap()[&domain()], Status::Ready);
+}
+
+#[test]
+fn entry_host_of_release_0_6_0_keeps_its_routes_key_and_certificate() {
+    let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/formats/0.6.0/ingress.tar");
+    let directory = tempfile::tempdir().unwrap();
+    tar::Archive::new(fs::File::open(sample).unwrap()).unpack(directory.path()).unwrap();
+
+    let files = Files::at(directory.path());
+    let (settings, saved_routes) = (files.settings().unwrap().unwrap(), files.routes().unwrap().unwrap());
+    assert_eq!(saved_routes, routes(80));
+
+    let keys = directory.path().join("config").join(caddy::key_directory(&settings.authority));
+    let route = directory.path().join("config/routes").join(caddy::route_directory(&domain()));
+    let saved = || (fs::read(keys.join("key.pem")).unwrap(), list(&route).unwrap());
+    let before = saved();
+
+    files.configure(&settings).unwrap();
+    files.set_routes(&settings, &saved_routes).unwrap();
+    files.delete_damaged(&settings.authority, &saved_routes).unwrap();
+    assert_eq!(saved(), before);
+
+    let day_after_the_order = time::macros::datetime!(2027-01-06 0:00 UTC);
+    assert_eq!(files.check([&domain()], None, day_after_the_order).unwrap()[&domain()], Status::Ready);
 }
 
 #[test]

@@ -245,6 +245,26 @@ mod tests {
     }
 
     #[test]
+    fn archive_of_release_0_6_0_is_read_whole() -> Result<()> {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/formats/0.6.0/volumes.tar.gz");
+        let source = Source::from_archive(Path::new(path), &"files".parse()?)?;
+        let Contents::Archive(input) = &source.contents else { panic!("it is no archive") };
+        let input = &mut *input.blocking_lock();
+
+        let mut contents = BTreeMap::new();
+        for item in &source.manifest.items {
+            let text: &mut String = contents.entry(source.manifest.shown(item)).or_default();
+            section::read(input, &mut io::sink(), |mut entry| Ok(entry.read_to_string(text).map(drop)?))?;
+        }
+        section::read_end(input)?;
+
+        assert_eq!(contents.len(), 5);
+        assert!(contents.values().all(|text| text.contains("row\n")), "{contents:?}");
+        assert_eq!(contents["./app.db"], "sample\nrow\n");
+        Ok(())
+    }
+
+    #[test]
     fn compressed_archive_is_read_whole_or_refused() {
         let mut archive = Vec::new();
         section::write_file(&mut archive, section::MANIFEST, b"{}").unwrap();
