@@ -56,7 +56,7 @@ fn example_is_deployed_updated_and_removed_as_documented() -> Result<()> {
     site.expect(&exec, 0, "Welcome to the shop")?;
 
     let unchanged = [site.containers("weft-ingress")?, site.containers("shop-redis")?];
-    site.expect("cli deploy shop", 0, "shop is up to date")?;
+    site.expect("cli deploy ~/shop", 0, "shop is up to date")?;
     site.ok("cli ingress root >root.pem")?;
     Client::new(site, "root.pem")?.fails_no_request(&[0], "This is visit", || {
         let [edit, deploy] =
