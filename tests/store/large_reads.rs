@@ -67,6 +67,7 @@ fn large_reads_do_not_run_on_the_peer_threads() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow: tests/run"]
 fn large_json_responses_are_complete_and_do_not_block_other_clients() -> Result<()> {
     let mut cluster = Cluster::standalone()?;
     cluster.start()?;

@@ -126,6 +126,7 @@ fn requests_over_the_concurrency_limit_are_reset_without_leaking_slots() -> Resu
 /// The clients advertise a zero window. The cases cover small and large responses, and past and future watch
 /// events.
 #[test]
+#[ignore = "slow: tests/run"]
 fn unread_responses_time_out_without_blocking_other_clients() -> Result<()> {
     let (mut cluster, endpoint) = start_single_member(None)?;
     let value = "v".repeat(6 << 20);
@@ -177,6 +178,7 @@ fn unread_responses_time_out_without_blocking_other_clients() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow: tests/run"]
 fn a_paused_snapshot_and_lease_renewals_outlive_a_stalled_stream_of_their_connection() -> Result<()> {
     let (_cluster, endpoint) = start_single_member(None)?;
     put(&endpoint, "/large", &"v".repeat(200_000))?;

@@ -143,6 +143,7 @@ fn a_stream_stays_at_its_revision_until_that_is_compacted() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow: tests/run"]
 fn clients_that_do_not_read_cost_little_memory_and_lose_their_streams() -> Result<()> {
     let (mut cluster, client) = start_single_member()?;
     run(fill(&client, MANY_KEYS))?;

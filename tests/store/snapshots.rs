@@ -153,6 +153,7 @@ fn state_bytes() -> usize {
 }
 
 #[test]
+#[ignore = "slow: tests/run"]
 fn leader_serves_during_a_snapshot_transfer_without_copying_its_state() -> Result<()> {
     let mut fixture = SnapshotFixture::with_lagging_member()?;
     let leader = fixture.leader;
@@ -206,6 +207,7 @@ fn leader_serves_during_a_snapshot_transfer_without_copying_its_state() -> Resul
 }
 
 #[test]
+#[ignore = "slow: tests/run"]
 fn killed_receiver_resumes_the_snapshot_transfer() -> Result<()> {
     let mut fixture = SnapshotFixture::with_lagging_member()?;
     let lagging = fixture.lagging;
@@ -246,6 +248,7 @@ fn disk_usage(dir: &Path) -> Result<u64> {
 /// Checks the limits in docs/dev (disk.md, snapshots.md) for the log, the disk and memory. No follower holds
 /// back compaction here. With only a limit on the number of entries, the log would retain all writes.
 #[test]
+#[ignore = "slow: tests/run"]
 fn disk_and_memory_are_bounded_by_bytes() -> Result<()> {
     let mut cluster = Cluster::standalone()?;
     cluster.start()?;

@@ -79,6 +79,7 @@ fn writes_until_it_is_killed() {
 }
 
 #[test]
+#[ignore = "slow: tests/run"]
 fn sigkill_leaves_a_consistent_checkpoint_no_older_than_the_last_sync() {
     let dir = tempfile::tempdir().unwrap();
     let mut expected = fresh();
