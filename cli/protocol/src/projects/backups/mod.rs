@@ -88,7 +88,7 @@ mod tests {
                 let order = Order { schedule: 1, ledger };
                 snapshots.push(Snapshot { id: String::new(), host: host.to_owned(), time_s, order });
             }
-            Vec::from_iter(overtaken_orders(&snapshots, "web1").iter().map(|order| order.ledger))
+            overtaken_orders(&snapshots, "web1").iter().map(|order| order.ledger).collect::<Vec<_>>()
         };
 
         assert!(overtaken(&[("web1", 1), ("web1", 2), ("web1", 2), ("web2", 1)]).is_empty());
