@@ -76,7 +76,7 @@ fn example_is_deployed_updated_and_removed_as_documented() -> Result<()> {
     let _repository = restic::start_server(site)?;
     restic::install(site, 0)?;
     let schedule = in_project(block("README.md#running-an-application", 1)?.command()?);
-    site.ok(&format!("{schedule} --yes"))?;
+    site.ok(&format!("cp restic.env ~; {schedule} --yes"))?;
     site.expect("cli volume snapshots shop", 0, "web1")?;
 
     let reach = block("docs/start/application.md#isolating-the-application", 0)?.command()?;
