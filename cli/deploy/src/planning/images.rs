@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 
 use cli_protocol::projects::{
     image::{Image, pinned_tag},
-    release::{PinnedImage, Service},
+    release::{PinnedImage, Revision, Service},
 };
 
 use super::{HostState, Options, World};
@@ -100,6 +100,10 @@ pub(super) fn choose(
     let choice = candidates.choose()?;
 
     let tag_for = |hash: &str| pinned_tag(project, &draft.shown_image, hash);
+
+    // An adopted container gets its tag only during a deployment. A retry that kept this tag would have other
+    // revisions than the first attempt, and would repeat its completed jobs.
+    let current = current.filter(|current| current.revision != Revision::Adopted);
     let tag = match (choice.image, current) {
         (None, _) => tag_for(UNKNOWN),
         // A tag is a part of the revision. The current one may have the hash of an earlier release of Weft.

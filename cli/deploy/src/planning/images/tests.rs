@@ -1,6 +1,6 @@
 //! Tests which changes of an image replace a replica, including after an upgrade from release 0.6.0.
 
-use cli_protocol::projects::image::Image;
+use cli_protocol::projects::{image::Image, release::Revision};
 use serde_json::{Value, json};
 
 use super::{Fetch, Fetched};
@@ -123,6 +123,16 @@ fn build_with_the_same_date_is_deployed_unless_the_hosts_disagree() {
 
     model.world.hosts.get_mut("web1").unwrap().survey.images.remove("app");
     assert!(!planned(&model).stages.is_empty());
+}
+
+#[test]
+fn tag_of_an_adopted_container_does_not_change_the_revision() {
+    let tag = |model: &Model| planned(model).release.services["web"].image.tag.clone();
+    let mut model = upgraded(&plain());
+    assert_ne!(tag(&model), tag(&running(plain())));
+
+    model.world.current.as_mut().unwrap().services.get_mut("web").unwrap().revision = Revision::Adopted;
+    assert_eq!(tag(&model), tag(&running(plain())));
 }
 
 #[test]
