@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, slice};
 
 use cli_protocol::projects::{
     Container,
-    release::{History, Release},
+    release::{History, Release, Service},
 };
 
 use super::{
@@ -82,16 +82,21 @@ impl<'a> Restoring<'a> {
         known.find(|release| has_same_images(saved, release))
     }
 
+    /// Returns whether the backup's data has already seen this revision of a job.
+    fn has_run_before_backup(self, name: &str, job: &Service) -> bool {
+        let saved = self.saved.and_then(|release| release.services.get(name));
+        saved.is_some_and(|saved| saved.revision == job.revision && !saved.is_due)
+    }
+
     /// Returns the hosts that the sequel needs, beside those of the data.
     pub(crate) fn needs(self) -> Needs {
+        let target = self.target();
         let mut needs = Needs::new();
-        for release in self.target().into_iter().chain(&self.history.current) {
-            let is_involved = self.target().is_some() || jobs(release).next().is_some();
-            for (name, service) in release.services.iter().filter(|_| is_involved) {
-                if self.target().is_some() || service.is_job {
-                    let hosts = service.replicas.keys();
-                    needs.extend(hosts.map(|host| (host.clone(), format!("the restore runs {name} there"))));
-                }
+        for (name, service) in target.into_iter().chain(&self.history.current).flat_map(|all| &all.services) {
+            let is_new_job = service.is_job && !self.has_run_before_backup(name, service);
+            if target.is_some() || is_new_job {
+                let hosts = service.replicas.keys();
+                needs.extend(hosts.map(|host| (host.clone(), format!("the restore runs {name} there"))));
             }
         }
         needs

@@ -73,6 +73,21 @@ fn other_images_never_start_on_restored_data_without_a_note() {
 }
 
 #[test]
+fn host_of_a_job_is_needed_unless_the_job_has_run_on_the_saved_data() {
+    let history = history(release("one", ""), release("two", ""));
+    let needs = |saved: Option<&Release>| {
+        Restoring { project: "shop", saved, history: &history, keeps_release: false }.needs()
+    };
+
+    let mut saved_while_due = release("two", "");
+    mark_jobs_due(&mut saved_while_due);
+    for saved in [None, Some(&release("one", "")), Some(&release("two", "x")), Some(&saved_while_due)] {
+        assert!(needs(saved).contains_key("web1"), "{saved:?}");
+    }
+    assert_eq!(needs(Some(&release("two", ""))), Needs::new());
+}
+
+#[test]
 fn renamed_service_is_compared_with_its_predecessor() {
     for (image, is_same) in [("one", true), ("two", false)] {
         let mut renamed = release("one", "");
