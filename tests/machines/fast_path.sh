@@ -27,10 +27,15 @@ ${ipv6:+addr add ${ipv6}2/64 dev eth0 nodad}
 ${ipv6:+route add default via ${ipv6}1}
 END
 }
-# This kernel has no TCX, so a port gets its programs only when the container has sent some packets.
+has_tcx() { printf '6.6\n%s\n' $(uname -r) | sort --check=quiet --version-sort; }
+# Without TCX, a port gets its programs only when the container has sent some packets. tc does not show TCX programs.
 has_programs() { # HOST
     ip netns exec ca busybox ping -qA -c 25 -w $ONE_TRY ${ipv4}2 >/dev/null
-    tc -n $1 filter show dev port egress | grep -q weft_
+    if has_tcx; then
+        status $1 | grep -qF '"ports":["port"'
+    else
+        tc -n $1 filter show dev port egress | grep -q weft_
+    fi
 }
 # Creates both containers, and leaves the prefixes of cb's addresses in $ipv4 and $ipv6.
 containers() { container a; container b; eventually has_programs a; eventually has_programs b; counts='0 0'; }

@@ -50,8 +50,12 @@ fn configuration(site: &Site<'_>) -> Result<()> {
     write_project(site, "configured", json!({"app": app}))?;
     let dockerfile = "FROM busybox\nCOPY compose.yaml /\n";
     site.write("configured/Dockerfile", dockerfile)?;
-    let output = deploy(site, "configured", "app does not get its mac_address on web2,")?;
-    ensure!(output.contains("app opens 81/tcp on every public address of web1 and web2"), "{output}");
+    let output = deploy(site, "configured", "app opens 81/tcp on every public address of web1 and web2")?;
+
+    // That depends on the Docker of the Debian release.
+    let script = "docker exec $(docker ps -qf name=configured-app) busybox cat /sys/class/net/eth0/address";
+    let lacks_address = site.on(1, script)? != "02:00:00:00:00:07";
+    ensure!(output.contains("app does not get its mac_address on web2,") == lacks_address, "{output}");
 
     // All layers come from the cache, so the image also keeps its date.
     site.write("configured/Dockerfile", &[dockerfile, SETTINGS].concat())?;
