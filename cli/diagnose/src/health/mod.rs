@@ -150,7 +150,7 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
     if args.store.output == OutputFormat::Json {
         report::print_json(out, &checks, &extras)?;
     } else {
-        print_text(out, &mut checks, &mut extras, &roster, args.as_etcdctl)?;
+        print_text(out, &mut checks, &mut extras, &roster, args)?;
     }
 
     let member_problems = report::member_problems(&checks);
@@ -249,9 +249,9 @@ fn print_text(
     checks: &mut [MemberCheck],
     extras: &mut ExtraSections,
     roster: &[Host],
-    as_etcdctl: bool,
+    args: &HealthArgs,
 ) -> io::Result<()> {
-    if as_etcdctl {
+    if args.as_etcdctl {
         report::print_as_etcdctl(out, checks)?;
         return extras.print(out);
     }
@@ -266,7 +266,11 @@ fn print_text(
     extras.print(out)?;
 
     let problems = extras.problems().chain([&member_problems]);
-    writeln!(out, "{}", verdict::line(report::is_healthy(checks), &silent, problems))
+    let verdict = verdict::line(report::is_healthy(checks), &silent, problems);
+    if !args.strict && verdict.starts_with(verdict::DEGRADED) {
+        writeln!(out, "the exit code is 0 while the store works; for monitoring, use cli health --strict")?;
+    }
+    writeln!(out, "{verdict}")
 }
 
 /// Reads and checks the records of the daily backups. Backups are required only in a cluster that

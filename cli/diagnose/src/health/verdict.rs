@@ -5,6 +5,9 @@ use cli_common::section::{count, english_list};
 use super::outage::CAUSES;
 use crate::problem::{Code, Problems, Severity};
 
+/// The beginning of the verdict if the store works, but something else fails.
+pub(super) const DEGRADED: &str = "cluster is degraded";
+
 /// The problems that need attention, but do not show that anything in the cluster fails.
 ///
 /// A missing report is among them because flanneld never sends one. A host that should have reported counts
@@ -47,7 +50,7 @@ pub(super) fn line<'a>(
         } else {
             format!(", and {}", count(others.len(), "other problem"))
         };
-        return format!("cluster is degraded: no report from {}{more}", english_list(silent));
+        return format!("{DEGRADED}: no report from {}{more}", english_list(silent));
     }
 
     let problems = count(others.len(), "problem");
@@ -56,7 +59,7 @@ pub(super) fn line<'a>(
     } else if others.iter().all(|code| RISKS.contains(code)) {
         format!("cluster is healthy, apart from {problems} above")
     } else {
-        format!("cluster is degraded: {problems}")
+        format!("{DEGRADED}: {problems}")
     }
 }
 
