@@ -197,7 +197,13 @@ fn a_lost_host_is_one_finding(site: &mut Site<'_>) -> Result<()> {
 
     site.ok("cli cluster remove web3 --yes")?;
     let reports = site.run("cli health; cli containers; cli service list")?;
-    ensure!(!reports.stdout.contains("web3"), "{reports}");
+
+    // The host remains only as the cause of what the project has lost.
+    let (advice, others): (Vec<&str>, Vec<&str>) = (reports.stdout.lines())
+        .filter(|line| line.contains("web3"))
+        .partition(|line| line.ends_with("The cluster no longer has web3: see `cli help lost-host`"));
+    ensure!(advice.len() == 4, "{reports}");
+    ensure!(others == ["  shop: no host reports a backup of its data on web3"], "{reports}");
     Ok(())
 }
 

@@ -83,11 +83,11 @@ fn row(project: &Project<'_>, now_s: i64) -> Row {
     }
 
     let name = project.name;
-    let text = if project.is_scheduled == Some(false) {
-        let hosts = english_list(project.parts.keys());
-        format!("{name}: its data on {hosts} has no scheduled backup: see `cli help volumes`")
-    } else {
-        format!("{name}: the newest is {}", parts.join(", "))
+    let hosts = english_list(project.parts.keys());
+    let text = match project.is_scheduled {
+        Some(true) => format!("{name}: the newest is {}", parts.join(", ")),
+        Some(false) => format!("{name}: its data on {hosts} has no scheduled backup: see `cli help volumes`"),
+        None => format!("{name}: no host reports a backup of its data on {hosts}"),
     };
     Row { project: name.clone(), is_scheduled: project.is_scheduled, ages_s, text }
 }
