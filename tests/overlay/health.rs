@@ -136,7 +136,8 @@ fn certificate_clock_and_url_problems_are_reported_with_fixes() -> Result<()> {
         "{out}"
     );
     ensure!(text.contains("2 of 3 members are healthy\n"), "{out}");
-    ensure!(text.contains("use cli health --strict\ncluster is degraded: "), "{out}");
+    ensure!(text.contains("\ncluster is degraded: "), "{out}");
+    ensure!(text.ends_with(" (the exit code is 0 without --strict)\n"), "{out}");
     ensure!(text.matches("cluster is ").count() == 1, "{out}");
     let json: serde_json::Value = serde_json::from_str(health(&fabric, certs, &["-o", "json"])?.ok()?)?;
     ensure!(json["healthy"] == true && json["members_healthy"] == 2, "{json}");

@@ -268,7 +268,7 @@ fn print_text(
     let problems = extras.problems().chain([&member_problems]);
     let verdict = verdict::line(report::is_healthy(checks), &silent, problems);
     if !args.strict && verdict.starts_with(verdict::DEGRADED) {
-        writeln!(out, "the exit code is 0 while the store works; for monitoring, use cli health --strict")?;
+        return writeln!(out, "{verdict} (the exit code is 0 without --strict)");
     }
     writeln!(out, "{verdict}")
 }
