@@ -37,7 +37,9 @@ pub(super) fn play(site: &mut Site<'_>) -> Result<()> {
 
     wait_for("the forwarded port after the reboot", TIMEOUT, || site.ok(FORWARDED))?;
     site.ok("kill $(cat pid)")?;
-    // The host has missed several histories, and its own must not count.
+
+    // The host has missed several histories, and its own must not count. Only the restore's job is due.
+    site.expect("TAG=3 cli deploy shop --yes", 0, "to do\n  once: run once on web3\n[")?;
     site.expect("TAG=3 cli deploy shop --yes", 0, "shop is up to date")?;
     during
 }
