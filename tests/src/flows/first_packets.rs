@@ -5,7 +5,7 @@ use std::net::{Ipv6Addr, UdpSocket};
 use anyhow::{Context as _, Result, ensure};
 
 use super::Path;
-use crate::wait::SOON;
+use crate::wait::{SILENCE, SOON};
 
 /// The lengths of the datagrams. The last one is fragmented.
 const LENGTHS: [usize; 3] = [1, 1000, 3000];
@@ -44,13 +44,20 @@ impl FirstPackets {
             let (received, from) = self.server.recv_from(&mut buffer).with_context(what)?;
             ensure!(
                 received == length && from.port() == self.client.local_addr()?.port(),
-                "{received} bytes from {from} are not {}",
-                what()
+                "{received} bytes from {from} are not {}. Then these lengths have arrived: {:?}",
+                what(),
+                self.remaining_lengths()
             );
             self.server.send_to(b"reply", from)?;
             self.client.recv(&mut buffer).with_context(|| format!("the reply to {}", what()))?;
         }
         Ok(())
+    }
+
+    /// Returns the lengths of the datagrams that still arrive, which tell a loss from a wrong order.
+    fn remaining_lengths(&self) -> Vec<usize> {
+        let _ = self.server.set_read_timeout(Some(SILENCE));
+        std::iter::from_fn(|| self.server.recv(&mut [0; 4096]).ok()).collect()
     }
 
     /// Checks that no datagram has arrived so far.
