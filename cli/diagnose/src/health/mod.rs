@@ -266,11 +266,7 @@ fn print_text(
     extras.print(out)?;
 
     let problems = extras.problems().chain([&member_problems]);
-    let verdict = verdict::line(report::is_healthy(checks), &silent, problems);
-    if !args.strict && verdict.starts_with(verdict::DEGRADED) {
-        return writeln!(out, "{verdict} (the exit code is 0 without --strict)");
-    }
-    writeln!(out, "{verdict}")
+    writeln!(out, "{}", verdict::line(report::is_healthy(checks), args.strict, &silent, problems))
 }
 
 /// Reads and checks the records of the daily backups. Backups are required only in a cluster that

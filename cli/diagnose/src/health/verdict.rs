@@ -5,9 +5,6 @@ use cli_common::section::{count, english_list};
 use super::outage::CAUSES;
 use crate::problem::{Code, Problems, Severity};
 
-/// The beginning of the verdict if the store works, but something else fails.
-pub(super) const DEGRADED: &str = "cluster is degraded";
-
 /// The problems that need attention, but do not show that anything in the cluster fails.
 ///
 /// A missing report is among them because flanneld never sends one. A host that should have reported counts
@@ -29,6 +26,7 @@ const RISKS: [Code; 11] = [
 /// Returns the verdict. `silent` names the hosts that should report, but do not.
 pub(super) fn line<'a>(
     is_store_healthy: bool,
+    is_strict: bool,
     silent: &[String],
     sections: impl Iterator<Item = &'a Problems>,
 ) -> String {
@@ -44,13 +42,14 @@ pub(super) fn line<'a>(
         }
     }
 
+    let hint = if is_strict { "" } else { " (the exit code is 0 without --strict)" };
     if !silent.is_empty() {
         let more = if others.is_empty() {
             String::new()
         } else {
             format!(", and {}", count(others.len(), "other problem"))
         };
-        return format!("{DEGRADED}: no report from {}{more}", english_list(silent));
+        return format!("cluster is degraded: no report from {}{more}{hint}", english_list(silent));
     }
 
     let problems = count(others.len(), "problem");
@@ -59,7 +58,7 @@ pub(super) fn line<'a>(
     } else if others.iter().all(|code| RISKS.contains(code)) {
         format!("cluster is healthy, apart from {problems} above")
     } else {
-        format!("{DEGRADED}: {problems}")
+        format!("cluster is degraded: {problems}{hint}")
     }
 }
 
@@ -72,7 +71,7 @@ mod tests {
         for code in codes {
             problems.add(*code, ["web3"], String::new());
         }
-        line(true, silent, [&problems].into_iter())
+        line(true, true, silent, [&problems].into_iter())
     }
 
     #[test]
