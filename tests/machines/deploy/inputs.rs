@@ -52,7 +52,7 @@ fn configuration(site: &Site<'_>) -> Result<()> {
     site.write("configured/Dockerfile", dockerfile)?;
     let output = deploy(site, "configured", "app opens 81/tcp on every public address of web1 and web2")?;
 
-    // That depends on the Docker of the Debian release.
+    // The Docker of Debian 12 ignores `mac_address`, and that of Debian 13 applies it.
     let script = "docker exec $(docker ps -qf name=configured-app) busybox cat /sys/class/net/eth0/address";
     let lacks_address = site.on(1, script)? != "02:00:00:00:00:07";
     ensure!(output.contains("app does not get its mac_address on web2,") == lacks_address, "{output}");

@@ -82,7 +82,7 @@ impl<'a> Restoring<'a> {
         known.find(|release| has_same_images(saved, release))
     }
 
-    /// Returns whether the backup's data has already seen this revision of a job.
+    /// Returns whether this revision of a job had already run when the backup was made.
     fn has_run_before_backup(self, name: &str, job: &Service) -> bool {
         let saved = self.saved.and_then(|release| release.services.get(name));
         saved.is_some_and(|saved| saved.revision == job.revision && !saved.is_due)
