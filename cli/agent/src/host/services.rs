@@ -58,6 +58,8 @@ pub(super) async fn complete_installation(systemd: u32, sums: &[String]) -> Resu
     try_stdout(&["restorecon", "-R", "-i", store.as_str(), overlayd.as_str(), "/opt/weft", "/etc/weft"])
         .await;
     systemctl(&["daemon-reload"]).await?;
+    // NetworkManager must learn which devices are ours. The command fails on hosts that do not run it.
+    try_stdout(&["systemctl", "reload", "NetworkManager"]).await;
     write_durably(Path::new(cli), 0o755, &fs::read("/proc/self/exe")?).with_context(|| cli.clone())?;
     for (path, sum) in [store, overlayd, cli].into_iter().zip(sums) {
         ensure!(

@@ -155,6 +155,10 @@ pub fn package_files(systemd: u32) -> Vec<(&'static str, &'static str)> {
             include_str!("../../../../packaging/weft-drain.service"),
         ),
         (
+            "/usr/lib/systemd/system/weft-wait-subnet.service",
+            include_str!("../../../../packaging/weft-wait-subnet.service"),
+        ),
+        (
             "/usr/lib/systemd/system/weft-backup.service",
             include_str!("../../../../packaging/weft-backup.service"),
         ),
@@ -172,6 +176,10 @@ pub fn package_files(systemd: u32) -> Vec<(&'static str, &'static str)> {
         ),
         ("/usr/lib/sysusers.d/weft.conf", include_str!("../../../../packaging/debian/weft.sysusers")),
         ("/usr/lib/tmpfiles.d/weft.conf", include_str!("../../../../packaging/debian/weft.tmpfiles")),
+        (
+            "/usr/lib/NetworkManager/conf.d/weft.conf",
+            include_str!("../../../../packaging/network-manager/weft.conf"),
+        ),
         (DOCKER_CONF, include_str!("../../../../packaging/docker.conf")),
         ("/etc/needrestart/conf.d/weft.conf", include_str!("../../../../packaging/needrestart/weft.conf")),
     ]

@@ -2,7 +2,7 @@
 //! translates them, so an installer from `cli cluster pack` works on any host. This module performs no I/O.
 
 /// The beginnings of the packaged paths, each with its replacement for [`Prefix::Opt`].
-const RELOCATIONS: [(&str, &str); 8] = [
+const RELOCATIONS: [(&str, &str); 9] = [
     ("/usr/bin/store", "/opt/weft/bin/store"),
     ("/usr/bin/overlayd", "/opt/weft/bin/overlayd"),
     ("/usr/bin/weft", "/opt/weft/bin/weft"),
@@ -11,6 +11,7 @@ const RELOCATIONS: [(&str, &str); 8] = [
     ("/usr/lib/systemd/system/", "/etc/systemd/system/"),
     ("/usr/lib/sysusers.d/", "/etc/sysusers.d/"),
     ("/usr/lib/tmpfiles.d/", "/etc/tmpfiles.d/"),
+    ("/usr/lib/NetworkManager/conf.d/", "/etc/NetworkManager/conf.d/"),
 ];
 
 /// The location of Weft's binaries and other packaged files.
