@@ -21,6 +21,7 @@ use crate::config::Config;
 use crate::data_dir;
 use crate::etcd_files::etcd_dir::{self, RestoredMember};
 use crate::keyspace::v2::Tree;
+use crate::keyspace::v2::checkpoint::TreeRestorer;
 use crate::keyspace::v3::records::ArchiveError;
 use crate::os::dirs;
 use crate::state_machine::membership::{Member, Membership};
@@ -214,7 +215,11 @@ pub fn status(file: &Path, verify: bool, keys: &[&str]) -> anyhow::Result<Backup
         let revoked = tree.as_ref().map(revocations::in_tree).unwrap_or_default();
         let v2 = tree.map(|tree| {
             // The v2 tree stores the clients' keys under `/1`.
-            let keys = tree.stored_nodes().iter().filter(|(path, _)| path.starts_with("/1/")).count();
+            let mut keys = 0;
+            let Ok(()) = tree.freeze().for_each(&mut |path, _| {
+                keys += usize::from(path.starts_with("/1/"));
+                Ok::<(), std::convert::Infallible>(())
+            });
             (keys, tree.index())
         });
         Ok(BackupSummary {
@@ -283,9 +288,13 @@ fn populate_member_dir(
 /// `machine`.
 fn with_members(tree: &Tree, machine: &Machine) -> anyhow::Result<Tree> {
     let is_member = |path: &str| path == "/0" || path.starts_with("/0/");
-    let others = tree.stored_nodes().into_iter().filter(|(path, _)| !is_member(path));
-    let members = machine.tree.stored_nodes().into_iter().filter(|(path, _)| is_member(path));
-    Ok(Tree::from_stored(tree.index(), members.chain(others), [])?)
+    let mut merged = TreeRestorer::default();
+    for (source, has_members) in [(&machine.tree, true), (tree, false)] {
+        source.freeze().for_each(&mut |path, node| {
+            if is_member(path) == has_members { merged.set(path.to_owned(), node.into()) } else { Ok(()) }
+        })?;
+    }
+    Ok(merged.finish(tree.index(), [])?)
 }
 
 #[cfg(test)]

@@ -24,6 +24,12 @@ pub(crate) fn cap_budget(limit: usize) -> usize {
     if bytes() == 0 { limit } else { limit.min(usize::try_from(bytes() / 8).unwrap_or(usize::MAX)) }
 }
 
+/// Returns the memory that building one response may take, which is twice a budget. With two copies of the
+/// response, it keeps a message within the 2 GiB that gRPC clients accept.
+pub(crate) fn response_limit() -> usize {
+    cap_budget(2 << 30).saturating_mul(2)
+}
+
 /// Returns the lowest memory limit of a process's cgroups and their ancestors. `groups` is the content of
 /// `/proc/PID/cgroup`.
 fn lowest_cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {

@@ -41,13 +41,13 @@ pub fn short_event_body(event: &Event, now_ns: i64) -> String {
     out
 }
 
-/// The body of a response to a GET. `size` comes from [`get_size`].
-pub fn get_body(node: &FrozenNode, size: usize, now_ns: i64) -> String {
+/// The body of a response to a GET, or `None` if it exceeds `max_bytes`. `size` comes from [`get_size`].
+pub fn get_body(node: &FrozenNode, size: usize, max_bytes: usize, now_ns: i64) -> Option<String> {
     let mut out = String::with_capacity(size);
     out.push_str("{\"action\":\"get\",\"node\":");
-    write_listing(&mut out, &mut node.path().to_owned(), node.listing(), now_ns);
+    write_listing(&mut out, &mut node.path().to_owned(), node.listing(), max_bytes, now_ns);
     out.push_str("}\n");
-    out
+    (out.len() <= max_bytes).then_some(out)
 }
 
 /// The size of a node's JSON without its strings and children: field names, numbers and a timestamp.
@@ -102,8 +102,11 @@ fn view_size(node: &NodeView) -> usize {
 }
 
 /// Writes a node of the tree and its children. `path` is the node's path, which is extended for each child
-/// and restored afterwards.
-fn write_listing(out: &mut String, path: &mut String, listed: ListedNode<'_>, now_ns: i64) {
+/// and restored afterwards. Nodes are left out once `out` exceeds `max_bytes`.
+fn write_listing(out: &mut String, path: &mut String, listed: ListedNode<'_>, max_bytes: usize, now_ns: i64) {
+    if out.len() > max_bytes {
+        return;
+    }
     let node = listed.node;
     let fields = Fields {
         value: node.value(),
@@ -119,7 +122,7 @@ fn write_listing(out: &mut String, path: &mut String, listed: ListedNode<'_>, no
             path.push('/');
         }
         path.push_str(name);
-        write_listing(out, path, child, now_ns);
+        write_listing(out, path, child, max_bytes, now_ns);
         path.truncate(length);
     });
     fields.close(out, start);
@@ -276,7 +279,8 @@ mod tests {
         for (recursive, nodes) in [(true, 201), (false, 101)] {
             let node = root_with(&keys, recursive);
             let estimate = get_size(&node);
-            let actual = get_body(&node, estimate, 0).len();
+            let actual = get_body(&node, estimate, estimate, 0).unwrap().len();
+            assert_eq!(get_body(&node, 0, actual - 1, 0), None);
             assert!((actual..actual + nodes * NODE_BYTES).contains(&estimate), "{estimate} for {actual}");
             assert_eq!(get_size_within(&node, estimate), Some(estimate));
             assert_eq!(get_size_within(&node, estimate - 1), None);
@@ -303,7 +307,7 @@ mod tests {
     #[test]
     fn a_get_shows_visible_nodes_to_the_requested_depth() {
         let keys = [("/1/_h/x", "1"), ("/1/a/_h", "2"), ("/1/a/b/c", "3"), ("/1/z", "<4>")];
-        let body = |recursive| get_body(&root_with(&keys, recursive), 0, 0);
+        let body = |recursive| get_body(&root_with(&keys, recursive), 0, usize::MAX, 0).unwrap();
         let z = "{\"key\":\"/z\",\"value\":\"\\u003c4\\u003e\",\"modifiedIndex\":4,\"createdIndex\":4}";
         let below = "\"nodes\":[{\"key\":\"/a/b\",\"dir\":true,\"nodes\":[{\"key\":\"/a/b/c\",\
                      \"value\":\"3\",\
@@ -326,7 +330,10 @@ mod tests {
             "{\"action\":\"set\",\"node\":{\"key\":\"/a\",\"value\":\"1\",\"modifiedIndex\":4,\
              \"createdIndex\":4}}\n"
         );
-        assert_eq!(get_body(&root_with(&[], true), 0, 0), "{\"action\":\"get\",\"node\":{\"dir\":true}}\n");
+        assert_eq!(
+            get_body(&root_with(&[], true), 0, usize::MAX, 0).unwrap(),
+            "{\"action\":\"get\",\"node\":{\"dir\":true}}\n"
+        );
         let due = NodeView { expires_ns: Some(1_795_404_883_166_305_600), ..view("/1/a", Some("")) };
         let event = Event { node: due, ..event };
         assert_eq!(

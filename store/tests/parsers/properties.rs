@@ -91,7 +91,7 @@ fn v2_request(mut data: &[u8]) {
                 let children = node.listing().children().count();
                 let size = v2::get_size(&node);
                 assert_client_reads(
-                    &v2::get_body(&node, size, NOW_NS),
+                    &v2::get_body(&node, size, usize::MAX, NOW_NS).expect("there is no limit"),
                     &node.listing().node.view(node.path()),
                     children,
                 );

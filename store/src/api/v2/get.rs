@@ -13,10 +13,14 @@ use tokio::task::spawn_blocking;
 use crate::api::admission::memory::{ClientMemory, Reservation, with_reservation};
 use crate::api::context::ApiContext;
 use crate::keyspace::v2::FrozenNode;
+use crate::os::host_memory;
 use crate::shared::handle::MemberHandle;
 use crate::shared::limits::INLINE_GET_BYTES;
 use crate::wire::v2::{self, ApiError};
 use crate::wire::v2_request::Get;
+
+const TOO_LARGE: &str =
+    "the response is too large for this member's memory: get one directory at a time, without `recursive`";
 
 /// Either the tree's index and the response body, or the number of bytes that must be reserved first.
 type BodyOrSize = Result<(u64, Bytes), usize>;
@@ -25,7 +29,7 @@ type BodyOrSize = Result<(u64, Bytes), usize>;
 /// waits for memory without a timeout, until its client gives up.
 ///
 /// # Errors
-/// The tree's error, for example if the key does not exist.
+/// The tree's error, for example if the key does not exist, or the response is too large for this member.
 pub(in crate::api) async fn encode_node(
     api: &ApiContext,
     memory: &ClientMemory,
@@ -38,7 +42,7 @@ pub(in crate::api) async fn encode_node(
         let (index, node) = handle.read_node(get)?;
         let size = v2::get_size_within(&node, large_gets.smallest_class_limit());
         let encoded = if let Some(size) = size.filter(|&size| size <= INLINE_GET_BYTES) {
-            try_encode((index, &node), size, handle.shared().leader_now_ns(), memory, reservation)
+            try_encode((index, &node), size, handle.shared().leader_now_ns(), memory, reservation)?
         } else {
             drop(node);
             let permit = large_gets.take(size.unwrap_or(usize::MAX)).await;
@@ -64,13 +68,7 @@ async fn encode_blocking(
     let task = spawn_blocking(move || {
         let _permit = permit;
         let (index, node) = handle.read_node(&get)?;
-        Ok(try_encode(
-            (index, &node),
-            v2::get_size(&node),
-            handle.shared().leader_now_ns(),
-            &memory,
-            reservation,
-        ))
+        try_encode((index, &node), v2::get_size(&node), handle.shared().leader_now_ns(), &memory, reservation)
     });
     // The task is cancelled only when this member stops.
     task.await.unwrap_or_else(|_| Err(ApiError::raft("etcdserver: server stopped")))
@@ -83,16 +81,21 @@ fn try_encode(
     now_ns: i64,
     memory: &ClientMemory,
     mut reservation: Reservation,
-) -> BodyOrSize {
+) -> Result<BodyOrSize, ApiError> {
+    let max_bytes = host_memory::response_limit();
+    if size > max_bytes {
+        return Err(ApiError::busy(TOO_LARGE));
+    }
     if !memory.grow(&mut reservation, size) {
-        return Err(size);
+        return Ok(Err(size));
     }
-    let body = v2::get_body(node, size, now_ns);
-    if memory.grow(&mut reservation, body.len()) {
-        Ok((index, with_reservation(body, reservation)))
-    } else {
-        Err(body.len())
+
+    // Escapes can make the body several times larger than its estimate.
+    let body = v2::get_body(node, size, max_bytes, now_ns).ok_or_else(|| ApiError::busy(TOO_LARGE))?;
+    if !memory.grow(&mut reservation, body.len()) {
+        return Ok(Err(body.len()));
     }
+    Ok(Ok((index, with_reservation(body, reservation))))
 }
 
 #[cfg(test)]

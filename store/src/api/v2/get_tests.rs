@@ -45,7 +45,7 @@ async fn responses_of_every_size_match_the_tree() {
         let (index, body) = encode_node(&api, &memory, &get(path)).await.unwrap();
         let (_, node) = api.handle.read_node(&get(path)).unwrap();
         assert!(index > 1 && body.len() > bytes, "{path}");
-        assert_eq!(body, v2::get_body(&node, 0, 0), "{path}");
+        assert_eq!(body, v2::get_body(&node, 0, usize::MAX, 0).unwrap(), "{path}");
     }
     assert_eq!(encode_node(&api, &memory, &get("/1/none")).await.unwrap_err().status(), 404);
 }

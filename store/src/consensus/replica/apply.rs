@@ -10,9 +10,9 @@ use super::compaction::{CHECKPOINT_BYTES, entry_bytes};
 use crate::state_machine::voters::Voters;
 use crate::state_machine::{Applied, ApplyError, Machine, Position};
 
-/// The number of changed v2 paths that triggers a checkpoint write. At twice this number, applying waits for
-/// the write.
-const MAX_DIRTY_PATHS: usize = 100_000;
+/// The memory use of changed v2 paths that triggers a checkpoint write. At twice this amount, applying waits
+/// for the write.
+const MAX_DIRTY_BYTES: u64 = 8 << 20;
 /// The memory use of new v3 records that triggers a checkpoint write. After the write, the kernel's page
 /// cache holds them.
 const MAX_RECENT_MEMORY: usize = 1 << 20;
@@ -59,11 +59,8 @@ impl Due {
 
 /// Returns how urgently the changes in memory must be written to the checkpoint.
 pub fn checkpoint_write_due(machine: &Machine) -> Due {
-    let paths = Due::from_thresholds(
-        machine.tree.dirty_len() as u64,
-        MAX_DIRTY_PATHS as u64,
-        2 * MAX_DIRTY_PATHS as u64,
-    );
+    let paths =
+        Due::from_thresholds(machine.tree.dirty().bytes() as u64, MAX_DIRTY_BYTES, 2 * MAX_DIRTY_BYTES);
     let records = machine.keyspace.records();
     if records.unwritten_bytes() >= MAX_UNWRITTEN_BYTES {
         Due::Now

@@ -4,10 +4,11 @@
 use std::sync::Arc;
 
 use super::children::Children;
-use super::event::{Event, EventHistory};
+use super::dirty::DirtyPaths;
+use super::event::Event;
 use super::frozen::StoredRef;
 use super::node::{Node, NodeContent};
-use super::{HISTORY_EVENTS, Tree, path};
+use super::{Tree, path};
 
 /// The stored form of a node, without its children.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -66,16 +67,15 @@ impl Tree {
         nodes
     }
 
-    /// Returns the paths of all nodes that changed since the last call, in order.
-    pub fn take_dirty(&mut self) -> Vec<Arc<str>> {
-        let mut paths: Vec<_> = std::mem::take(&mut self.dirty).into_iter().collect();
-        paths.sort_unstable();
-        paths
+    /// Returns the paths of all nodes that changed since the last call, in order, or `None` if they were too
+    /// many to track.
+    pub fn take_dirty(&mut self) -> Option<Vec<Arc<str>>> {
+        std::mem::take(&mut self.dirty).into_sorted()
     }
 
-    /// The number of paths that have changed since [`Tree::take_dirty`].
-    pub fn dirty_len(&self) -> usize {
-        self.dirty.len()
+    /// The paths that have changed since [`Tree::take_dirty`].
+    pub fn dirty(&self) -> &DirtyPaths {
+        &self.dirty
     }
 
     /// Rebuilds a tree. A directory must come before its children.
@@ -87,28 +87,77 @@ impl Tree {
         nodes: impl IntoIterator<Item = (String, StoredNode)>,
         events: impl IntoIterator<Item = Event>,
     ) -> Result<Tree, TreeCheckpointError> {
-        let mut tree = Tree { index, history: EventHistory::new(HISTORY_EVENTS), ..Tree::new() };
-        tree.dirty.clear();
+        let mut restorer = TreeRestorer::default();
         for (at, stored) in nodes {
-            let kind = match stored.value {
-                Some(value) => NodeContent::File(value.into()),
-                None => NodeContent::Dir(Children::default()),
-            };
-            let StoredNode { created, modified, expires_ns, .. } = stored;
-            let node = Node { created, modified, expires_ns, kind };
-            tree.sum.add(&at, &node);
-            let name = path::name(&at);
-            let Some(children) = tree.find_mut(path::parent(&at)).and_then(Node::children_mut) else {
-                return Err(TreeCheckpointError::Orphan(at));
-            };
-            match children.insert(name, node) {
-                Some(old) => tree.sum.remove(&at, &old),
-                None => tree.len += 1,
-            }
-            if let Some(expires) = expires_ns {
-                tree.expiries.insert((expires, at));
-            }
+            restorer.set(at, stored)?;
         }
+        restorer.finish(index, events)
+    }
+}
+
+/// Rebuilds a tree from one stored node at a time, so that their paths are never in memory together.
+#[derive(Debug)]
+pub struct TreeRestorer {
+    tree: Tree,
+}
+
+impl Default for TreeRestorer {
+    fn default() -> TreeRestorer {
+        TreeRestorer { tree: Tree { dirty: DirtyPaths::overflowed(), ..Tree::new() } }
+    }
+}
+
+impl TreeRestorer {
+    /// Adds or replaces the node at a path. A directory that replaces a directory keeps its children.
+    ///
+    /// # Errors
+    /// Returns [`TreeCheckpointError::Orphan`] if the node's directory has not been added.
+    pub fn set(&mut self, at: String, stored: StoredNode) -> Result<(), TreeCheckpointError> {
+        let StoredNode { created, modified, expires_ns, value } = stored;
+        let kind = match value {
+            Some(value) => NodeContent::File(value.into()),
+            None => NodeContent::Dir(Children::default()),
+        };
+        let mut node = Node { created, modified, expires_ns, kind };
+
+        let tree = &mut self.tree;
+        match tree.find_mut(&at).cloned() {
+            Some(old) if old.is_dir() && node.is_dir() => {
+                tree.forget_node(&old.view(at.as_str()));
+                tree.len -= 1;
+                node.kind = old.kind;
+            }
+            Some(_) => drop(tree.take_subtree(&at)),
+            None => {}
+        }
+
+        tree.sum.add(&at, &node);
+        let Some(children) = tree.find_mut(path::parent(&at)).and_then(Node::children_mut) else {
+            return Err(TreeCheckpointError::Orphan(at));
+        };
+        children.insert(path::name(&at), node);
+        tree.len += 1;
+        if let Some(expires) = expires_ns {
+            tree.expiries.insert((expires, at));
+        }
+        Ok(())
+    }
+
+    /// Removes the node at a path with everything below it, if it exists.
+    pub fn remove(&mut self, at: &str) {
+        self.tree.take_subtree(at);
+    }
+
+    /// Returns the tree, whose last change has this index.
+    ///
+    /// # Errors
+    /// Returns [`TreeCheckpointError::Gap`] if the events do not lead up to `index`.
+    pub fn finish(
+        self,
+        index: u64,
+        events: impl IntoIterator<Item = Event>,
+    ) -> Result<Tree, TreeCheckpointError> {
+        let mut tree = Tree { index, dirty: DirtyPaths::default(), ..self.tree };
         let mut last = None;
         for event in events {
             if last.is_some_and(|last| event.index() != last + 1) {

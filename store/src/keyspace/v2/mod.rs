@@ -16,10 +16,12 @@
 //! | [`ops`] | the operations: set, create, update, compare-and-swap, delete, expire |
 //! | [`watch`] | the watchers, and which events each of them gets |
 //! | [`users`] | the users, roles and permission checks of the v2 API |
+//! | [`dirty`] | the paths that have changed since the last checkpoint write |
 //! | [`checkpoint`] | the tree as a list of stored nodes, for checkpoints and snapshots |
 
 pub mod checkpoint;
 pub mod children;
+pub mod dirty;
 pub mod event;
 pub mod frozen;
 pub mod hash;
@@ -29,9 +31,9 @@ pub mod path;
 pub mod users;
 pub mod watch;
 
-use std::collections::{BTreeSet, HashSet};
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
+use dirty::DirtyPaths;
 pub use event::{Action, Event, EventHistory};
 pub use frozen::{FrozenNode, ListedNode};
 pub use hash::Digest;
@@ -125,7 +127,7 @@ pub struct Tree {
     expiries: BTreeSet<(i64, String)>,
     history: EventHistory,
     /// The paths that have changed since the last checkpoint. [`Tree::take_dirty`] drains the set.
-    dirty: HashSet<Arc<str>>,
+    dirty: DirtyPaths,
 }
 
 impl Default for Tree {
@@ -140,10 +142,12 @@ impl Tree {
     pub fn new() -> Tree {
         let mut root = Node::dir(0, None);
         let mut sum = hash::TreeHash::default();
+        let mut dirty = DirtyPaths::default();
         for (name, path) in [("0", "/0"), ("1", "/1")] {
             let dir = Node::dir(0, None);
             sum.add(path, &dir);
             root.insert(name, dir);
+            dirty.insert(path);
         }
         Tree {
             root,
@@ -152,7 +156,7 @@ impl Tree {
             sum,
             expiries: BTreeSet::new(),
             history: EventHistory::new(HISTORY_EVENTS),
-            dirty: HashSet::from(["/0".into(), "/1".into()]),
+            dirty,
         }
     }
 

@@ -106,8 +106,20 @@ impl TreeOp {
 #[derive(Debug, Clone)]
 pub struct OpOutcome {
     pub event: Arc<Event>,
-    /// All removed paths, children before their directory, for watchers below a removed directory.
-    pub removed: Vec<String>,
+    /// The node that was removed, with everything below it, for watchers below a removed directory.
+    removed: Option<Node>,
+}
+
+impl OpOutcome {
+    /// Whether the operation has removed the node at the clean `path`, by itself or with an ancestor.
+    pub fn has_removed(&self, path: &str) -> bool {
+        let Some(below) = path.strip_prefix(&*self.event.node.path) else { return false };
+        if !below.is_empty() && !below.starts_with('/') {
+            return false;
+        }
+        let Some(removed) = &self.removed else { return false };
+        path::components(below).try_fold(removed, |node, (_, name)| node.children()?.get(name)).is_some()
+    }
 }
 
 impl Tree {
@@ -151,17 +163,15 @@ impl Tree {
     /// one event, which may exceed `limit`. The other expired nodes remain [due](Tree::next_expiry).
     pub fn expire(&mut self, now_ns: i64, limit: usize) -> Vec<OpOutcome> {
         let mut outcomes = Vec::new();
-        let mut removed_count = 0;
-        while removed_count < limit
+        let len_before = self.len;
+        while len_before - self.len < limit
             && let Some((_, path)) = self.expiries.first().filter(|(at, _)| *at <= now_ns).cloned()
         {
             let Ok(prev) = self.find(&path).map(|node| node.view(path.as_str())) else {
                 unreachable!("every path in `expiries` is a node of the tree: {path}");
             };
 
-            let outcome = self.remove(Action::Expire, prev);
-            removed_count += outcome.removed.len();
-            outcomes.push(outcome);
+            outcomes.push(self.remove(Action::Expire, prev));
         }
         outcomes
     }
@@ -298,7 +308,7 @@ impl Tree {
             parent = children.get_or_insert_with(name, || {
                 let new_dir = Node::dir(next, None);
                 self.sum.add(&parent_path[..end], &new_dir);
-                self.dirty.insert(parent_path[..end].into());
+                self.dirty.insert(&parent_path[..end]);
                 self.len += 1;
                 new_dir
             });
@@ -343,14 +353,7 @@ impl Tree {
     /// Removes the node described by `prev` with everything below it.
     fn remove(&mut self, action: Action, prev: NodeView) -> OpOutcome {
         let path = Arc::clone(&prev.path);
-        let mut removed = Vec::new();
-        let name = path::name(&path);
-        let node = self
-            .find_mut(path::parent(&path))
-            .and_then(Node::children_mut)
-            .and_then(|children| children.remove(name));
-        let Some(node) = node else { unreachable!("prev was read from {path}") };
-        self.forget_subtree(&node, &path, &mut removed);
+        let Some(node) = self.take_subtree(&path) else { unreachable!("prev was read from {path}") };
 
         let view = NodeView {
             path,
@@ -362,27 +365,33 @@ impl Tree {
             created: prev.created,
         };
         let mut outcome = self.commit(action, view, Some(prev), false);
-        outcome.removed = removed;
+        outcome.removed = Some(node);
         outcome
     }
 
-    fn forget_subtree(&mut self, node: &Node, path: &str, removed: &mut Vec<String>) {
+    /// Takes the node at `path` out of the tree, with everything below it.
+    pub(super) fn take_subtree(&mut self, path: &str) -> Option<Node> {
+        let node = self.find_mut(path::parent(path))?.children_mut()?.remove(path::name(path))?;
+        self.forget_subtree(&node, path);
+        Some(node)
+    }
+
+    fn forget_subtree(&mut self, node: &Node, path: &str) {
         for (name, child) in node.children().into_iter().flatten() {
-            self.forget_subtree(child, &path::join(path, name), removed);
+            self.forget_subtree(child, &path::join(path, name));
         }
 
         if let Some(at) = node.expires_ns {
             self.expiries.remove(&(at, path.to_owned()));
         }
         self.sum.remove(path, node);
-        self.dirty.insert(path.into());
+        self.dirty.insert(path);
         self.len -= 1;
-        removed.push(path.to_owned());
     }
 
     /// Removes the node described by `node` from the hash and the expiry times, before it is replaced or
     /// changed.
-    fn forget_node(&mut self, node: &NodeView) {
+    pub(super) fn forget_node(&mut self, node: &NodeView) {
         self.sum.remove_view(node);
         if let Some(at) = node.expires_ns {
             self.expiries.remove(&(at, node.path.as_ref().to_owned()));
@@ -397,13 +406,11 @@ impl Tree {
     /// changed.
     fn commit(&mut self, action: Action, node: NodeView, prev: Option<NodeView>, refresh: bool) -> OpOutcome {
         self.index += 1;
-        if !self.dirty.contains(&node.path) {
-            self.dirty.insert(Arc::clone(&node.path));
-        }
+        self.dirty.insert(Arc::clone(&node.path));
 
         let event = Arc::new(Event { action, node, prev, refresh });
         debug_assert_eq!(event.index(), self.index);
         self.history.push(Arc::clone(&event));
-        OpOutcome { event, removed: Vec::new() }
+        OpOutcome { event, removed: None }
     }
 }

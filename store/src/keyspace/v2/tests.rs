@@ -419,6 +419,7 @@ proptest! {
         let mut tree = Tree::new();
         let mut model = TreeModel::new();
         let mut checkpointed: BTreeMap<String, checkpoint::StoredNode> = BTreeMap::new();
+        let mut restorer = checkpoint::TreeRestorer::default();
         // There may be several changes between two checkpoints.
         let last = steps.len() - 1;
         for (at, (step, is_written)) in steps.into_iter().enumerate() {
@@ -429,9 +430,11 @@ proptest! {
             };
             prop_assert_eq!(tree.index(), before + outcomes.len() as u64);
             for outcome in &outcomes {
+                let paths: Vec<String> = model.keys().cloned().collect();
                 replay(&mut model, &outcome.event);
-                for gone in &outcome.removed {
-                    prop_assert!(!model.contains_key(gone));
+                for path in paths {
+                    prop_assert_eq!(outcome.has_removed(&path), !model.contains_key(&path));
+                    prop_assert!(!outcome.has_removed(&(path + "/unknown")));
                 }
             }
             if let TreeStep::Expire(now) = step {
@@ -443,23 +446,30 @@ proptest! {
                 tree.next_expiry().is_some(),
                 model.values().any(|(_, expires)| expires.is_some())
             );
-            let dirty = if is_written || at == last { tree.take_dirty() } else { Vec::new() };
+            let dirty = if is_written || at == last { tree.take_dirty().unwrap() } else { Vec::new() };
             for path in dirty {
-                match tree.find(&path).ok().map(checkpoint::StoredNode::from) {
-                    Some(node) => { checkpointed.insert(path.to_string(), node); }
-                    None => { checkpointed.remove(&*path); }
+                if let Ok(node) = tree.find(&path) {
+                    restorer.set(path.to_string(), node.into()).unwrap();
+                    checkpointed.insert(path.to_string(), node.into());
+                } else {
+                    restorer.remove(&path);
+                    checkpointed.remove(&*path);
                 }
             }
         }
         let stored: BTreeMap<_, _> = tree.stored_nodes().into_iter().collect();
         prop_assert_eq!(&checkpointed, &stored);
         prop_assert_eq!(tree.len(), stored.len());
-        let events = tree.history().iter().map(|event| (**event).clone());
-        let copy = Tree::from_stored(tree.index(), stored, events).unwrap();
-        prop_assert_eq!(copy.stored_nodes(), tree.stored_nodes());
-        prop_assert_eq!(copy.next_expiry(), tree.next_expiry());
-        prop_assert_eq!(copy.len(), tree.len());
-        prop_assert_eq!(copy.digest(), tree.digest());
+        let events = || tree.history().iter().map(|event| (**event).clone());
+        let from_nodes = Tree::from_stored(tree.index(), stored, events()).unwrap();
+        let from_changes = restorer.finish(tree.index(), events()).unwrap();
+        for copy in [from_nodes, from_changes] {
+            prop_assert_eq!(copy.stored_nodes(), tree.stored_nodes());
+            prop_assert_eq!(&copy.expiries, &tree.expiries);
+            prop_assert_eq!(copy.len(), tree.len());
+            prop_assert_eq!(copy.digest(), tree.digest());
+            prop_assert!(copy.dirty().is_empty());
+        }
     }
 }
 
@@ -480,7 +490,8 @@ fn the_depth_of_keys_is_limited_and_the_deepest_key_is_safe() {
             view = child;
         }
         assert_eq!(view.value.as_deref(), Some("v"));
-        assert_eq!(tree.apply(&delete("/1/a", true, true)).unwrap().removed.len(), path::MAX_COMPONENTS - 1);
+        assert!(tree.apply(&delete("/1/a", true, true)).unwrap().has_removed(&deep(path::MAX_COMPONENTS)));
+        assert_eq!(tree.len(), 2);
     };
     small_stack.spawn(walk).unwrap().join().unwrap();
 }

@@ -96,12 +96,23 @@ impl<S: EventSink> Hub<S> {
             return;
         }
         let key = &*event.node.path;
-        for removed in outcome.removed.iter().filter(|removed| *removed != key) {
-            self.notify_at(removed, event, true);
+        if event.node.dir {
+            self.notify_removed_below(outcome);
         }
         self.notify_at("/", event, false);
         for (end, _) in path::components(key) {
             self.notify_at(&key[..end], event, end == key.len());
+        }
+    }
+
+    /// Notifies the watchers of the paths that were removed with a directory.
+    fn notify_removed_below(&mut self, outcome: &OpOutcome) {
+        // The character `0` follows the slash, so this range has all paths below the directory.
+        let dir = &outcome.event.node.path;
+        let below = self.by_path.range(format!("{dir}/")..format!("{dir}0")).map(|(path, _)| path);
+        let removed: Vec<String> = below.filter(|path| outcome.has_removed(path)).cloned().collect();
+        for path in removed {
+            self.notify_at(&path, &outcome.event, true);
         }
     }
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
+use std::vec;
 
 use raft::eraftpb::Entry;
 
@@ -68,6 +69,21 @@ impl Applier {
     }
 
     fn apply(&mut self, entries: Vec<Entry>) -> Result<(), ApplyThreadError> {
+        let mut entries = entries.into_iter();
+        loop {
+            self.apply_until_write_is_due(&mut entries)?;
+            if entries.len() == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Applies entries until the changes in memory must be written. Small entries can make large changes, so
+    /// the size of a batch does not limit these.
+    fn apply_until_write_is_due(
+        &mut self,
+        entries: &mut vec::IntoIter<Entry>,
+    ) -> Result<(), ApplyThreadError> {
         let mut responses = Vec::with_capacity(entries.len());
         let (sync_due, write_due, is_compacted) = {
             let mut machine = self.shared.machine.write();
@@ -92,6 +108,9 @@ impl Applier {
                 }
                 if applied.id.member == self.shared.member_id {
                     responses.push((applied.id.number, applied.into_response()));
+                }
+                if checkpoint_write_due(&machine) == Due::Now {
+                    break;
                 }
             }
 

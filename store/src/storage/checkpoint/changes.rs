@@ -63,13 +63,19 @@ impl ChangesFile {
             }
             opened => opened.map_err(&to_error)?,
         };
-        let mut bytes = Vec::new();
-        file.read_to_end(&mut bytes).map_err(&to_error)?;
-        let (records, length) = decode_records(&bytes);
-        let applied = records.last().map_or(Position::default(), |record| record.applied);
-        let tail = ChangesTail::find(&bytes, length, applied);
-        file.seek(SeekFrom::Start(length as u64)).map_err(&to_error)?;
-        Ok(ChangesFile { path: path.to_owned(), file, length: length as u64, appendable: true, tail })
+        let mut records = RecordReader::new(&file).map_err(&to_error)?;
+        let mut applied = Position::default();
+        while let Some(record) = records.read_next().map_err(&to_error)? {
+            applied = record.applied;
+        }
+        let length = records.offset;
+
+        let mut rest = Vec::new();
+        file.seek(SeekFrom::Start(length)).map_err(&to_error)?;
+        file.read_to_end(&mut rest).map_err(&to_error)?;
+        let tail = ChangesTail::find(&rest, usize::try_from(length).unwrap_or(usize::MAX), applied);
+        file.seek(SeekFrom::Start(length)).map_err(&to_error)?;
+        Ok(ChangesFile { path: path.to_owned(), file, length, appendable: true, tail })
     }
 
     /// Returns the file's path and its unreadable tail, if it has one.
@@ -88,13 +94,14 @@ impl ChangesFile {
         Ok(())
     }
 
-    /// Reads all complete records.
+    /// Reads the complete records, one at a time.
     ///
     /// # Errors
     /// Returns [`StateError::File`].
-    pub(super) fn read(&self) -> Result<Vec<ChangeRecord>, StateError> {
-        let bytes = std::fs::read(&self.path).map_err(file_error(&self.path))?;
-        Ok(decode_records(&bytes).0)
+    pub(super) fn read(&self) -> Result<impl Iterator<Item = Result<ChangeRecord, StateError>>, StateError> {
+        let to_error = file_error(&self.path);
+        let mut records = RecordReader::new(&self.file).map_err(&to_error)?;
+        Ok(std::iter::from_fn(move || records.read_next().map_err(&to_error).transpose()))
     }
 
     /// Returns the total length of the complete records in bytes.
@@ -199,13 +206,36 @@ fn no_space_error() -> io::Error {
     )
 }
 
-/// Decodes the complete records in `bytes`. Also returns the offset at which the last one ends.
-fn decode_records(bytes: &[u8]) -> (Vec<ChangeRecord>, usize) {
-    let mut records = Vec::new();
-    let mut rest = bytes;
-    while let Some((record, after)) = decode_first(rest) {
-        records.push(record);
-        rest = after;
+/// Reads the complete records of a file one at a time, because the file can be larger than the member's
+/// memory.
+struct RecordReader<'a> {
+    file: &'a File,
+    file_length: u64,
+    /// The offset at which the last record that was read ends.
+    offset: u64,
+}
+
+impl RecordReader<'_> {
+    fn new(file: &File) -> io::Result<RecordReader<'_>> {
+        Ok(RecordReader { file, file_length: file.metadata()?.len(), offset: 0 })
     }
-    (records, bytes.len() - rest.len())
+
+    /// Returns the next record, or `None` if it is missing, incomplete or corrupt.
+    fn read_next(&mut self) -> io::Result<Option<ChangeRecord>> {
+        let Some(max_body_bytes) = (self.file_length - self.offset).checked_sub(HEADER_BYTES as u64) else {
+            return Ok(None);
+        };
+        let mut length = [0; 4];
+        self.file.read_exact_at(&mut length, self.offset)?;
+        let body_bytes = u32::from_be_bytes(length);
+        if u64::from(body_bytes) > max_body_bytes {
+            return Ok(None);
+        }
+
+        let mut bytes = vec![0; HEADER_BYTES + body_bytes as usize];
+        self.file.read_exact_at(&mut bytes, self.offset)?;
+        let Some((record, _)) = decode_first(&bytes) else { return Ok(None) };
+        self.offset += bytes.len() as u64;
+        Ok(Some(record))
+    }
 }

@@ -20,8 +20,13 @@ pub struct Delta {
 impl Delta {
     /// Takes everything that changed in `machine` since the last call. `since` is the index of the tree at
     /// that time.
+    ///
+    /// # Panics
+    /// Panics if the tree's changed paths have overflowed. Only a full checkpoint can store such a tree.
     pub fn take(machine: &mut Machine, since: u64) -> Delta {
-        Delta { paths: machine.tree.take_dirty(), snapshot: machine.freeze(), since }
+        let paths =
+            machine.tree.take_dirty().expect("the caller has checked that all changed paths are known");
+        Delta { paths, snapshot: machine.freeze(), since }
     }
 
     /// Adds the paths of an earlier delta that could not be written. This delta must have been taken with the

@@ -24,8 +24,8 @@ use super::files::{self, SetCurrentError, SledDir};
 use super::space::{self, LOG_RESERVE_BYTES};
 use super::tail::ChangesTail;
 use super::{CheckpointSpace, Delta, KEY_META, MemberIdentity, StateError, StateStore, VERSION};
-use crate::keyspace::v2::checkpoint::StoredNode;
-use crate::keyspace::v2::{Digest, Event, Tree};
+use crate::keyspace::v2::checkpoint::TreeRestorer;
+use crate::keyspace::v2::{Digest, Event};
 use crate::state_machine::membership::Membership;
 use crate::state_machine::{Alarms, Machine, Position};
 use crate::storage::damage::ADVICE;
@@ -276,15 +276,14 @@ impl Checkpoint {
     /// Reads the database and applies all changes to it.
     fn load(&self) -> Result<(MemberIdentity, Machine), StateError> {
         let errors = ErrorContext::new(&self.dir);
-        let records = self.changes.read()?;
-        let (meta, mut nodes, mut events) = with_database(&self.dir, Database::content)?;
-        let mut meta = meta;
-        for record in records {
+        let (mut meta, mut nodes, mut events) = with_database(&self.dir, Database::content)?;
+        for record in self.changes.read()? {
+            let record = record?;
             for (path, node) in record.nodes {
                 match node {
-                    Some(node) => nodes.insert(path, node),
+                    Some(node) => nodes.set(path, node).map_err(|error| errors.damaged(error.to_string()))?,
                     None => nodes.remove(&path),
-                };
+                }
             }
             events.extend(record.events.into_iter().map(|event| (event.index(), event)));
             events = events.split_off(&record.first_event);
@@ -297,7 +296,7 @@ impl Checkpoint {
                 digest: record.digest,
             };
         }
-        let tree = Tree::from_stored(meta.index, nodes, events.into_values());
+        let tree = nodes.finish(meta.index, events.into_values());
         let tree = tree.map_err(|error| errors.damaged(error.to_string()))?;
         let machine = Machine::new(tree, meta.membership, meta.alarms, meta.applied);
         let found = machine.digest();
@@ -341,8 +340,8 @@ fn open_when_unlocked(config: &sled::Config) -> sled::Result<Db> {
     config.open()
 }
 
-/// The content of a checkpoint's database: metadata, nodes by path, events by index.
-type CheckpointContent = (CheckpointMeta, BTreeMap<String, StoredNode>, BTreeMap<u64, Event>);
+/// The content of a checkpoint's database: metadata, nodes, events by index.
+type CheckpointContent = (CheckpointMeta, TreeRestorer, BTreeMap<u64, Event>);
 
 impl Database {
     fn open(dir: &Path) -> Result<Database, StateError> {
@@ -396,13 +395,13 @@ impl Database {
 
     fn content(&self) -> Result<CheckpointContent, StateError> {
         let to_error = |source| self.errors.engine(source);
-        let mut nodes = BTreeMap::new();
+        let mut nodes = TreeRestorer::default();
         for item in self.db.scan_prefix(b"n") {
             let (key, value) = item.map_err(to_error)?;
             let path = String::from_utf8_lossy(&key[1..]).into_owned();
             let node = postcard::from_bytes(&value);
             let node = node.map_err(|_| self.errors.damaged(format!("{path} is unreadable")))?;
-            nodes.insert(path, node);
+            nodes.set(path, node).map_err(|error| self.errors.damaged(error.to_string()))?;
         }
         let mut events = BTreeMap::new();
         for item in self.db.scan_prefix(b"e") {

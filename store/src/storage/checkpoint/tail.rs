@@ -27,10 +27,12 @@ pub(super) struct ChangesTail {
 }
 
 impl ChangesTail {
-    /// Examines the data in `bytes` from `offset`, which is the end of the last complete record. `applied` is
+    /// Examines `rest`, the data from `offset` on, which is the end of the last complete record. `applied` is
     /// that record's log position. Returns `None` if no data follows.
-    pub(super) fn find(bytes: &[u8], offset: usize, applied: Position) -> Option<ChangesTail> {
-        let rest = bytes.get(offset..).filter(|rest| !rest.is_empty())?;
+    pub(super) fn find(rest: &[u8], offset: usize, applied: Position) -> Option<ChangesTail> {
+        if rest.is_empty() {
+            return None;
+        }
         let is_later_record = |at: &usize| {
             rest.get(*at..)
                 .and_then(decode_first)
@@ -142,7 +144,7 @@ mod tests {
         }
         let mut changes = ChangesFile::open(&path).unwrap();
         let end = push(&mut changes, &mut machine, 5);
-        assert_eq!((changes.read().unwrap().len(), tail(&path)), (2, None));
+        assert_eq!((changes.read().unwrap().map(Result::unwrap).count(), tail(&path)), (2, None));
         assert_eq!(std::fs::metadata(&path).unwrap().len(), end as u64);
     }
 

@@ -408,13 +408,14 @@ impl<S: StateStore> CheckpointWriter<S> {
         let delta = {
             let mut machine = self.shared.machine.write();
             let tree = &mut machine.tree;
-            let changed =
-                tree.index() != self.written_tree_index || tree.dirty_len() > 0 || !self.unwritten.is_empty();
+            let changed = tree.index() != self.written_tree_index
+                || !tree.dirty().is_empty()
+                || !self.unwritten.is_empty();
             if !force && !changed {
                 return true;
             }
-            if !is_due {
-                self.unwritten.add(tree.take_dirty());
+            if !is_due || tree.dirty().has_overflowed() {
+                self.unwritten.add_dirty(tree);
                 return false;
             }
             Delta::take(&mut machine, self.written_tree_index).with_earlier_paths(self.unwritten.take())
@@ -444,7 +445,7 @@ impl<S: StateStore> CheckpointWriter<S> {
         let keyspace_synced = self.write_keyspace(true);
         let snapshot = {
             let mut machine = self.shared.machine.write();
-            self.unwritten.add(machine.tree.take_dirty());
+            self.unwritten.add_dirty(&mut machine.tree);
             machine.freeze()
         };
         if !self.shared.log.wait() {

@@ -227,7 +227,7 @@ fn full_disk_loses_nothing_and_writing_resumes_with_free_space() {
         fixture.tick();
     }
     assert_eq!(
-        fixture.shared.machine.read().tree.dirty_len(),
+        fixture.shared.machine.read().tree.dirty().bytes(),
         0,
         "the dirty paths must be moved out of the tree"
     );
@@ -331,7 +331,7 @@ fn too_many_unwritten_paths_cause_a_rewrite() {
             fixture.set(&format!("{deep}-{n}"));
         }
         fixture.writer.write_delta(false);
-        assert_eq!(fixture.shared.machine.read().tree.dirty_len(), 0);
+        assert_eq!(fixture.shared.machine.read().tree.dirty().bytes(), 0);
     }
     assert!(fixture.writer.unwritten.has_overflowed());
     fixture.set_fault(|faults| &faults.no_space_for_delta, false);

@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use crate::keyspace::v2::Tree;
+
 /// The memory limit for tracked paths. Beyond it, the paths are dropped and the whole checkpoint is rewritten
 /// once there is space.
 const MAX_BYTES: usize = 32 << 20;
@@ -16,6 +18,14 @@ pub(super) struct UnwrittenPaths {
 }
 
 impl UnwrittenPaths {
+    /// Takes over the paths that have changed in `tree`.
+    pub(super) fn add_dirty(&mut self, tree: &mut Tree) {
+        match tree.take_dirty() {
+            Some(paths) => self.add(paths),
+            None => *self = UnwrittenPaths { paths: Vec::new(), overflowed: true },
+        }
+    }
+
     /// Adds paths to the set. If that exceeds the memory limit, drops all paths and records the overflow.
     pub(super) fn add(&mut self, paths: Vec<Arc<str>>) {
         if self.overflowed || paths.is_empty() {
