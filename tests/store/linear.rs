@@ -75,7 +75,7 @@ struct ApiRun {
     final_states: Vec<BTreeMap<String, SeenValue>>,
 }
 
-fn env_number(name: &str) -> Result<Option<u64>> {
+pub(crate) fn env_number(name: &str) -> Result<Option<u64>> {
     let text = std::env::var(name).ok();
     text.map(|text| text.parse().with_context(|| format!("{name}={text}: not a number"))).transpose()
 }

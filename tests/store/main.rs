@@ -18,6 +18,7 @@ mod keyspace;
 mod large_reads;
 mod limits;
 mod limits_http2;
+mod limits_memory;
 mod linear;
 mod manual;
 mod members;

@@ -155,6 +155,10 @@ impl From<V3Refusal> for GrpcStatus {
             V3Refusal::LeaseTtlTooLarge | V3Refusal::Compacted | V3Refusal::FutureRevision => {
                 GrpcCode::OutOfRange
             }
+            V3Refusal::ResponseTooLarge => {
+                let advice = "ask for fewer keys at a time, or omit `prev_kv`";
+                return GrpcStatus::new(GrpcCode::ResourceExhausted, format!("{refusal}: {advice}"));
+            }
             V3Refusal::Users(refusal) => return refusal.into(),
         };
         GrpcStatus::new(code, refusal.to_string())

@@ -64,7 +64,7 @@ fn keyspace() -> (Keyspace, [i64; 2]) {
 /// Applies a transaction and returns whether its comparisons succeeded.
 fn apply(keyspace: &mut Keyspace, txn: TxnRequest) -> bool {
     let response = keyspace.apply(V3Request::internal(0, V3Op::Txn(txn))).unwrap().result.unwrap();
-    matches!(response, V3Response::Txn(response) if response.succeeded)
+    matches!(response, V3Response::Kv(response) if response.has_succeeded())
 }
 
 fn submit(

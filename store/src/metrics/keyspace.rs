@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use etcd_proto::etcdserverpb::TxnResponse;
 use etcd_proto::etcdserverpb::response_op::Response;
 use prometheus::{Histogram, IntCounter};
 
@@ -83,9 +82,11 @@ impl KeyspaceCounts {
         self.range_times[usize::from(is_success)].observe(took.as_secs_f64());
     }
 
-    /// Counts a read-only transaction with this many ranges.
-    pub fn count_read_txn(&self, ranges: u64) {
-        self.add(&Operations { ranges, ..Operations::default() });
+    /// Counts the operations to which this is the response.
+    pub fn count_response(&self, response: &Response) {
+        let mut operations = Operations::default();
+        operations.count(response);
+        self.add(&operations);
     }
 
     /// Counts an applied request. Renewals and expiries are counted only on the leader.
@@ -93,9 +94,7 @@ impl KeyspaceCounts {
     pub(super) fn applied(&self, outcome: &V3Outcome, is_leader: bool) {
         let changes = outcome.changes.len() as u64;
         match &outcome.result {
-            Ok(V3Response::Put(_)) => self.add(&Operations { puts: 1, ..Operations::default() }),
-            Ok(V3Response::DeleteRange(_)) => self.add(&Operations { deletes: 1, ..Operations::default() }),
-            Ok(V3Response::Txn(txn)) => self.add(&Operations::from_txn(txn)),
+            Ok(V3Response::Kv(response)) => self.count_response(&response.head),
             Ok(V3Response::Granted { ttl_s, .. }) => {
                 self.granted.inc();
                 self.times_to_live.observe(*ttl_s as f64);
@@ -128,22 +127,17 @@ impl KeyspaceCounts {
 }
 
 impl Operations {
-    /// Counts the operations that a transaction executed, including those of nested transactions.
-    fn from_txn(txn: &TxnResponse) -> Operations {
-        let mut all = Operations::default();
-        for response in txn.responses.iter().filter_map(|op| op.response.as_ref()) {
-            match response {
-                Response::ResponseRange(_) => all.ranges += 1,
-                Response::ResponsePut(_) => all.puts += 1,
-                Response::ResponseDeleteRange(_) => all.deletes += 1,
-                Response::ResponseTxn(inner) => {
-                    let Operations { ranges, puts, deletes } = Operations::from_txn(inner);
-                    all.ranges += ranges;
-                    all.puts += puts;
-                    all.deletes += deletes;
+    /// Adds the operations that a request has executed, including those of nested transactions.
+    fn count(&mut self, response: &Response) {
+        match response {
+            Response::ResponseRange(_) => self.ranges += 1,
+            Response::ResponsePut(_) => self.puts += 1,
+            Response::ResponseDeleteRange(_) => self.deletes += 1,
+            Response::ResponseTxn(txn) => {
+                for inner in txn.responses.iter().filter_map(|op| op.response.as_ref()) {
+                    self.count(inner);
                 }
             }
         }
-        all
     }
 }

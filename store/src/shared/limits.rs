@@ -61,6 +61,13 @@ pub(crate) const MIN_RESPONSE_WAIT: Duration = Duration::from_millis(500);
 /// A response to GET up to this size is encoded by the task that serves the client, in less than a
 /// millisecond.
 pub(crate) const INLINE_GET_BYTES: usize = 64 << 10;
+/// The memory allowance up to which the task that serves a client selects the records of a v3 response.
+pub(crate) const INLINE_SELECTION_MEMORY: usize = 4 << 20;
+/// The size of the stored values that one transaction may copy with `ignore_value`.
+pub(crate) const MAX_COPIED_BYTES: usize = 256 << 20;
+/// How long pruning waits for the responses to writes that a compaction has overtaken. The checkpoint is not
+/// written meanwhile.
+pub(crate) const MAX_HISTORY_HOLD: Duration = Duration::from_secs(5);
 /// The concurrency limits for encoding larger GET responses, in two size classes. Each pair is
 /// `(largest response, concurrent responses)`.
 pub(crate) const LARGE_GETS: [(usize, usize); 2] = [(RESPONSE_MEMORY[0].0, 2), (usize::MAX, 1)];

@@ -110,7 +110,7 @@ impl NotificationQueue {
             }
             _ => false,
         });
-        let values: usize = events.iter().map(|event| event.bytes(*options)).sum();
+        let values: usize = events.iter().map(|event| event.loaded_bytes(*options)).sum();
         CHANGE_BYTES + if is_shared { size_of::<usize>() * events.len() } else { values }
     }
 }
@@ -239,13 +239,15 @@ mod tests {
     use super::*;
     use crate::keyspace::v3::Keyspace;
     use crate::keyspace::v3::request::{V3Op, V3Request};
-    use crate::keyspace::v3::watch::{EventOptions, WatchEvent};
+    use crate::keyspace::v3::watch::{EventOptions, PrevKv, WatchEvent};
 
     fn event(bytes: usize) -> Notification {
         let put = PutRequest { key: "k".into(), value: vec![0; bytes].into(), ..PutRequest::default() };
         let changes = Keyspace::default().apply(V3Request::internal(0, V3Op::Put(put))).unwrap().changes;
-        let events =
-            changes.into_iter().map(|change| Arc::new(WatchEvent { change, prev_kv: None })).collect();
+        let events = changes
+            .into_iter()
+            .map(|change| Arc::new(WatchEvent { change, prev_kv: PrevKv::None }))
+            .collect();
         let options = EventOptions { prev_kv: false, fragment: false };
         Notification { id: 0, revision: 2, content: NotificationContent::Events { events, options } }
     }

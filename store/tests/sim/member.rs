@@ -580,7 +580,9 @@ impl MemberState {
             if let Some(applied) = applied.filter(|applied| applied.id.member == self.id)
                 && let Some(op) = self.waiters.remove(&applied.id.number)
             {
-                results.responses.push((op, applied.into_response()));
+                results
+                    .responses
+                    .push((op, crate::v3::load_response(&self.machine, applied.into_response())?));
             }
             if self.applier.checkpoint_sync_due(&self.machine) != Due::No {
                 results.sync_checkpoint = true;
@@ -593,7 +595,7 @@ impl MemberState {
     /// Passes changes to the v3 watches, as the server's watch thread does.
     pub(crate) fn notify_watches(&mut self, changes: Vec<V3Change>) -> Result<(), Violation> {
         let keyspace = &self.machine.keyspace;
-        let prev_kv = |change: &V3Change| keyspace.prev_kv(&change.kv().key, change.at.main);
+        let prev_kv = |change: &V3Change, max_bytes| keyspace.prev_kv_within(change, max_bytes);
         self.watches.dispatch(changes, prev_kv).map_err(|error| error.to_string())?;
         self.watches.catch_up(keyspace, READ_BATCH_SIZE).map_err(|error| error.to_string())
     }

@@ -17,7 +17,7 @@ use etcd_proto::mvccpb::KeyValue;
 use store::keyspace::v3::request::{V3Change, V3Op, V3Response};
 use store::keyspace::v3::watch::{Notification, NotificationContent, NotificationSink, Watches};
 use store::keyspace::v3::{FIRST_REVISION, V3Refusal};
-use store::state_machine::Machine;
+use store::state_machine::{CommandResponse, Machine};
 
 use crate::checks::Violation;
 use crate::clients::number;
@@ -81,11 +81,15 @@ pub(crate) fn to_outcome(
         Some(kv) => Ok(KeyOutcome::Done(Some(value(kv)?))),
         None => Ok(KeyOutcome::Missing),
     };
-    match answer {
-        Err(V3Refusal::LeaseNotFound) => Ok(KeyOutcome::NoLease),
-        Ok(V3Response::Put(response)) => put(response),
-        Ok(V3Response::DeleteRange(response)) => delete(response),
-        Ok(V3Response::Txn(txn)) => {
+    let response = match answer {
+        Err(V3Refusal::LeaseNotFound) => return Ok(KeyOutcome::NoLease),
+        Ok(V3Response::Kv(response)) => &response.head,
+        _ => return Err(unexpected()),
+    };
+    match response {
+        TxnAnswer::ResponsePut(response) => put(response),
+        TxnAnswer::ResponseDeleteRange(response) => delete(response),
+        TxnAnswer::ResponseTxn(txn) => {
             match txn.responses.first().and_then(|response| response.response.as_ref()) {
                 Some(TxnAnswer::ResponsePut(response)) => put(response),
                 Some(TxnAnswer::ResponseDeleteRange(response)) => delete(response),
@@ -100,8 +104,19 @@ pub(crate) fn to_outcome(
                 _ => Err(unexpected()),
             }
         }
-        _ => Err(unexpected()),
+        TxnAnswer::ResponseRange(_) => Err(unexpected()),
     }
+}
+
+/// Loads the key-value pairs of a response into its head, as the member of the waiting client does.
+pub(crate) fn load_response(
+    machine: &Machine,
+    mut response: CommandResponse,
+) -> Result<CommandResponse, Violation> {
+    if let CommandResponse::V3(Ok(V3Response::Kv(unloaded))) = &mut response {
+        unloaded.head = unloaded.load_from(&machine.keyspace).map_err(|error| error.to_string())?;
+    }
+    Ok(response)
 }
 
 /// Reads the value of a key from a member's state.

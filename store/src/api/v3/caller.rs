@@ -14,9 +14,9 @@ use futures_util::{FutureExt, StreamExt};
 use hyper::http::request::Parts;
 use prost::Message;
 use prost_reflect::MessageDescriptor;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use super::large::encode_blocking;
+use super::large::{encode_blocking, is_inline};
 use super::messages::{EncodedResponses, encode, to_json};
 use crate::api::admission::memory::{ClientMemory, Reservation, with_reservation};
 use crate::api::admission::permits::{CONNECTION_FULL, StreamLimit, StreamPermit};
@@ -32,13 +32,9 @@ use crate::consensus::replica::ProposalMemory;
 use crate::keyspace::v3::read::LoadCost;
 use crate::keyspace::v3::request::{V3Op, V3Response};
 use crate::shared::SharedState;
-use crate::shared::limits::{INLINE_GET_BYTES, MAX_FORM_BYTES, MIN_RESPONSE_WAIT, UNCOUNTED_BYTES};
+use crate::shared::limits::{INLINE_GET_BYTES, UNCOUNTED_BYTES};
 use crate::state_machine::OVER_QUOTA;
 use crate::state_machine::membership::ClusterApi;
-
-/// The maximum number of keys that the client's own task reads from disk. Larger reads move to a blocking
-/// thread.
-const INLINE_READS: usize = 16;
 
 /// The client of a call.
 #[derive(Clone)]
@@ -354,7 +350,8 @@ impl Caller {
         if self.shared().is_stalled() { Err(GrpcStatus::no_leader()) } else { Ok(()) }
     }
 
-    fn response_memory(&self) -> ClientMemory {
+    /// Returns this connection's view of the memory for responses.
+    pub(super) fn response_memory(&self) -> ClientMemory {
         self.api.admission.response_memory(self.from, self.connection.id)
     }
 
@@ -395,7 +392,7 @@ impl Caller {
         cost: LoadCost,
         load: impl Fn(&Caller) -> Result<M, GrpcStatus> + Send + Sync + 'static,
     ) -> Result<Bytes, GrpcStatus> {
-        if cost.bytes <= INLINE_GET_BYTES && cost.reads <= INLINE_READS {
+        if is_inline(cost) {
             return self.encode(&load(self)?).await;
         }
         let cloned_caller = self.clone();
@@ -407,39 +404,6 @@ impl Caller {
             Arc::new(move || cloned_caller.serialize(&load(&cloned_caller)?)),
         ))
         .await
-    }
-
-    /// Encodes the response to a completed write. Clients that stop reading may hold all response memory, and
-    /// a long wait would make this client assume that the write failed. After a short wait, the response may
-    /// therefore be charged to request memory instead.
-    ///
-    /// # Errors
-    /// See [`Caller::serialize`].
-    pub(super) async fn encode_write_response<M: Message + Clone + 'static>(
-        &self,
-        message: &M,
-    ) -> Result<Bytes, GrpcStatus> {
-        let bytes = message.encoded_len();
-        if bytes <= UNCOUNTED_BYTES {
-            return self.serialize(message);
-        }
-        let request_reservation = async move {
-            sleep(MIN_RESPONSE_WAIT).await;
-            // Base64 adds a third.
-            let bytes = if self.json.is_some() { bytes / 3 * 4 } else { bytes };
-            self.api.admission.request_memory(self.from).reserve(bytes).await
-        };
-        let either = async move {
-            tokio::select! {
-                biased;
-                sent = self.encode(message) => sent,
-                share = request_reservation, if bytes <= MAX_FORM_BYTES => {
-                    Ok(with_reservation(self.serialize(message)?, share))
-                }
-            }
-        };
-        // Boxed, so that the futures of small writes stay small.
-        Box::pin(either).await
     }
 
     /// Serializes a response without reserving memory. Converting a large response to JSON is slow.

@@ -60,7 +60,11 @@ async fn set(caller: &Caller, leader: LeaderKey, value: Bytes) -> Result<Option<
     let put = PutRequest { key: leader.key.clone(), value, lease: leader.lease, ..PutRequest::default() };
     let txn = if_created_at(&leader.key, leader.rev, Request::RequestPut(put));
     let response = kv::write_txn(caller, txn).await?;
-    if response.succeeded { Ok(response.header) } else { Err(failed("election: not leader")) }
+    if response.has_succeeded() {
+        Ok(caller.header(response.revision()))
+    } else {
+        Err(failed("election: not leader"))
+    }
 }
 
 pub(super) async fn leader(caller: &Caller, request: LeaderRequest) -> Result<LeaderResponse, GrpcStatus> {
@@ -80,7 +84,8 @@ pub(super) async fn resign(caller: &Caller, request: ResignRequest) -> Result<Re
     let leader = request.leader.ok_or_else(missing_leader_key)?;
     let delete = DeleteRangeRequest { key: leader.key.clone(), ..DeleteRangeRequest::default() };
     let txn = if_created_at(&leader.key, leader.rev, Request::RequestDeleteRange(delete));
-    Ok(ResignResponse { header: kv::write_txn(caller, txn).await?.header })
+    let revision = kv::write_txn(caller, txn).await?.revision();
+    Ok(ResignResponse { header: caller.header(revision) })
 }
 
 fn missing_leader_key() -> GrpcStatus {

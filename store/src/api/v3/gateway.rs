@@ -24,7 +24,7 @@ use super::caller::Caller;
 use super::messages::{EncodedResponses, MessageStream, UnaryResponse, to_json};
 use super::requests::CallRequests;
 use super::services;
-use crate::api::admission::memory::with_reservation;
+use crate::api::admission::memory::{with_guard, with_reservation};
 use crate::api::body::{RequestBody, ResponseBody};
 use crate::api::context::ApiContext;
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
@@ -32,7 +32,7 @@ use crate::api::response::{json, set_json_content_type, text};
 use crate::api::v2::keys::read_body;
 use crate::auth::access::{Rpc, find_json_rpc};
 use crate::os::clock::now;
-use crate::shared::limits::GRPC_OVERHEAD_BYTES;
+use crate::shared::limits::{GRPC_OVERHEAD_BYTES, UNCOUNTED_BYTES};
 use crate::wire::v3_request::{JsonRequests, method};
 
 /// A stream message of up to this size is converted by the task that serves the client. Every chunk of a
@@ -172,7 +172,10 @@ fn json_lines(
             Err(status) => return Some((Err(status.clone()), (output, Err(status)))),
         };
         let next = with_deadline(deadline, async { messages.next().await.transpose() }).await;
-        let result = match next.transpose()? {
+        let next = next.transpose()?;
+        // A large message carries its reservation, which must last until the line is sent.
+        let reserved = next.as_ref().ok().filter(|message| message.len() > UNCOUNTED_BYTES).cloned();
+        let result = match next {
             Ok(message) => translate(&output, message).await,
             Err(status) => Err(status),
         };
@@ -180,7 +183,7 @@ fn json_lines(
             Ok(result) => (format!("{{\"result\":{result}}}\n"), Ok(messages)),
             Err(status) => (error_line(&status), Err(status)),
         };
-        Some((Ok(Bytes::from(line)), (output, messages)))
+        Some((Ok(with_guard(Bytes::from(line), reserved)), (output, messages)))
     }))
 }
 

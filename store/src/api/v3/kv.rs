@@ -1,21 +1,25 @@
 //! The gRPC service `KV`: range, put, delete, transactions and compaction.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use bytes::Bytes;
 use etcd_proto::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, TxnRequest, TxnResponse,
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
 };
 
 use super::caller::Caller;
+use super::large::{Urgency, encode_planned, serialize_kv};
 use super::messages::UnaryResponse;
-use super::range_stream;
-use crate::api::grpc_status::GrpcStatus;
+use super::{range_stream, write_size};
+use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::api::worker_access;
 use crate::auth::permission::KeyAccess;
-use crate::keyspace::v3::check;
 use crate::keyspace::v3::request::{V3Op, V3Response};
+use crate::keyspace::v3::response::UnloadedResponse;
+use crate::keyspace::v3::{Keyspace, V3Refusal, check};
 use crate::os::clock::now;
-use crate::shared::limits::MAX_UNCHUNKED_RANGE_BYTES;
+use crate::shared::limits::{MAX_UNCHUNKED_RANGE_BYTES, UNCOUNTED_BYTES};
 
 /// Reads keys. Returns the encoded response.
 pub(super) async fn range(caller: &Caller, request: RangeRequest) -> Result<UnaryResponse, GrpcStatus> {
@@ -32,52 +36,77 @@ pub(super) async fn range(caller: &Caller, request: RangeRequest) -> Result<Unar
 }
 
 async fn read_range(caller: &Caller, request: RangeRequest) -> Result<UnaryResponse, GrpcStatus> {
-    let selection = {
-        let machine = caller.shared().machine.read();
-        let users = machine.keyspace.users();
-        users.check(&caller.user, KeyAccess::Read, &request.key, &request.range_end)?;
+    let metrics = &caller.shared().metrics.keyspace;
+    let user = caller.user.clone();
+    let authorize = move |keyspace: &Keyspace, request: &RangeRequest| {
+        keyspace.users().check(&user, KeyAccess::Read, &request.key, &request.range_end)
+    };
 
-        let is_grpc = caller.json.is_none();
-        if is_grpc && let Some(large) = machine.keyspace.open_if_large(&request, MAX_UNCHUNKED_RANGE_BYTES)? {
-            drop(machine);
-            caller.shared().metrics.keyspace.count_range();
+    if caller.json.is_none() && !request.range_end.is_empty() {
+        let large = {
+            let keyspace = &caller.shared().machine.read().keyspace;
+            authorize(keyspace, &request)?;
+            keyspace.open_if_large(&request, MAX_UNCHUNKED_RANGE_BYTES)?
+        };
+        if let Some(large) = large {
+            metrics.count_range();
             return range_stream::chunked_response(caller, large);
         }
-        machine.keyspace.select(&request)?
-    };
+    }
 
-    caller.shared().metrics.keyspace.count_range();
-    caller
-        .encode_loaded(selection.load_cost(), move |caller| {
-            let mut response = selection.load(&request)?;
-            caller.fill_header(&mut response.header);
-            Ok(response)
-        })
-        .await
-        .map(UnaryResponse::Whole)
+    let plan = move |keyspace: &Keyspace| {
+        authorize(keyspace, &request).map_err(V3Refusal::from)?;
+        Ok(Arc::new(keyspace.plan_range(&request)?))
+    };
+    let encoded = encode_planned(caller, Arc::new(plan), Urgency::Read).await?;
+    metrics.count_range();
+    Ok(UnaryResponse::Whole(encoded))
 }
 
-pub(super) async fn put(caller: &Caller, request: PutRequest) -> Result<PutResponse, GrpcStatus> {
+pub(super) async fn put(caller: &Caller, request: PutRequest) -> Result<UnloadedResponse, GrpcStatus> {
     check::put(&request)?;
     caller.check_quota().await?;
-
-    let V3Response::Put(mut response) = caller.propose(V3Op::Put(request)).await? else {
-        return Err(GrpcStatus::unexpected_result());
-    };
-    caller.fill_header(&mut response.header);
-    Ok(response)
+    propose(caller, V3Op::Put(request)).await
 }
 
 pub(super) async fn delete_range(
     caller: &Caller,
     request: DeleteRangeRequest,
-) -> Result<DeleteRangeResponse, GrpcStatus> {
+) -> Result<UnloadedResponse, GrpcStatus> {
     check::delete_range(&request)?;
-    let V3Response::DeleteRange(mut response) = caller.propose(V3Op::DeleteRange(request)).await? else {
-        return Err(GrpcStatus::unexpected_result());
-    };
-    caller.fill_header(&mut response.header);
-    Ok(response)
+    write_size::check_delete(caller, &request).await?;
+    propose(caller, V3Op::DeleteRange(request)).await
+}
+
+async fn propose(caller: &Caller, op: V3Op) -> Result<UnloadedResponse, GrpcStatus> {
+    match caller.propose(op).await? {
+        V3Response::Kv(response) => Ok(response),
+        _ => Err(GrpcStatus::unexpected_result()),
+    }
+}
+
+/// Loads and encodes the response to a write that has been applied.
+pub(super) async fn encode_written(caller: &Caller, response: UnloadedResponse) -> Result<Bytes, GrpcStatus> {
+    if response.is_complete() && response.head.encoded_len() <= UNCOUNTED_BYTES {
+        return serialize_kv(caller, response.head);
+    }
+
+    let revision = response.revision();
+    let response = Arc::new(response);
+    let plan = move |_: &Keyspace| Ok(Arc::clone(&response));
+    encode_planned(caller, Arc::new(plan), Urgency::CompletedWrite).await.map_err(|error| {
+        let why = if error.is_refusal(V3Refusal::ResponseTooLarge) {
+            "is too large for this member's memory"
+        } else if error.is_refusal(V3Refusal::Compacted) {
+            "was compacted while it waited for memory"
+        } else {
+            return error.into();
+        };
+        // Clients do not repeat a write after this code.
+        let text =
+            format!("etcdserver: the write was applied at revision {revision}, but its response {why}");
+        GrpcStatus::new(GrpcCode::ResourceExhausted, text)
+    })
 }
 
 /// Runs a transaction. A read-only one is not replicated. Returns the encoded response.
@@ -97,7 +126,7 @@ async fn run_txn(caller: &Caller, mut request: TxnRequest) -> Result<Bytes, Grpc
 
     let Some(reads) = check::as_read_only(&request) else {
         let response = write_txn(caller, request).await?;
-        return caller.encode_write_response(&response).await;
+        return encode_written(caller, response).await;
     };
 
     check::txn(&request, caller.api.v3.max_txn_ops)?;
@@ -105,21 +134,19 @@ async fn run_txn(caller: &Caller, mut request: TxnRequest) -> Result<Bytes, Grpc
         caller.linearize().await?;
     }
 
-    let selection = {
-        let machine = caller.shared().machine.read();
-        let keyspace = &machine.keyspace;
-        keyspace.users().check_txn(&caller.user, &request, keyspace.leases())?;
-        keyspace.select_txn(&request)?
+    // The plan is made again after a wait for memory, but the transaction counts once.
+    let is_counted = AtomicBool::new(false);
+    let (shared, user) = (Arc::clone(caller.shared()), caller.user.clone());
+    let plan = move |keyspace: &Keyspace| {
+        keyspace.users().check_txn(&user, &request, keyspace.leases()).map_err(V3Refusal::from)?;
+        let response = keyspace.plan_txn(&request)?;
+        let was_counted = is_counted.swap(true, Ordering::Relaxed);
+        if !was_counted {
+            shared.metrics.keyspace.count_response(&response.head);
+        }
+        Ok(Arc::new(response))
     };
-
-    caller.shared().metrics.keyspace.count_read_txn(selection.ranges());
-    caller
-        .encode_loaded(selection.load_cost(), move |caller| {
-            let mut response = selection.load(&request)?;
-            caller.fill_header(&mut response.header);
-            Ok(response)
-        })
-        .await
+    Ok(encode_planned(caller, Arc::new(plan), Urgency::Read).await?)
 }
 
 /// Checks a worker host's transaction. This must happen before it is proposed, because members of earlier
@@ -131,17 +158,13 @@ async fn restrict_for_worker(caller: &Caller, request: &mut TxnRequest) -> Resul
 }
 
 /// Replicates a transaction that may write.
-pub(super) async fn write_txn(caller: &Caller, request: TxnRequest) -> Result<TxnResponse, GrpcStatus> {
+pub(super) async fn write_txn(caller: &Caller, request: TxnRequest) -> Result<UnloadedResponse, GrpcStatus> {
     check::txn(&request, caller.api.v3.max_txn_ops)?;
     if check::has_puts(&request) {
         caller.check_quota().await?;
     }
-
-    let V3Response::Txn(mut response) = caller.propose(V3Op::Txn(request)).await? else {
-        return Err(GrpcStatus::unexpected_result());
-    };
-    caller.fill_header(&mut response.header);
-    Ok(response)
+    write_size::check_txn(caller, &request).await?;
+    propose(caller, V3Op::Txn(request)).await
 }
 
 /// Compacts the history before a revision. Memory and disk space are freed a little later, even if the client

@@ -27,5 +27,6 @@ pub(super) async fn lock(caller: &Caller, request: LockRequest) -> Result<LockRe
 /// Releases the lock by deleting its key.
 pub(super) async fn unlock(caller: &Caller, request: UnlockRequest) -> Result<UnlockResponse, GrpcStatus> {
     let delete = DeleteRangeRequest { key: request.key, ..DeleteRangeRequest::default() };
-    Ok(UnlockResponse { header: kv::delete_range(caller, delete).await?.header })
+    let revision = kv::delete_range(caller, delete).await?.revision();
+    Ok(UnlockResponse { header: caller.header(revision) })
 }

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use etcd_proto::etcdserverpb::request_op::Request;
+use etcd_proto::etcdserverpb::response_op::Response as KvResponse;
 use etcd_proto::etcdserverpb::watch_create_request::FilterType;
 use etcd_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
@@ -65,7 +66,12 @@ impl QueuedKey {
             GrpcCode::NotFound => GrpcStatus::new(GrpcCode::Unknown, status.message),
             _ => status,
         })?;
-        let written = response.header.map_or(0, |header| header.revision);
+        let written = response.revision();
+        let KvResponse::ResponsePut(response) =
+            response.load_from(&caller.shared().machine.read().keyspace)?
+        else {
+            return Err(GrpcStatus::unexpected_result());
+        };
         let created = response.prev_kv.map_or(written, |previous| previous.create_revision);
         Ok(QueuedKey { caller: caller.clone(), key, lease, created, written, prefix, is_kept: false })
     }

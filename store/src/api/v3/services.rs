@@ -4,6 +4,7 @@
 use bytes::Bytes;
 
 use super::caller::Caller;
+use super::large::encode_listing;
 use super::messages::{EncodedResponses, UnaryResponse};
 use super::requests::{CallRequests, decode};
 use super::{
@@ -86,11 +87,11 @@ pub(super) async fn unary(
         "/etcdserverpb.KV/Range" => return kv::range(caller, decode(request)?).await,
         "/etcdserverpb.KV/Put" => {
             let response = kv::put(caller, decode(request)?).await?;
-            caller.encode_write_response(&response).await
+            kv::encode_written(caller, response).await
         }
         "/etcdserverpb.KV/DeleteRange" => {
             let response = kv::delete_range(caller, decode(request)?).await?;
-            caller.encode_write_response(&response).await
+            kv::encode_written(caller, response).await
         }
         "/etcdserverpb.KV/Txn" => kv::txn(caller, decode(request)?).await,
         "/etcdserverpb.KV/Compact" => {
@@ -110,6 +111,12 @@ async fn other_unary(caller: &Caller, path: &str, request: Bytes) -> Result<Byte
             let answer = $serve(caller, decode(request)?).await?;
             caller.encode(&answer).await
         }};
+    }
+
+    macro_rules! list {
+        ($list:path) => {
+            encode_listing(caller, || async { $list(caller, decode(request.clone())?).await }).await
+        };
     }
 
     match path {
@@ -149,8 +156,8 @@ async fn other_unary(caller: &Caller, path: &str, request: Bytes) -> Result<Byte
         "/etcdserverpb.Maintenance/MoveLeader" => serve!(maintenance::move_leader),
         "/etcdserverpb.Lease/LeaseGrant" => serve!(lease::grant),
         "/etcdserverpb.Lease/LeaseRevoke" => serve!(lease::revoke),
-        "/etcdserverpb.Lease/LeaseTimeToLive" => serve!(lease::time_to_live),
-        "/etcdserverpb.Lease/LeaseLeases" => serve!(lease::leases),
+        "/etcdserverpb.Lease/LeaseTimeToLive" => list!(lease::time_to_live),
+        "/etcdserverpb.Lease/LeaseLeases" => list!(lease::leases),
         "/etcdserverpb.Maintenance/Defragment" => serve!(maintenance::defragment),
         "/etcdserverpb.Maintenance/Hash" => serve!(maintenance::hash),
         "/etcdserverpb.Maintenance/HashKV" => serve!(maintenance::hash_kv),

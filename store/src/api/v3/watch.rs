@@ -9,19 +9,19 @@ use std::future::poll_fn;
 use bytes::Bytes;
 use etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use etcd_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
-use etcd_proto::mvccpb;
-use etcd_proto::mvccpb::event::EventType;
 use futures_util::FutureExt as _;
 use futures_util::stream::unfold;
 
 use super::caller::Caller;
 use super::messages::EncodedResponses;
 use super::requests::{CallRequests, decode_stream_request};
+use super::watch_events::EventsMessage;
 use crate::api::admission::permits::StreamPermit;
 use crate::api::grpc_status::GrpcStatus;
 use crate::api::worker_access;
 use crate::auth::permission::KeyAccess;
-use crate::keyspace::v3::watch::{Notification, NotificationContent, WatchEvent};
+use crate::keyspace::v3::allowance::ResponseFormat;
+use crate::keyspace::v3::watch::{Notification, NotificationContent};
 use crate::shared::watch_inbox::WatchStream;
 
 /// The watch ID in the response for a watch that was not created.
@@ -43,13 +43,17 @@ struct WatchCall {
     has_user: bool,
     stream: WatchStream,
     /// The remaining fragments of a response that is split into several messages.
-    parts: std::vec::IntoIter<WatchResponse>,
+    parts: std::vec::IntoIter<EventsMessage>,
+    /// The format in which the client gets the responses.
+    format: ResponseFormat,
     _permit: StreamPermit,
 }
 
 /// Serves a stream of watches.
 pub(super) fn watch(caller: &Caller, requests: CallRequests) -> Result<EncodedResponses, GrpcStatus> {
+    let is_json = matches!(requests, CallRequests::Json(_));
     let call = WatchCall {
+        format: if is_json { ResponseFormat::JSON } else { ResponseFormat::PROTOBUF },
         caller: caller.clone(),
         requests,
         has_ended: false,
@@ -69,7 +73,7 @@ impl WatchCall {
     /// Waits for the next response and encodes it.
     async fn next(&mut self) -> Result<Bytes, GrpcStatus> {
         if let Some(part) = self.parts.next() {
-            return self.caller.encode(&part).await;
+            return part.encode(&self.caller, self.format).await;
         }
         loop {
             let can_read_ahead = !self.has_ended && self.ahead < REQUESTS_AHEAD;
@@ -84,11 +88,7 @@ impl WatchCall {
                     notice = poll_fn(|cx| self.stream.poll_next(cx)) => {
                         let is_response = !matches!(notice.content, NotificationContent::Events { .. });
                         self.ahead = self.ahead.saturating_sub(is_response.into());
-                        let max_bytes = self.caller.api.v3.max_request_bytes;
-                        let mut parts = split(self.response(notice), max_bytes).into_iter();
-                        let Some(first) = parts.next() else { continue };
-                        self.parts = parts;
-                        return self.caller.encode(&first).await;
+                        return self.respond(notice).await;
                     }
                     request = self.requests.next(), if !self.has_ended => {
                         // No notification is pending. Resetting the count also discards requests that get
@@ -154,8 +154,8 @@ impl WatchCall {
         })
     }
 
-    /// Builds the response for a notification, and also returns whether the client accepts fragments.
-    fn response(&self, notice: Notification) -> (WatchResponse, bool) {
+    /// Encodes the response for a notification, or its first fragment.
+    async fn respond(&mut self, notice: Notification) -> Result<Bytes, GrpcStatus> {
         let Notification { id: watch_id, revision, content } = notice;
         let mut response =
             WatchResponse { header: self.caller.header(revision), watch_id, ..WatchResponse::default() };
@@ -172,67 +172,13 @@ impl WatchCall {
             }
             NotificationContent::Progress => {}
             NotificationContent::Events { events, options } => {
-                response.events = events.iter().map(|event| to_proto_event(event, options.prev_kv)).collect();
-                return (response, options.fragment);
+                let max_bytes = self.caller.api.v3.max_request_bytes;
+                self.parts = EventsMessage::split(&response, events, options, max_bytes).into_iter();
+                if let Some(first) = self.parts.next() {
+                    return first.encode(&self.caller, self.format).await;
+                }
             }
         }
-        (response, false)
-    }
-}
-
-fn to_proto_event(event: &WatchEvent, with_prev_kv: bool) -> mvccpb::Event {
-    let kind = if event.change.record.is_delete { EventType::Delete } else { EventType::Put };
-    let prev_kv = event.prev_kv.as_ref().filter(|_| with_prev_kv).cloned();
-    mvccpb::Event { r#type: kind as i32, kv: Some(event.change.kv().clone()), prev_kv }
-}
-
-/// Splits a response into fragments of at most about `max_bytes` bytes, if it is large and the client accepts
-/// fragments.
-fn split((response, accepts_fragments): (WatchResponse, bool), max_bytes: usize) -> Vec<WatchResponse> {
-    use prost::Message as _;
-
-    if !accepts_fragments || response.encoded_len() < max_bytes {
-        return vec![response];
-    }
-    let WatchResponse { header, watch_id, events, .. } = response;
-    let part = || WatchResponse { header, watch_id, fragment: true, ..WatchResponse::default() };
-    let mut parts = vec![part()];
-    let mut bytes = 0;
-    for event in events {
-        let event_bytes = event.encoded_len();
-        if bytes > 0 && bytes + event_bytes >= max_bytes {
-            parts.push(part());
-            bytes = 0;
-        }
-        bytes += event_bytes;
-        if let Some(last) = parts.last_mut() {
-            last.events.push(event);
-        }
-    }
-    if let Some(last) = parts.last_mut() {
-        last.fragment = false;
-    }
-    parts
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "tests")]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn large_response_is_split_into_fragments() {
-        let event = |bytes: usize| mvccpb::Event {
-            kv: Some(mvccpb::KeyValue { value: vec![1; bytes].into(), ..Default::default() }),
-            ..Default::default()
-        };
-        let response =
-            WatchResponse { events: [70, 30, 200, 5].map(event).into(), ..WatchResponse::default() };
-        assert_eq!(split((response.clone(), false), 100), vec![response.clone()]);
-        let parts = split((response.clone(), true), 100);
-        let summary: Vec<_> = parts.iter().map(|part| (part.events.len(), part.fragment)).collect();
-        assert_eq!(summary, [(1, true), (1, true), (1, true), (1, false)]);
-        let events: Vec<_> = parts.into_iter().flat_map(|part| part.events).collect();
-        assert_eq!(events, response.events);
+        self.caller.encode(&response).await
     }
 }

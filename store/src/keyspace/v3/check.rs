@@ -93,6 +93,51 @@ pub fn has_puts(request: &TxnRequest) -> bool {
     })
 }
 
+/// The operations of a transaction that read stored values, counted over all its branches.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ValueReads {
+    /// The operations that return the value of one key.
+    pub keys: usize,
+    /// The operations that return the values of a range of keys.
+    pub ranges: usize,
+    /// The puts that copy a key's value with `ignore_value`.
+    pub copies: usize,
+}
+
+impl ValueReads {
+    /// Counts the operations of a transaction, including nested ones.
+    pub fn of(request: &TxnRequest) -> ValueReads {
+        let mut reads = ValueReads::default();
+        reads.add(request);
+        reads
+    }
+
+    fn add(&mut self, request: &TxnRequest) {
+        for op in request.success.iter().chain(&request.failure) {
+            match &op.request {
+                Some(TxnOp::RequestRange(range)) => self.add_range(&range.range_end),
+                Some(TxnOp::RequestDeleteRange(delete)) if delete.prev_kv => {
+                    self.add_range(&delete.range_end);
+                }
+                Some(TxnOp::RequestPut(put)) => {
+                    self.keys += usize::from(put.prev_kv);
+                    self.copies += usize::from(put.ignore_value);
+                }
+                Some(TxnOp::RequestTxn(inner)) => self.add(inner),
+                Some(TxnOp::RequestDeleteRange(_)) | None => {}
+            }
+        }
+    }
+
+    fn add_range(&mut self, range_end: &[u8]) {
+        if range_end.is_empty() {
+            self.keys += 1;
+        } else {
+            self.ranges += 1;
+        }
+    }
+}
+
 fn check_ops(request: &TxnRequest, max_ops: usize) -> Result<(), V3Refusal> {
     let op_count = request.compare.len().max(request.success.len()).max(request.failure.len());
     if op_count > max_ops {

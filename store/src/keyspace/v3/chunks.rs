@@ -10,11 +10,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use etcd_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use etcd_proto::mvccpb::KeyValue;
+use prost::Message as _;
 
 use super::index::KeyRange;
-use super::read::{LoadCost, SelectedRecord, load_all, needs_full_scan, repeated_field_bytes};
-use super::records::{Archive, ArchiveError};
-use super::{Keyspace, V3Refusal};
+use super::read::{LoadCost, SelectedRecord, VisibleKey, load_all, repeated_field_bytes};
+use super::records::{Archive, ArchiveError, Revision};
+use super::{Keyspace, V3Refusal, order};
 
 /// The size limits of a chunk.
 #[derive(Debug, Clone, Copy)]
@@ -85,8 +86,9 @@ impl Keyspace {
     /// Returns a [`V3Refusal`] if the revision cannot be read.
     pub fn open_range(&self, request: &RangeRequest) -> Result<RangeCursor, V3Refusal> {
         let revision = self.resolve_revision(request.revision)?;
-        let count = self.index.count(KeyRange::new(&request.key, &request.range_end), revision);
-        let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let keys = KeyRange::new(&request.key, &request.range_end);
+        let count = self.index.count(keys, Revision::after(revision));
+        let limit = order::limit(request);
         let (remaining, more) =
             if request.count_only { (0, false) } else { (count.min(limit), count > limit) };
         Ok(RangeCursor {
@@ -110,16 +112,24 @@ impl Keyspace {
         request: &RangeRequest,
         threshold: usize,
     ) -> Result<Option<MeasuredRange>, V3Refusal> {
-        if request.range_end.is_empty() || request.keys_only || request.count_only || needs_full_scan(request)
-        {
+        if request.range_end.is_empty() || request.count_only || !order::is_index_order(request) {
             return Ok(None);
         }
         let at = self.resolve_revision(request.revision)?;
-        let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-        let keys = self.index.range(KeyRange::new(&request.key, &request.range_end));
-        let sized = keys.filter_map(|(key, history)| Some((key, history.sized_at(at)?.1))).take(limit);
-        let (last, bytes) =
-            sized.fold((None, 0), |(_, sum), (key, bytes)| (Some(key), sum + repeated_field_bytes(bytes)));
+        // The index cannot tell the size of a past version without its value.
+        if request.keys_only && at != self.revision {
+            return Ok(None);
+        }
+
+        let encoded_bytes = |visible: &VisibleKey<'_>| match visible.metadata() {
+            Some(kv) if request.keys_only => kv.encoded_len() + repeated_field_bytes(visible.key.len()),
+            _ => visible.bytes,
+        };
+        let keys = KeyRange::new(&request.key, &request.range_end);
+        let listed = self.visible_keys(keys, Revision::after(at)).take(order::limit(request));
+        let (last, bytes) = listed.fold((None, 0), |(_, sum), visible| {
+            (Some(visible.key), sum + repeated_field_bytes(encoded_bytes(&visible)))
+        });
         let Some(last) = last.filter(|_| bytes > threshold) else { return Ok(None) };
         // End the range after the last measured key, so that no later key can replace one that a compaction
         // removes.
@@ -137,7 +147,8 @@ impl Keyspace {
         let keys = KeyRange::new(&cursor.key, &cursor.range_end);
         let mut rows = Vec::new();
         let mut bytes = 0;
-        for row in self.select_records(keys, at, cursor.keys_only).take(cursor.remaining.min(size.keys)) {
+        for key in self.visible_keys(keys, Revision::after(at)).take(cursor.remaining.min(size.keys)) {
+            let row = self.select_record(key, cursor.keys_only);
             bytes += row.load_cost().bytes;
             rows.push(row);
             if bytes >= size.bytes {

@@ -68,14 +68,10 @@ impl KeyHistory {
         (!last.is_delete()).then_some(latest)
     }
 
-    /// Returns the revision of the put that is visible at `revision`, if the key existed then.
-    pub(super) fn at(&self, revision: i64) -> Option<Revision> {
-        self.sized_at(revision).map(|(at, _)| at)
-    }
-
-    /// Like [`KeyHistory::at`], but also returns the encoded size of the key-value pair.
-    pub(super) fn sized_at(&self, revision: i64) -> Option<(Revision, usize)> {
-        let version = self.versions.iter().rev().find(|version| version.main <= revision)?;
+    /// Returns the put that a read sees just before the change `before`, if the key existed then, with the
+    /// encoded size of its key-value pair.
+    pub(super) fn visible_before(&self, before: Revision) -> Option<(Revision, usize)> {
+        let version = self.versions.iter().rev().find(|version| version.at() < before)?;
         (!version.is_delete()).then_some((version.at(), version.bytes as usize))
     }
 
@@ -198,18 +194,17 @@ impl KeyIndex {
         self.counts.total()
     }
 
-    /// Counts the keys of a range that exist at revision `at`, which must be readable.
-    pub(super) fn count(&self, keys: KeyRange<'_>, at: i64) -> usize {
+    /// Counts the keys of a range that exist just before the change `before`, which must be readable.
+    pub(super) fn count(&self, keys: KeyRange<'_>, before: Revision) -> usize {
+        let exists = |history: &KeyHistory| history.visible_before(before).is_some();
         let (mut from, end) = match keys {
-            KeyRange::One(key) => {
-                return usize::from(self.get(key).is_some_and(|history| history.at(at).is_some()));
-            }
+            KeyRange::One(key) => return usize::from(self.get(key).is_some_and(exists)),
             KeyRange::From(from) => (from, None),
             KeyRange::Between(from, end) => (from, Some(end.max(from))),
         };
         let count_by_scan = |from: &[u8], end: Option<&[u8]>| {
             let keys = end.map_or(KeyRange::From(from), |end| KeyRange::Between(from, end));
-            self.range(keys).filter(|(_, history)| history.at(at).is_some()).count()
+            self.range(keys).filter(|(_, history)| exists(history)).count()
         };
         let (mut first, mut block) = self.counts.block_of(from);
         let mut count = 0;
@@ -217,7 +212,7 @@ impl KeyIndex {
             if end.is_some_and(|end| end <= &**next) {
                 break;
             }
-            let is_whole = from == &**first && block.changed <= at;
+            let is_whole = from == &**first && block.changed < before.main;
             count += if is_whole { block.live_keys } else { count_by_scan(from, Some(next)) };
             from = next;
             first = next;
@@ -248,7 +243,10 @@ impl KeyIndex {
     }
 
     /// The keys of a range with their histories, in order.
-    pub(super) fn range(&self, keys: KeyRange<'_>) -> impl Iterator<Item = (&KeyBytes, &KeyHistory)> {
+    pub(super) fn range(
+        &self,
+        keys: KeyRange<'_>,
+    ) -> impl DoubleEndedIterator<Item = (&KeyBytes, &KeyHistory)> {
         self.keys.range::<[u8], _>(keys.bounds())
     }
 

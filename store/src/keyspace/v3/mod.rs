@@ -14,6 +14,10 @@
 //! | [`records`] | the values of all revisions: the newest in memory, the rest in the on-disk archive |
 //! | [`lease`] | leases, their keys, and their expiry |
 //! | [`read`] | range reads at any revision |
+//! | `order` | the filters, sort order and limit of a range |
+//! | [`response`] | responses whose key-value pairs are loaded later |
+//! | [`allowance`] | the memory that one response may take |
+//! | `pruning` | which compacted history is still there, and whether it is needed |
 //! | [`chunks`] | chunked range reads at a single revision |
 //! | [`mod@write`] | puts, deletes, transactions |
 //! | [`check`] | validation of a request before it is replicated |
@@ -23,20 +27,26 @@
 //! | [`retention`] | automatic compaction |
 //! | [`stored`] | the serialized form, for the disk and for snapshots |
 
+pub mod allowance;
 mod authorize;
 pub mod check;
 pub mod chunks;
 mod counts;
 pub mod index;
 pub mod lease;
+mod order;
+mod pruning;
 pub mod read;
 pub mod records;
 pub mod request;
+pub mod response;
 pub mod retention;
 pub mod stored;
 pub mod watch;
 pub mod write;
 
+#[cfg(test)]
+mod response_tests;
 #[cfg(test)]
 mod tests;
 
@@ -46,8 +56,10 @@ use etcd_proto::mvccpb::KeyValue;
 
 use self::index::KeyIndex;
 use self::lease::V3Leases;
+use self::pruning::PruningState;
 use self::records::{ArchiveError, Records, Revision};
 use self::request::{V3Change, V3Request, V3Response};
+use self::watch::PrevKv;
 use crate::auth::{self, Users};
 use crate::keyspace::v2::Digest;
 use crate::keyspace::v2::hash::Hasher;
@@ -97,6 +109,9 @@ pub enum V3Refusal {
     /// The revision has not been reached.
     #[error("etcdserver: mvcc: required revision is a future revision")]
     FutureRevision,
+    /// The response would exceed its [`allowance::Allowance`]. etcd has no such limit.
+    #[error("etcdserver: the response is too large for this member's memory")]
+    ResponseTooLarge,
     /// The user lacks permission, or a change of users is invalid.
     #[error(transparent)]
     Users(#[from] auth::UserRefusal),
@@ -136,6 +151,7 @@ pub struct Keyspace {
     compacted: i64,
     /// The sum of the hashes of the current versions of all keys.
     sum: u64,
+    pruning: PruningState,
 }
 
 impl Default for Keyspace {
@@ -148,6 +164,7 @@ impl Default for Keyspace {
             revision: FIRST_REVISION,
             compacted: 0,
             sum: 0,
+            pruning: PruningState::default(),
         }
     }
 }
@@ -251,10 +268,17 @@ impl Keyspace {
         }
     }
 
+    /// Whether pruning should wait, because the response to a write from before the last compaction has not
+    /// been loaded yet. If the caller prunes anyway, that response may fail, but it is never wrong.
+    pub fn is_history_held(&self) -> bool {
+        self.pruning.is_held()
+    }
+
     /// Removes compacted revisions from at most `max_keys` keys. Returns the number of revisions removed, or
     /// `None` if there is nothing left to prune. Pruning only frees memory and disk space, and is invisible
     /// to readers.
     pub fn prune(&mut self, max_keys: usize) -> Option<usize> {
+        self.pruning.record_pruning(self.compacted);
         let records = &mut self.records;
         let mut removed = 0;
         let had_work = self.index.prune(self.compacted, max_keys, |revision| {
@@ -296,11 +320,30 @@ impl Keyspace {
     /// # Errors
     /// Fails if the record cannot be read from the archive.
     pub fn prev_kv(&self, key: &[u8], revision: i64) -> Result<Option<KeyValue>, ArchiveError> {
+        let Some((at, _)) = self.previous_version(key, revision) else { return Ok(None) };
+        Ok(self.records.get(at)?.map(|record| record.kv.clone()))
+    }
+
+    /// Like [`Keyspace::prev_kv`], but only measures a key-value pair that has more than `max_bytes`.
+    ///
+    /// # Errors
+    /// Fails if the record cannot be read from the archive.
+    pub fn prev_kv_within(&self, change: &V3Change, max_bytes: usize) -> Result<PrevKv, ArchiveError> {
+        Ok(match self.previous_version(&change.kv().key, change.at.main) {
+            None => PrevKv::None,
+            Some((_, bytes)) if bytes > max_bytes => PrevKv::Unloaded { bytes },
+            Some((at, _)) => {
+                self.records.get(at)?.map_or(PrevKv::None, |record| PrevKv::Loaded(record.kv.clone()))
+            }
+        })
+    }
+
+    /// Returns the position and encoded size of the version that a key had before `revision`.
+    fn previous_version(&self, key: &[u8], revision: i64) -> Option<(Revision, usize)> {
         let before = revision - 1;
         if before < self.compacted.max(FIRST_REVISION) {
-            return Ok(None);
+            return None;
         }
-        let Some(at) = self.index.get(key).and_then(|history| history.at(before)) else { return Ok(None) };
-        Ok(self.records.get(at)?.map(|record| record.kv.clone()))
+        self.index.get(key)?.visible_before(Revision::after(before))
     }
 }

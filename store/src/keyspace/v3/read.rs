@@ -1,56 +1,51 @@
 //! Range reads of the v3 keyspace, at any revision.
 //!
 //! A read takes two steps. [`Keyspace::select`] looks up the records in the index, during which the keyspace
-//! must not change. [`Selection::load`] then loads them, from disk if necessary, while writes continue. A
-//! read-only transaction does the same for all its ranges, with [`Keyspace::select_txn`] and
-//! [`TxnSelection::load`].
+//! must not change. [`Selection::load`] then loads them, from disk if necessary, while writes continue.
+//!
+//! The index also applies the filters, the sort order and the limit, so that only the records of the response
+//! are loaded. If it lacks the sorted field, the records are loaded in batches, and only the best are kept.
 
-use std::cmp::Ordering;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
-use etcd_proto::etcdserverpb::response_op::Response as TxnAnswer;
-use etcd_proto::etcdserverpb::{
-    RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
-};
+use etcd_proto::etcdserverpb::range_request::SortTarget;
+use etcd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use etcd_proto::mvccpb::KeyValue;
 use prost::Message as _;
 
-use super::index::{KeyRange, LatestVersion};
+use super::allowance::Allowance;
+use super::index::{KeyHistory, KeyRange, LatestVersion};
+use super::order::{self, KeyNumbers};
 use super::records::{Archive, ArchiveError, KeyRecord, Revision};
-use super::write::branch;
-use super::{Keyspace, V3Refusal};
+use super::write::header;
+use super::{KeyBytes, Keyspace, V3Refusal};
 
 /// The maximum encoded size of a key's revisions, version and lease.
 const MAX_METADATA_BYTES: usize = 48;
+/// The amount of data that is loaded at a time if the index cannot choose the records.
+const BATCH_BYTES: usize = 256 << 10;
 
 /// The records that a range request has found.
 #[derive(Debug)]
 pub struct Selection {
     /// The keyspace's revision at the time of the selection.
     revision: i64,
-    /// The number of keys in the range, including those beyond the limit.
+    /// The number of keys in the range, including those that are filtered out or beyond the limit.
     count: usize,
     rows: Vec<SelectedRecord>,
+    choice: RowChoice,
+    cost: LoadCost,
     archive: Option<Arc<dyn Archive>>,
 }
 
-/// The records that a read-only transaction has selected.
-#[derive(Debug)]
-pub struct TxnSelection {
-    revision: i64,
-    succeeded: bool,
-    /// One selection for each operation of the branch that is taken.
-    ops: Vec<OpSelection>,
-}
-
-#[derive(Debug)]
-enum OpSelection {
-    Range(Selection),
-    Txn(TxnSelection),
-    Nothing,
+/// Whether the rows of a [`Selection`] are those of the response.
+#[derive(Debug, Clone, Copy)]
+enum RowChoice {
+    /// The index has chosen and sorted them. `more` says whether the limit has left any out.
+    Made { more: bool },
+    /// The rows are the whole range, and must be loaded before they can be filtered and sorted.
+    Open,
 }
 
 /// The cost of loading a selection.
@@ -67,6 +62,41 @@ impl std::iter::Sum for LoadCost {
         all.fold(LoadCost::default(), |sum, one| LoadCost {
             bytes: sum.bytes + one.bytes,
             reads: sum.reads + one.reads,
+        })
+    }
+}
+
+/// The version of a key that a read sees.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct VisibleKey<'a> {
+    pub(super) key: &'a KeyBytes,
+    history: &'a KeyHistory,
+    at: Revision,
+    /// The encoded size of the key-value pair.
+    pub(super) bytes: usize,
+}
+
+impl VisibleKey<'_> {
+    /// Returns the version's metadata, which the index has only if it is the current version.
+    fn as_latest(&self) -> Option<LatestVersion> {
+        self.history.latest().filter(|latest| latest.at == self.at)
+    }
+
+    /// Returns the numbers for filtering and sorting. Those that the index lacks are 0.
+    fn numbers(&self) -> KeyNumbers {
+        let (created, version) = self.as_latest().map_or((0, 0), |latest| (latest.created, latest.version));
+        KeyNumbers { created, modified: self.at.main, version }
+    }
+
+    /// Returns the key-value pair without its key and value, if the index has these fields.
+    pub(super) fn metadata(&self) -> Option<KeyValue> {
+        let LatestVersion { at, created, version, lease, .. } = self.as_latest()?;
+        Some(KeyValue {
+            create_revision: created,
+            mod_revision: at.main,
+            version,
+            lease,
+            ..KeyValue::default()
         })
     }
 }
@@ -147,63 +177,129 @@ fn can_skip_values(request: &RangeRequest) -> bool {
 }
 
 impl Keyspace {
-    /// Finds the records that a range request asks for.
+    /// Finds the records that a range request asks for, however many they are.
     ///
     /// # Errors
     /// Returns a [`V3Refusal`] if the key is empty or the revision cannot be read.
     pub fn select(&self, request: &RangeRequest) -> Result<Selection, V3Refusal> {
+        let before = Revision::after(self.resolve_revision(request.revision)?);
+        let mut allowance = Allowance::UNLIMITED;
+        self.select_before(request, before, &mut allowance)
+    }
+
+    /// Finds the records that a range request sees just before the change `before`, and charges them to
+    /// `allowance`.
+    pub(super) fn select_before(
+        &self,
+        request: &RangeRequest,
+        before: Revision,
+        allowance: &mut Allowance,
+    ) -> Result<Selection, V3Refusal> {
         if request.key.is_empty() {
             return Err(V3Refusal::NoKey);
         }
-        let at = self.resolve_revision(request.revision)?;
-        // Select one more record than the limit, to find out whether the response must set `more`.
-        let max_rows = match usize::try_from(request.limit) {
-            _ if request.count_only => 0,
-            Ok(limit) if limit > 0 && !needs_full_scan(request) => limit.saturating_add(1),
-            _ => usize::MAX,
-        };
         let keys = KeyRange::new(&request.key, &request.range_end);
-        let rows: Vec<SelectedRecord> =
-            self.select_records(keys, at, can_skip_values(request)).take(max_rows).collect();
-        let count = if rows.len() < max_rows { rows.len() } else { self.index.count(keys, at) };
+        let visible = || self.visible_keys(keys, before);
+        let passing = || visible().filter(|key| key.numbers().pass_filters(request));
+        let is_past = before.main <= self.revision;
+        let lacks_numbers =
+            || is_past && order::uses_creation(request) && visible().any(|key| key.as_latest().is_none());
+
+        let (rows, choice, cost) = if request.count_only {
+            self.first_rows(std::iter::empty(), request, allowance)?
+        } else if request.sort_target() == SortTarget::Value || lacks_numbers() {
+            self.all_rows(visible(), request, allowance)?
+        } else if request.sort_target() != SortTarget::Key {
+            let ranked = passing().map(|key| (key.numbers().rank(request), key));
+            // The key after the limit shows whether there are more.
+            let wanted = order::limit(request).saturating_add(1);
+            let sorted = order::lowest_ranked(ranked, wanted, allowance.max_records().saturating_add(1))?;
+            self.first_rows(sorted, request, allowance)?
+        } else if order::is_descending(request) {
+            self.first_rows(passing().rev(), request, allowance)?
+        } else {
+            self.first_rows(passing(), request, allowance)?
+        };
+
+        let has_all_keys = match choice {
+            RowChoice::Open => true,
+            RowChoice::Made { more } => !more && !request.count_only && order::is_index_order(request),
+        };
+        let count = if has_all_keys { rows.len() } else { self.index.count(keys, before) };
         let archive = self.archive_for(&rows);
-        Ok(Selection { revision: self.revision, count, rows, archive })
+        Ok(Selection { revision: self.revision, count, rows, choice, cost, archive })
     }
 
-    /// Selects the records of `keys` at revision `at`. With `keys_only`, the current version of a key is
-    /// served from the index, which has everything except the value.
-    pub(super) fn select_records(
+    /// Selects keys that are already filtered and sorted, up to the request's limit.
+    fn first_rows<'a>(
+        &self,
+        mut keys: impl Iterator<Item = VisibleKey<'a>>,
+        request: &RangeRequest,
+        allowance: &mut Allowance,
+    ) -> Result<(Vec<SelectedRecord>, RowChoice, LoadCost), V3Refusal> {
+        let mut rows = Vec::new();
+        let mut cost = LoadCost::default();
+        for key in keys.by_ref().take(order::limit(request)) {
+            let row = self.select_record(key, can_skip_values(request));
+            let LoadCost { bytes, reads } = row.load_cost();
+            allowance.charge(1, bytes)?;
+            cost.bytes += bytes;
+            cost.reads += reads;
+            rows.push(row);
+        }
+        let more = rows.len() == order::limit(request) && keys.next().is_some();
+        Ok((rows, RowChoice::Made { more }, cost))
+    }
+
+    /// Selects all keys, for a request that can choose among them only after they are loaded.
+    fn all_rows<'a>(
+        &self,
+        keys: impl Iterator<Item = VisibleKey<'a>>,
+        request: &RangeRequest,
+        allowance: &mut Allowance,
+    ) -> Result<(Vec<SelectedRecord>, RowChoice, LoadCost), V3Refusal> {
+        let mut rows = Vec::new();
+        for key in keys {
+            allowance.charge(1, 0)?;
+            rows.push(self.select_record(key, can_skip_values(request)));
+        }
+
+        let total: LoadCost = rows.iter().map(SelectedRecord::load_cost).sum();
+        let largest = rows.iter().map(|row| row.load_cost().bytes).max().unwrap_or_default();
+        let bytes = total.bytes.min(largest.saturating_mul(order::limit(request)));
+        allowance.charge(0, bytes)?;
+        Ok((rows, RowChoice::Open, LoadCost { bytes, ..total }))
+    }
+
+    /// Returns the keys of a range that exist just before the change `before`, in order.
+    pub(super) fn visible_keys(
         &self,
         keys: KeyRange<'_>,
-        at: i64,
-        keys_only: bool,
-    ) -> impl Iterator<Item = SelectedRecord> {
+        before: Revision,
+    ) -> impl DoubleEndedIterator<Item = VisibleKey<'_>> {
         self.index.range(keys).filter_map(move |(key, history)| {
-            let (revision, bytes) = history.sized_at(at)?;
-            if !keys_only {
-                let record = self.records.in_memory(revision);
-                return Some(
-                    record.map_or(SelectedRecord::Archived(revision, bytes), SelectedRecord::Loaded),
-                );
-            }
-            let Some(LatestVersion { created, version, lease, .. }) =
-                history.latest().filter(|latest| latest.at == revision)
-            else {
-                let archived = SelectedRecord::Archived(revision, key.len() + MAX_METADATA_BYTES);
-                return Some(self.records.in_memory(revision).map_or(archived, SelectedRecord::Loaded));
-            };
-            let key = Bytes::from_owner(Arc::clone(key));
-            let value = Bytes::new();
-            let kv = KeyValue {
-                key,
-                create_revision: created,
-                mod_revision: revision.main,
-                version,
-                value,
-                lease,
-            };
-            Some(SelectedRecord::KeyOnly(kv))
+            let (at, bytes) = history.visible_before(before)?;
+            Some(VisibleKey { key, history, at, bytes })
         })
+    }
+
+    /// Selects the record of a key. With `keys_only`, the current version of a key is served from the index,
+    /// which has everything except the value.
+    pub(super) fn select_record(&self, visible: VisibleKey<'_>, keys_only: bool) -> SelectedRecord {
+        let VisibleKey { key, at, bytes, .. } = visible;
+        if !keys_only {
+            let record = self.records.in_memory(at);
+            return record.map_or(SelectedRecord::Archived(at, bytes), SelectedRecord::Loaded);
+        }
+
+        let in_memory = || self.records.in_memory(at).map(|record| record.kv.clone());
+        match visible.metadata().or_else(in_memory) {
+            Some(kv) => {
+                let key = Bytes::from_owner(Arc::clone(key));
+                SelectedRecord::KeyOnly(KeyValue { key, value: Bytes::new(), ..kv })
+            }
+            None => SelectedRecord::Archived(at, key.len() + MAX_METADATA_BYTES),
+        }
     }
 
     /// Returns a view of the archive if any of `rows` must be read from it.
@@ -219,76 +315,12 @@ impl Keyspace {
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, super::V3Error> {
         Ok(self.select(request)?.load(request)?)
     }
-
-    /// Selects the records for a read-only transaction.
-    ///
-    /// # Errors
-    /// Fails if a range is rejected or a compared value cannot be read.
-    pub fn select_txn(&self, txn: &TxnRequest) -> Result<TxnSelection, super::V3Error> {
-        let succeeded = self.all_comparisons_hold(txn)?;
-        let ops = branch(txn, succeeded).iter().map(|op| match &op.request {
-            Some(TxnOp::RequestRange(range)) => Ok(OpSelection::Range(self.select(range)?)),
-            Some(TxnOp::RequestTxn(inner)) => Ok(OpSelection::Txn(self.select_txn(inner)?)),
-            // A read-only transaction has none of these.
-            Some(TxnOp::RequestPut(_) | TxnOp::RequestDeleteRange(_)) | None => Ok(OpSelection::Nothing),
-        });
-        let ops = ops.collect::<Result<_, super::V3Error>>()?;
-        Ok(TxnSelection { revision: self.revision, succeeded, ops })
-    }
-}
-
-impl TxnSelection {
-    /// Returns the cost of loading the selected records.
-    pub fn load_cost(&self) -> LoadCost {
-        let cost = |op: &OpSelection| match op {
-            OpSelection::Range(selection) => selection.load_cost(),
-            OpSelection::Txn(inner) => inner.load_cost(),
-            OpSelection::Nothing => LoadCost::default(),
-        };
-        self.ops.iter().map(cost).sum()
-    }
-
-    /// Returns the number of range reads, including those in nested transactions.
-    pub fn ranges(&self) -> u64 {
-        let ranges = |op: &OpSelection| match op {
-            OpSelection::Range(_) => 1,
-            OpSelection::Txn(inner) => inner.ranges(),
-            OpSelection::Nothing => 0,
-        };
-        self.ops.iter().map(ranges).sum()
-    }
-
-    /// Loads the records and builds the response. `txn` must be the transaction for which they were selected.
-    ///
-    /// # Errors
-    /// Fails if a record cannot be read from the archive.
-    pub fn load(&self, txn: &TxnRequest) -> Result<TxnResponse, ArchiveError> {
-        let revision = self.revision;
-        let succeeded = self.succeeded;
-        let responses = branch(txn, succeeded).iter().zip(&self.ops).map(|(op, found)| {
-            let response = match (&op.request, found) {
-                (Some(TxnOp::RequestRange(range)), OpSelection::Range(selection)) => {
-                    Some(TxnAnswer::ResponseRange(selection.load(range)?))
-                }
-                (Some(TxnOp::RequestTxn(inner)), OpSelection::Txn(selection)) => {
-                    // As in etcd, only the outermost transaction reports a revision.
-                    let header = Some(ResponseHeader::default());
-                    Some(TxnAnswer::ResponseTxn(TxnResponse { header, ..selection.load(inner)? }))
-                }
-                _ => None,
-            };
-            Ok(ResponseOp { response })
-        });
-        let responses = responses.collect::<Result<_, ArchiveError>>()?;
-        let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
-        Ok(TxnResponse { header, succeeded, responses })
-    }
 }
 
 impl Selection {
     /// Returns the cost of loading the selected records.
     pub fn load_cost(&self) -> LoadCost {
-        self.rows.iter().map(SelectedRecord::load_cost).sum()
+        self.cost
     }
 
     /// Loads the records and builds the response. `request` must be the one for which they were selected.
@@ -296,58 +328,59 @@ impl Selection {
     /// # Errors
     /// Fails if a record cannot be read from the archive.
     pub fn load(&self, request: &RangeRequest) -> Result<RangeResponse, ArchiveError> {
-        let Selection { revision, count, rows, archive } = self;
-        let revision = *revision;
-        let count = *count;
-        let mut kvs = load_all(rows, archive.as_deref(), can_skip_values(request))?;
-        let within =
-            |number: i64, min: i64, max: i64| (min == 0 || number >= min) && (max == 0 || number <= max);
-        kvs.retain(|kv| {
-            within(kv.mod_revision, request.min_mod_revision, request.max_mod_revision)
-                && within(kv.create_revision, request.min_create_revision, request.max_create_revision)
-        });
-        sort(&mut kvs, request);
-        let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-        let more = kvs.len() > limit;
-        kvs.truncate(limit);
+        let (kvs, more) = match self.choice {
+            RowChoice::Made { more } => (self.load_rows(&self.rows, request)?, more),
+            RowChoice::Open => self.load_and_choose(request)?,
+        };
+        let count = i64::try_from(self.count).unwrap_or(i64::MAX);
+        Ok(RangeResponse { header: Some(header(self.revision)), kvs, more, count })
+    }
+
+    fn load_rows(
+        &self,
+        rows: &[SelectedRecord],
+        request: &RangeRequest,
+    ) -> Result<Vec<KeyValue>, ArchiveError> {
+        load_all(rows, self.archive.as_deref(), can_skip_values(request))
+    }
+
+    /// Filters, sorts and limits the rows while it loads them. Also returns whether the limit has left any
+    /// out.
+    fn load_and_choose(&self, request: &RangeRequest) -> Result<(Vec<KeyValue>, bool), ArchiveError> {
+        let limit = order::limit(request);
+        let mut kvs = Vec::new();
+        let mut more = false;
+        let mut rest = &self.rows[..];
+        while !rest.is_empty() {
+            let batch;
+            (batch, rest) = rest.split_at(batch_len(rest));
+            let loaded = self.load_rows(batch, request)?.into_iter();
+            kvs.extend(loaded.filter(|kv| KeyNumbers::from(kv).pass_filters(request)));
+            if kvs.len() > limit {
+                order::sort(&mut kvs, request);
+                kvs.truncate(limit);
+                more = true;
+            }
+        }
+
+        order::sort(&mut kvs, request);
         if request.keys_only {
             for kv in &mut kvs {
                 kv.value.clear();
             }
         }
-        let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
-        Ok(RangeResponse { header, kvs, more, count: i64::try_from(count).unwrap_or(i64::MAX) })
+        Ok((kvs, more))
     }
 }
 
-/// Returns whether all records must be loaded before the limit is applied, because of a filter or the sort
-/// order.
-pub(super) fn needs_full_scan(request: &RangeRequest) -> bool {
-    let is_filtered = [
-        request.min_mod_revision,
-        request.max_mod_revision,
-        request.min_create_revision,
-        request.max_create_revision,
-    ]
-    .iter()
-    .any(|bound| *bound != 0);
-    let by_key = request.sort_target == SortTarget::Key as i32;
-    is_filtered || !by_key || request.sort_order == SortOrder::Descend as i32
-}
-
-/// Sorts `kvs`, which are in key order, as the request specifies. The default order is ascending for every
-/// target.
-fn sort(kvs: &mut [KeyValue], request: &RangeRequest) {
-    let compare: fn(&KeyValue, &KeyValue) -> Ordering = match request.sort_target() {
-        SortTarget::Key => |a, b| a.key.cmp(&b.key),
-        SortTarget::Version => |a, b| a.version.cmp(&b.version),
-        SortTarget::Create => |a, b| a.create_revision.cmp(&b.create_revision),
-        SortTarget::Mod => |a, b| a.mod_revision.cmp(&b.mod_revision),
-        SortTarget::Value => |a, b| a.value.cmp(&b.value),
-    };
-    match request.sort_order() {
-        SortOrder::None | SortOrder::Ascend if request.sort_target() == SortTarget::Key => {}
-        SortOrder::None | SortOrder::Ascend => kvs.sort_by(compare),
-        SortOrder::Descend => kvs.sort_by(|a, b| compare(b, a)),
+/// Returns how many of the first rows it takes to reach [`BATCH_BYTES`].
+fn batch_len(rows: &[SelectedRecord]) -> usize {
+    let mut bytes = 0;
+    for (position, row) in rows.iter().enumerate() {
+        bytes += row.load_cost().bytes;
+        if bytes >= BATCH_BYTES {
+            return position + 1;
+        }
     }
+    rows.len()
 }

@@ -29,6 +29,13 @@ pub struct Revision {
     pub sub: u32,
 }
 
+impl Revision {
+    /// Returns the position that follows all changes up to the revision `main`.
+    pub fn after(main: i64) -> Revision {
+        Revision { main: main + 1, sub: 0 }
+    }
+}
+
 /// The record of one change of a key.
 #[derive(Debug, Clone, PartialEq)]
 pub struct KeyRecord {

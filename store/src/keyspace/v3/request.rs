@@ -2,13 +2,11 @@
 
 use std::sync::Arc;
 
-use etcd_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, TxnRequest,
-    TxnResponse,
-};
+use etcd_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, TxnRequest};
 use etcd_proto::mvccpb::KeyValue;
 
 use super::records::{KeyRecord, Revision};
+use super::response::UnloadedResponse;
 use crate::auth;
 
 /// A request that changes the keyspace, as stored in the Raft log.
@@ -135,12 +133,8 @@ impl V3Op {
 /// the rest.
 #[derive(Debug, Clone, PartialEq)]
 pub enum V3Response {
-    /// The response to [`V3Op::Put`].
-    Put(PutResponse),
-    /// The response to [`V3Op::DeleteRange`].
-    DeleteRange(DeleteRangeResponse),
-    /// The response to [`V3Op::Txn`].
-    Txn(TxnResponse),
+    /// The response to [`V3Op::Put`], [`V3Op::DeleteRange`] or [`V3Op::Txn`].
+    Kv(UnloadedResponse),
     /// The response to [`V3Op::GrantLease`], with the keyspace's revision at that moment.
     Granted { ttl_s: i64, revision: i64 },
     /// The response to [`V3Op::RenewLease`]: the time to live in seconds, 0 if there is no such lease.

@@ -240,6 +240,7 @@ impl KeyspaceRestorer {
         // The keyspace may have been stored in the middle of pruning.
         if keyspace.compacted > 0 {
             keyspace.index.restart_pruning();
+            keyspace.pruning.record_pruning(keyspace.compacted);
         }
         keyspace
     }

@@ -11,7 +11,7 @@ use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
 use etcd_proto::etcdserverpb::response_op::Response as TxnAnswer;
 use etcd_proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
-    TxnRequest,
+    TxnRequest, TxnResponse,
 };
 use proptest::prelude::*;
 use prost::Message as _;
@@ -40,6 +40,12 @@ fn apply(keyspace: &mut Keyspace, op: V3Op) -> V3Outcome {
     keyspace.apply(V3Request::internal(0, op)).unwrap()
 }
 
+fn txn_response(keyspace: &Keyspace, outcome: &V3Outcome) -> TxnResponse {
+    let Ok(V3Response::Kv(response)) = &outcome.result else { panic!("{outcome:?}") };
+    let TxnAnswer::ResponseTxn(response) = response.load_from(keyspace).unwrap() else { panic!() };
+    response
+}
+
 fn ops(ops: impl IntoIterator<Item = TxnOp>) -> Vec<RequestOp> {
     ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect()
 }
@@ -51,7 +57,7 @@ fn in_nested_txn(op: TxnOp) -> TxnOp {
 
 /// An archive in memory.
 #[derive(Debug, Default, Clone)]
-struct MemoryArchive(Arc<Mutex<BTreeMap<Revision, KeyRecord>>>);
+pub(super) struct MemoryArchive(Arc<Mutex<BTreeMap<Revision, KeyRecord>>>);
 
 impl Archive for MemoryArchive {
     fn get(&self, at: Revision) -> Result<Option<KeyRecord>, ArchiveError> {
@@ -75,7 +81,7 @@ impl Archive for MemoryArchive {
 }
 
 impl MemoryArchive {
-    fn write(&self, keyspace: &mut Keyspace) {
+    pub(super) fn write(&self, keyspace: &mut Keyspace) {
         let unwritten = keyspace.records_mut().take_unwritten();
         let mut records = self.0.lock().unwrap();
         for (at, record) in unwritten.added.iter() {
@@ -92,8 +98,8 @@ impl MemoryArchive {
 #[test]
 fn only_effective_writes_increment_the_revision() {
     let mut keyspace = Keyspace::default();
-    let Ok(V3Response::Put(first)) = apply(&mut keyspace, V3Op::Put(put("a", "1"))).result else { panic!() };
-    assert_eq!(first.header.unwrap().revision, 2);
+    let Ok(V3Response::Kv(first)) = apply(&mut keyspace, V3Op::Put(put("a", "1"))).result else { panic!() };
+    assert_eq!(first.revision(), 2);
     let delete = |key: &'static str| DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() };
     let nothing = apply(&mut keyspace, V3Op::DeleteRange(delete("b")));
     assert!(nothing.changes.is_empty() && keyspace.revision() == 2);
@@ -132,7 +138,7 @@ fn transaction_reads_its_own_writes_and_uses_one_revision() {
         failure: vec![],
     };
     let outcome = apply(&mut keyspace, V3Op::Txn(txn.clone()));
-    let Ok(V3Response::Txn(response)) = outcome.result else { panic!() };
+    let response = txn_response(&keyspace, &outcome);
     assert!(response.succeeded && response.header.unwrap().revision == 3);
     assert_eq!(
         outcome.changes.iter().map(|change| (change.at.main, change.at.sub)).collect::<Vec<_>>(),
@@ -147,7 +153,8 @@ fn transaction_reads_its_own_writes_and_uses_one_revision() {
     assert_eq!(keys(0), (2, vec!["a".into()]));
     assert_eq!(keys(2), (3, vec!["a".into(), "b".into()]));
     assert_eq!(keys(4), (3, vec!["b".into()]));
-    let Ok(V3Response::Txn(again)) = apply(&mut keyspace, V3Op::Txn(txn)).result else { panic!() };
+    let outcome = apply(&mut keyspace, V3Op::Txn(txn));
+    let again = txn_response(&keyspace, &outcome);
     assert!(!again.succeeded && again.responses.is_empty() && keyspace.revision() == 3);
 }
 
@@ -169,15 +176,17 @@ fn transaction_selection_is_unaffected_by_later_writes() {
     let inner =
         TxnRequest { compare: vec![exists], success: ops([everything()]), failure: ops([everything()]) };
     let txn = TxnRequest { success: ops([everything(), TxnOp::RequestTxn(inner)]), ..TxnRequest::default() };
-    let selection = keyspace.select_txn(&txn).unwrap();
+    let response = keyspace.plan_txn(&txn).unwrap();
+    let selection = response.select(&keyspace, allowance::Allowance::UNLIMITED).unwrap();
     let range_cost = keyspace.select(&range("\0", "\0", 0)).unwrap().load_cost();
     assert_eq!(range_cost.reads, 1);
-    assert_eq!(selection.load_cost(), [range_cost, range_cost].into_iter().sum::<read::LoadCost>());
+    assert_eq!(selection.cost.reads, 2);
+    assert!(selection.cost.bytes > 2 * range_cost.bytes);
     let expected = keyspace.range(&range("\0", "\0", 0)).unwrap();
     assert_eq!(expected.kvs.len(), 2);
 
     apply(&mut keyspace, V3Op::Put(put("a", "3")));
-    let answer = selection.load(&txn).unwrap();
+    let TxnAnswer::ResponseTxn(answer) = response.load(selection).unwrap() else { panic!() };
     assert!(answer.succeeded && answer.header.unwrap().revision == 3);
     let found: Vec<_> = answer.responses.into_iter().map(|response| response.response.unwrap()).collect();
     let [TxnAnswer::ResponseRange(outer), TxnAnswer::ResponseTxn(inner)] = &found[..] else { panic!() };
@@ -513,7 +522,7 @@ proptest! {
 
         // A measured range has the predicted size. After a compaction it may lose keys, but never gains
         // others.
-        let request = RangeRequest { keys_only: false, revision: 0, ..request };
+        let request = RangeRequest { revision: 0, ..request };
         let whole = keyspace.range(&request).unwrap();
         if let Some(MeasuredRange { head, bytes: expected, cursor }) =
             keyspace.open_if_large(&request, 0).unwrap()

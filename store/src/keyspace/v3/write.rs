@@ -1,6 +1,7 @@
 //! Applies write requests to the v3 keyspace: puts, deletes, transactions, compactions and lease operations.
 //!
 //! All changes of a request share one revision. A request is fully validated before anything is changed.
+//! The key-value pairs of its response are [loaded later](super::response).
 
 use std::sync::Arc;
 
@@ -9,14 +10,15 @@ use etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnio
 use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
 use etcd_proto::etcdserverpb::response_op::Response as TxnAnswer;
 use etcd_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
-    RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+    Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RequestOp,
+    ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
 use etcd_proto::mvccpb::KeyValue;
 
 use super::index::{KeyRange, LatestVersion};
 use super::records::{ArchiveError, KeyRecord, Revision};
 use super::request::{V3Change, V3Op, V3Request, V3Response};
+use super::response::{RangeReads, empty_range};
 use super::stored::{USERS_KEY, users_record};
 use super::{KeyBytes, Keyspace, V3Error, V3Refusal};
 
@@ -35,20 +37,19 @@ impl Keyspace {
         match op {
             V3Op::Put(put) => {
                 self.check_put(&put)?;
-                let response = self.write(changes, |write| write.put(put))?;
-                Ok(V3Response::Put(response))
+                self.write_kv(changes, |write| write.put(put).map(TxnAnswer::ResponsePut))
             }
-            V3Op::DeleteRange(delete) => {
-                let response = self.write(changes, |write| write.delete_range(&delete))?;
-                Ok(V3Response::DeleteRange(response))
-            }
+            V3Op::DeleteRange(delete) => self
+                .write_kv(changes, |write| Ok(TxnAnswer::ResponseDeleteRange(write.delete_range(&delete)))),
             V3Op::Txn(txn) => {
                 let mut taken = Vec::new();
                 self.choose_branches(&txn, &mut taken)?;
                 self.check_txn(&txn, &mut taken.iter().copied())?;
-                let mut response = self.write(changes, |write| write.txn(txn, &mut taken.into_iter()))?;
-                response.header = Some(header(self.revision()));
-                Ok(V3Response::Txn(response))
+                self.write_kv(changes, |write| {
+                    let mut response = write.txn(txn, &mut taken.into_iter())?;
+                    response.header = Some(header(write.revision()));
+                    Ok(TxnAnswer::ResponseTxn(response))
+                })
             }
             V3Op::Compact(compact) => {
                 self.compact(compact.revision)?;
@@ -103,6 +104,7 @@ impl Keyspace {
         }
         self.compacted = revision;
         self.index.restart_pruning();
+        self.pruning.record_compaction();
         Ok(())
     }
 
@@ -127,6 +129,17 @@ impl Keyspace {
         })
     }
 
+    /// Runs a put, a delete or a transaction, and returns its response.
+    fn write_kv(
+        &mut self,
+        changes: &mut Vec<V3Change>,
+        run: impl FnOnce(&mut RevisionWriter<'_>) -> Result<TxnAnswer, ArchiveError>,
+    ) -> Result<V3Response, V3Error> {
+        let (head, reads) =
+            self.write(changes, |write| Ok((run(write)?, std::mem::take(&mut write.reads))))?;
+        Ok(V3Response::Kv(self.response_to_write(head, reads)))
+    }
+
     /// Runs `make_changes` with the next revision, which is used up only if something changes.
     fn write<T>(
         &mut self,
@@ -134,7 +147,8 @@ impl Keyspace {
         make_changes: impl FnOnce(&mut RevisionWriter<'_>) -> Result<T, ArchiveError>,
     ) -> Result<T, ArchiveError> {
         let before = changes.len();
-        let mut write = RevisionWriter { main: self.revision + 1, sub: 0, keyspace: self, changes };
+        let reads = RangeReads::default();
+        let mut write = RevisionWriter { main: self.revision + 1, sub: 0, keyspace: self, changes, reads };
         let result = make_changes(&mut write);
         if changes.len() > before {
             self.revision += 1;
@@ -167,6 +181,22 @@ impl Keyspace {
 
     fn latest(&self, key: &[u8]) -> Option<LatestVersion> {
         self.index.get(key)?.latest()
+    }
+
+    /// Returns the size of the stored values that a transaction may copy with `ignore_value`, whichever
+    /// branches it takes. Every member must load them to apply it.
+    pub fn copied_bytes(&self, txn: &TxnRequest) -> usize {
+        let now = Revision::after(self.revision);
+        let of_op = |op: &RequestOp| match &op.request {
+            Some(TxnOp::RequestPut(put)) if put.ignore_value => {
+                let current = self.index.get(&put.key).and_then(|history| history.visible_before(now));
+                current.map_or(0, |(_, bytes)| bytes)
+            }
+            Some(TxnOp::RequestTxn(inner)) => self.copied_bytes(inner),
+            _ => 0,
+        };
+        let of_branch = |succeeds| branch(txn, succeeds).iter().map(of_op).sum::<usize>();
+        of_branch(true).max(of_branch(false))
     }
 
     /// Checks that the key and the lease on which a put depends exist.
@@ -279,7 +309,7 @@ pub(super) fn branch(txn: &TxnRequest, succeeds: bool) -> &[RequestOp] {
     if succeeds { &txn.success } else { &txn.failure }
 }
 
-fn header(revision: i64) -> ResponseHeader {
+pub(super) fn header(revision: i64) -> ResponseHeader {
     ResponseHeader { revision, ..ResponseHeader::default() }
 }
 
@@ -287,6 +317,7 @@ fn header(revision: i64) -> ResponseHeader {
 struct RevisionWriter<'a> {
     keyspace: &'a mut Keyspace,
     changes: &'a mut Vec<V3Change>,
+    reads: RangeReads,
     main: i64,
     sub: u32,
 }
@@ -298,16 +329,18 @@ impl RevisionWriter<'_> {
         if self.sub > 0 { self.main } else { self.main - 1 }
     }
 
+    fn next_change(&self) -> Revision {
+        Revision { main: self.main, sub: self.sub }
+    }
+
     fn put(&mut self, put: PutRequest) -> Result<PutResponse, ArchiveError> {
+        self.reads.add_put(&put, self.next_change());
         let before = self.keyspace.latest(&put.key);
-        let old = match before {
-            Some(latest) if put.prev_kv || put.ignore_value => self.keyspace.records.get(latest.at)?,
+        let kept = match before {
+            Some(latest) if put.ignore_value => self.keyspace.records.get(latest.at)?,
             _ => None,
         };
-        let value = match &old {
-            Some(old) if put.ignore_value => old.kv.value.clone(),
-            _ => put.value,
-        };
+        let value = kept.map_or(put.value, |old| old.kv.value.clone());
         let lease = if put.ignore_lease { before.map_or(0, |before| before.lease) } else { put.lease };
         let kv = KeyValue {
             key: put.key,
@@ -318,25 +351,19 @@ impl RevisionWriter<'_> {
             lease,
         };
         self.push(KeyRecord { kv, is_delete: false });
-        let prev_kv = old.filter(|_| put.prev_kv).map(|old| old.kv.clone());
-        Ok(PutResponse { header: Some(header(self.main)), prev_kv })
+        Ok(PutResponse { header: Some(header(self.main)), prev_kv: None })
     }
 
-    fn delete_range(&mut self, delete: &DeleteRangeRequest) -> Result<DeleteRangeResponse, ArchiveError> {
+    fn delete_range(&mut self, delete: &DeleteRangeRequest) -> DeleteRangeResponse {
+        self.reads.add_delete(delete, self.next_change());
         let range = self.keyspace.index.range(KeyRange::new(&delete.key, &delete.range_end));
-        let found: Vec<(KeyBytes, LatestVersion)> =
-            range.filter_map(|(key, history)| Some((KeyBytes::clone(key), history.latest()?))).collect();
-        let mut prev_kvs = Vec::new();
-        if delete.prev_kv {
-            for (_, latest) in &found {
-                prev_kvs.extend(self.keyspace.records.get(latest.at)?.map(|old| old.kv.clone()));
-            }
-        }
-        for (key, _) in &found {
+        let existing = range.filter(|(_, history)| history.latest().is_some());
+        let found: Vec<KeyBytes> = existing.map(|(key, _)| KeyBytes::clone(key)).collect();
+        for key in &found {
             self.delete(key);
         }
         let deleted = i64::try_from(found.len()).unwrap_or(i64::MAX);
-        Ok(DeleteRangeResponse { header: Some(header(self.revision())), deleted, prev_kvs })
+        DeleteRangeResponse { header: Some(header(self.revision())), deleted, prev_kvs: Vec::new() }
     }
 
     fn delete(&mut self, key: &KeyBytes) {
@@ -357,9 +384,9 @@ impl RevisionWriter<'_> {
             let response = match op.request {
                 Some(TxnOp::RequestPut(put)) => Some(TxnAnswer::ResponsePut(self.put(put)?)),
                 Some(TxnOp::RequestDeleteRange(delete)) => {
-                    Some(TxnAnswer::ResponseDeleteRange(self.delete_range(&delete)?))
+                    Some(TxnAnswer::ResponseDeleteRange(self.delete_range(&delete)))
                 }
-                Some(TxnOp::RequestRange(range)) => Some(TxnAnswer::ResponseRange(self.range(&range)?)),
+                Some(TxnOp::RequestRange(range)) => Some(self.range(range)),
                 Some(TxnOp::RequestTxn(inner)) => {
                     let mut response = self.txn(inner, taken)?;
                     // The header of a nested transaction is empty, as in etcd.
@@ -373,21 +400,14 @@ impl RevisionWriter<'_> {
         Ok(TxnResponse { header: None, succeeded, responses })
     }
 
-    /// Reads a range, including the transaction's own earlier writes.
-    fn range(&mut self, range: &RangeRequest) -> Result<RangeResponse, ArchiveError> {
-        let visible_revision = self.revision();
-        let before = std::mem::replace(&mut self.keyspace.revision, visible_revision);
-        let selected = self.keyspace.select(range);
-        self.keyspace.revision = before;
-        match selected {
-            Ok(selection) => selection.load(range),
-            // This should not happen, because the range was validated before the transaction started.
-            Err(refusal) => Err(ArchiveError(format!("a range within a transaction: {refusal}"))),
-        }
+    /// Notes a range for the response. It includes the transaction's own earlier writes.
+    fn range(&mut self, range: RangeRequest) -> TxnAnswer {
+        self.reads.add_range(range, self.next_change());
+        empty_range(self.revision())
     }
 
     fn push(&mut self, record: KeyRecord) {
-        let at = Revision { main: self.main, sub: self.sub };
+        let at = self.next_change();
         self.sub += 1;
         let record = self.keyspace.push(at, record);
         self.changes.push(V3Change { at, record });

@@ -174,7 +174,7 @@ impl Mirror {
             },
             MirrorWrite::V3(op) => {
                 match self.handle.propose_v3(op, None, None).await.map_err(|error| anyhow!(error.cause))? {
-                    Ok(V3Response::Txn(response)) => Ok(response.succeeded),
+                    Ok(V3Response::Kv(response)) => Ok(response.has_succeeded()),
                     // A rejection means that a v3 lease no longer exists, or that its ID is already in use.
                     response => Ok(response.is_ok()),
                 }

@@ -89,7 +89,7 @@ fn dispatch_changes(
     changes: Vec<V3Change>,
     machine: &RwLock<Machine>,
 ) -> Result<(), ArchiveError> {
-    watches.dispatch(changes, |change| machine.read().keyspace.prev_kv(&change.kv().key, change.at.main))
+    watches.dispatch(changes, |change, max_bytes| machine.read().keyspace.prev_kv_within(change, max_bytes))
 }
 
 #[cfg(test)]

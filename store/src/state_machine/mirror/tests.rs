@@ -105,7 +105,7 @@ impl BothKeyspaces {
                 let applies = match write {
                     MirrorWrite::V2(op, _) => self.tree.apply(&op).is_ok(),
                     MirrorWrite::V3(op) => match self.v3(op) {
-                        Some(V3Response::Txn(response)) => response.succeeded,
+                        Some(V3Response::Kv(response)) => response.has_succeeded(),
                         response => response.is_some(),
                     },
                 };

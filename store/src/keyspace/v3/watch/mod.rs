@@ -15,6 +15,7 @@
 //! Each watch gets every change from its first revision on, exactly once and in order. The changes of one
 //! revision come together.
 
+mod matches;
 mod notification;
 mod ranges;
 mod schedule;
@@ -26,11 +27,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use etcd_proto::etcdserverpb::WatchCreateRequest;
 use etcd_proto::etcdserverpb::watch_create_request::FilterType;
-use etcd_proto::mvccpb::KeyValue;
 use slab::Slab;
 
+use self::matches::{MAX_MATCHES, Matches};
 pub use self::notification::{
-    EventOptions, NO_ID, Notification, NotificationContent, NotificationSink, WatchEvent, WatchRefusal,
+    EventOptions, NO_ID, Notification, NotificationContent, NotificationSink, PrevKv, WatchEvent,
+    WatchRefusal,
 };
 use self::ranges::{IntervalTree, Span};
 use self::schedule::{CatchUpSchedule, Reader};
@@ -47,6 +49,8 @@ const WATCH_BYTES: usize = 512;
 const READ_BYTES: usize = 1 << 20;
 /// The number of events, summed over all watches, after which a read from the history ends.
 const READ_EVENTS: usize = 1 << 16;
+/// The size of the previous values that are loaded for one batch of changes, and shared by all its watches.
+const PREV_KV_BYTES: usize = 2 << 20;
 
 /// All watches of all streams.
 #[derive(Debug)]
@@ -70,6 +74,8 @@ pub struct Watches<S> {
     max_bytes: usize,
     /// The memory used by watches, for each connection that has any.
     connection_bytes: BTreeMap<u64, usize>,
+    /// This is [`MAX_MATCHES`], except in tests.
+    max_matches: usize,
 }
 
 #[derive(Debug)]
@@ -141,33 +147,6 @@ impl V3Watch {
     }
 }
 
-/// Pairs of a watch's slot number and the index of a change that the watch matches.
-type Matches = Vec<(usize, usize)>;
-
-/// Matches `changes` against the watches in `ranges` for which `wants` is true. Once there are `limit`
-/// matches, the remaining revisions are removed from `changes`.
-fn find_matches(
-    ranges: &IntervalTree,
-    changes: &mut Vec<V3Change>,
-    limit: usize,
-    wants: impl Fn(usize, &V3Change) -> bool,
-) -> Matches {
-    let mut found = Matches::new();
-    for (at, change) in changes.iter().enumerate() {
-        if found.len() >= limit && change.at.main != changes[at - 1].at.main {
-            changes.truncate(at);
-            break;
-        }
-        ranges.containing(&change.kv().key, |slot| {
-            if wants(slot, change) {
-                found.push((slot, at));
-            }
-        });
-    }
-    found.sort_unstable();
-    found
-}
-
 impl<S: NotificationSink> Watches<S> {
     /// Creates an empty set whose watches may use about `max_bytes` of memory.
     pub fn new(seed: u64, max_bytes: usize) -> Watches<S> {
@@ -183,6 +162,7 @@ impl<S: NotificationSink> Watches<S> {
             bytes: 0,
             max_bytes,
             connection_bytes: BTreeMap::new(),
+            max_matches: MAX_MATCHES,
         }
     }
 
@@ -368,20 +348,25 @@ impl<S: NotificationSink> Watches<S> {
     }
 
     /// Dispatches newly applied changes, which must be complete revisions, to the synced watches. `prev_kv`
-    /// looks up the value that a key had before a change.
+    /// works like [`Keyspace::prev_kv_within`].
     ///
     /// # Errors
     /// Returns the first error from `prev_kv`.
     pub fn dispatch(
         &mut self,
         mut changes: Vec<V3Change>,
-        prev_kv: impl FnMut(&V3Change) -> Result<Option<KeyValue>, ArchiveError>,
+        prev_kv: impl FnMut(&V3Change, usize) -> Result<PrevKv, ArchiveError>,
     ) -> Result<(), ArchiveError> {
-        let Some(last) = changes.last() else { return Ok(()) };
+        let (Some(first), Some(last)) = (changes.first(), changes.last()) else { return Ok(()) };
+        let from = first.at.main;
         self.revision = last.at.main;
-        let matches = find_matches(&self.synced_ranges, &mut changes, usize::MAX, |slot, change| {
+        let limits = [usize::MAX, self.max_matches];
+        let matches = Matches::find(&self.synced_ranges, &mut changes, limits, |slot, change| {
             self.all[slot].wants(change)
         });
+        if let Some(first_slot) = matches.first_postponed_slot {
+            self.fall_behind(from, first_slot);
+        }
         self.send_events(&matches, changes, None, prev_kv)?;
         self.send_due_progress();
         Ok(())
@@ -392,14 +377,20 @@ impl<S: NotificationSink> Watches<S> {
     pub fn skip(&mut self, revision: i64) {
         let from = self.revision + 1;
         self.revision = revision;
-        let is_missing =
-            |watch: &V3Watch| watch.state == WatchState::Synced && watch.next.max(from) <= revision;
-        let missing: Vec<usize> =
-            self.all.iter().filter(|(_, watch)| is_missing(watch)).map(|(slot, _)| slot).collect();
+        self.fall_behind(from, 0);
+        self.send_due_progress();
+    }
+
+    /// Makes the synced watches from the slot `first_slot` on read the revisions since `from` from the
+    /// history.
+    fn fall_behind(&mut self, from: i64, first_slot: usize) {
+        let is_missing = |(slot, watch): &(usize, &V3Watch)| {
+            *slot >= first_slot && watch.state == WatchState::Synced && watch.next.max(from) <= self.revision
+        };
+        let missing: Vec<usize> = self.all.iter().filter(is_missing).map(|(slot, _)| slot).collect();
         for slot in missing {
             self.set_state(slot, WatchState::CatchingUp, self.all[slot].next.max(from));
         }
-        self.send_due_progress();
     }
 
     /// Reads history for the watch whose turn it is, and for all watches that can share the read. It reads
@@ -419,18 +410,22 @@ impl<S: NotificationSink> Watches<S> {
             }
         };
         let read = changes.len();
+        let limits = [READ_EVENTS, self.max_matches];
         // A watch that is further behind must get the earlier changes first.
-        let matches = find_matches(&self.catching_up_ranges, &mut changes, READ_EVENTS, |slot, change| {
+        let matches = Matches::find(&self.catching_up_ranges, &mut changes, limits, |slot, change| {
             self.all[slot].next >= from && self.all[slot].wants(change)
         });
         let has_more = is_limited || changes.len() < read;
         let until = changes.last().filter(|_| has_more).map_or(keyspace.revision(), |last| last.at.main);
-        self.send_events(&matches, changes, Some(until), |change| {
-            keyspace.prev_kv(&change.kv().key, change.at.main)
+        self.send_events(&matches, changes, Some(until), |change, max_bytes| {
+            keyspace.prev_kv_within(change, max_bytes)
         })?;
         let is_current = until >= keyspace.revision();
         let next = until + 1;
         for slot in self.catching_up.waiting_for(from..next) {
+            if matches.is_postponed(slot) {
+                continue;
+            }
             if is_current {
                 self.set_state(slot, WatchState::Synced, next);
             } else {
@@ -463,18 +458,22 @@ impl<S: NotificationSink> Watches<S> {
         matches: &Matches,
         changes: Vec<V3Change>,
         until: Option<i64>,
-        mut prev_kv: impl FnMut(&V3Change) -> Result<Option<KeyValue>, ArchiveError>,
+        mut prev_kv: impl FnMut(&V3Change, usize) -> Result<PrevKv, ArchiveError>,
     ) -> Result<(), ArchiveError> {
         let mut wants_prev_kv = vec![false; changes.len()];
-        for &(slot, at) in matches {
+        for &(slot, at) in &matches.pairs {
             wants_prev_kv[at] |= self.all[slot].options.prev_kv;
         }
         let mut events = Vec::with_capacity(changes.len());
+        let mut loadable_bytes = PREV_KV_BYTES;
         for (change, is_wanted) in changes.into_iter().zip(wants_prev_kv) {
-            let prev_kv = if is_wanted { prev_kv(&change)? } else { None };
+            let prev_kv = if is_wanted { prev_kv(&change, loadable_bytes)? } else { PrevKv::None };
+            if let PrevKv::Loaded(kv) = &prev_kv {
+                loadable_bytes = loadable_bytes.saturating_sub(kv.key.len() + kv.value.len());
+            }
             events.push(Arc::new(WatchEvent { change, prev_kv }));
         }
-        for watch_matches in matches.chunk_by(|(one, _), (other, _)| one == other) {
+        for watch_matches in matches.pairs.chunk_by(|(one, _), (other, _)| one == other) {
             let slot = watch_matches[0].0;
             let events = watch_matches.iter().map(|&(_, at)| Arc::clone(&events[at]));
             if let Err(revision) = self.send_to_watch(slot, events, until) {

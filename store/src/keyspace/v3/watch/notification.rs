@@ -13,9 +13,20 @@ pub const NO_ID: i64 = -1;
 #[derive(Debug)]
 pub struct WatchEvent {
     pub change: V3Change,
-    /// The previous key-value pair. It is `None` if there was none, if it was compacted, or if no watch has
-    /// requested it.
-    pub prev_kv: Option<KeyValue>,
+    pub prev_kv: PrevKv,
+}
+
+/// The key-value pair that a change has replaced.
+#[derive(Debug, PartialEq)]
+pub enum PrevKv {
+    /// There was none, it was compacted, or no watch has requested it.
+    None,
+    Loaded(KeyValue),
+    /// The pair was not loaded, because one small request can replace any amount of data. Whoever sends the
+    /// event loads it, once there is memory for its encoded size.
+    Unloaded {
+        bytes: usize,
+    },
 }
 
 /// The reason why a watch could not be created. The messages follow etcd's.
@@ -96,8 +107,21 @@ pub trait NotificationSink {
 impl WatchEvent {
     /// Returns the approximate size of the event on the wire.
     pub fn bytes(&self, options: EventOptions) -> usize {
+        let unloaded = match self.prev_kv {
+            PrevKv::Unloaded { bytes } if options.prev_kv => bytes,
+            _ => 0,
+        };
+        self.loaded_bytes(options) + unloaded
+    }
+
+    /// Returns the part of [`WatchEvent::bytes`] that is in memory.
+    pub fn loaded_bytes(&self, options: EventOptions) -> usize {
         // The 32 bytes approximate the metadata and the protobuf framing.
         let bytes = |kv: &KeyValue| kv.key.len() + kv.value.len() + 32;
-        bytes(self.change.kv()) + self.prev_kv.as_ref().filter(|_| options.prev_kv).map_or(0, bytes)
+        let previous = match &self.prev_kv {
+            PrevKv::Loaded(kv) if options.prev_kv => bytes(kv),
+            _ => 0,
+        };
+        bytes(self.change.kv()) + previous
     }
 }

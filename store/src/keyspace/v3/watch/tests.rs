@@ -66,7 +66,7 @@ impl WatchedKeyspace {
         self.changes.extend(changes.clone());
         if is_dispatched {
             let keyspace = &self.keyspace;
-            let prev_kv = |change: &V3Change| keyspace.prev_kv(&change.kv().key, change.at.main);
+            let prev_kv = |change: &V3Change, max_bytes| keyspace.prev_kv_within(change, max_bytes);
             self.watches.dispatch(changes, prev_kv).unwrap();
         } else {
             self.watches.skip(self.keyspace.revision());
@@ -156,9 +156,11 @@ proptest! {
     fn every_watch_receives_each_change_once_and_in_order(
         steps in prop::collection::vec(step(), 1..150),
         room in 1usize..6,
+        max_matches in prop_oneof![0usize..4, Just(MAX_MATCHES)],
     ) {
         let name = |key: u8| Bytes::from(vec![b'a' + key]);
         let mut world = WatchedKeyspace::new(room);
+        world.watches.max_matches = max_matches;
         let mut created = Vec::new();
         for step in steps {
             match step {
@@ -317,7 +319,7 @@ fn progress_is_never_behind_what_was_read_from_the_history() {
     let put = V3Op::Put(PutRequest { key: "a".into(), ..PutRequest::default() });
     let changes = world.keyspace.apply(V3Request::internal(0, put)).unwrap().changes;
     assert_eq!((world.progress(), world.received_events(0).len()), (vec![], 1));
-    world.watches.dispatch(changes, |_| Ok(None)).unwrap();
+    world.watches.dispatch(changes, |_, _| Ok(PrevKv::None)).unwrap();
     assert_eq!((world.progress(), world.received_events(0).len()), (vec![(NO_ID, 2)], 1));
 }
 
@@ -402,7 +404,7 @@ fn filters_drop_events_and_prev_kv_is_sent_on_request() {
     };
     let [event] = &events[..] else { panic!("{events:?}") };
     assert!(event.change.record.is_delete);
-    assert_eq!(event.prev_kv.as_ref().unwrap().value, "1");
+    assert!(matches!(&event.prev_kv, PrevKv::Loaded(kv) if kv.value == "1"), "{event:?}");
     world.watches.close(7);
     assert!(world.watches.is_empty());
 }

@@ -5,18 +5,23 @@
 //! each. Nothing is written for a v3 keyspace that was never used.
 
 use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
 
 use super::Backoff;
 use crate::keyspace::v3::records::RecentRecords;
 use crate::keyspace::v3::stored::LeaseChanges;
 use crate::os::clock::now;
 use crate::shared::SharedState;
+use crate::shared::limits::MAX_HISTORY_HOLD;
 use crate::state_machine::Machine;
 use crate::storage::segments::files::KeyspaceDirs;
 use crate::storage::segments::{ArchiveBatch, DiskArchive, Error};
 
 /// The number of keys that are pruned under one lock acquisition after a compaction.
 const PRUNE_BATCH_KEYS: usize = 1000;
+/// How often pruning checks whether a response still needs the compacted history.
+const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Writes the changes of the v3 keyspace to its on-disk archive.
 pub struct KeyspaceWriter {
@@ -70,9 +75,15 @@ impl KeyspaceWriter {
     pub(super) fn write(&mut self, shared: &SharedState, sync: bool) -> Result<(), Error> {
         let before = self.archive.summary();
         let mut compaction = Some(shared.metrics.disk.compaction());
+        let hold_deadline = now() + MAX_HISTORY_HOLD;
         let changes = loop {
             let mut machine = shared.machine.write();
             let begun = now();
+            if machine.keyspace.is_history_held() && begun < hold_deadline {
+                drop(machine);
+                thread::sleep(HOLD_POLL_INTERVAL);
+                continue;
+            }
             // Prune until nothing is left, because a batch that records a compaction must list every record
             // that the compaction removed.
             if let Some(removed) = machine.keyspace.prune(PRUNE_BATCH_KEYS) {
