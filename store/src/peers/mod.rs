@@ -9,7 +9,6 @@
 //! | `dial` | opens a connection: TCP, TLS, the hello and its reply |
 //! | `link` | keeps a connection to each member, and logs when that fails |
 //! | `send_queue` | queues messages for one peer; the raft thread writes them, and a task takes over if that would block |
-//! | `split` | splits large appends into several messages |
 //! | `accept` | accepts connections and reads their messages |
 //! | `handshakes` | limits connections that have not sent their hello yet |
 //! | `http` | answers `GET /version` |
@@ -39,7 +38,6 @@ mod send_queue;
 mod send_queue_tests;
 #[cfg(test)]
 mod snapshot_tests;
-mod split;
 mod spool;
 mod table;
 #[cfg(test)]

@@ -20,7 +20,6 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::dial::{LinkError, PeerStream};
-use super::split::split;
 use super::{IO_TIMEOUT, KEEP_ALIVE, WRITE_BUFFER};
 use crate::wire::peer::{FRAME_HEADER_BYTES, PeerFrameKind, frame_header};
 
@@ -288,14 +287,12 @@ impl SendQueueState {
                 }
             }
 
-            for message in split(message) {
-                let start = self.frames.len();
-                self.frames.extend([0; FRAME_HEADER_BYTES]);
-                message.write_to_vec(&mut self.frames).map_err(|error| LinkError::Io(error.to_string()))?;
-                let body_start = start + FRAME_HEADER_BYTES;
-                let length = self.frames.len() - body_start;
-                self.frames[start..body_start].copy_from_slice(&frame_header(PeerFrameKind::Raft, length)?);
-            }
+            let start = self.frames.len();
+            self.frames.extend([0; FRAME_HEADER_BYTES]);
+            message.write_to_vec(&mut self.frames).map_err(|error| LinkError::Io(error.to_string()))?;
+            let body_start = start + FRAME_HEADER_BYTES;
+            let length = self.frames.len() - body_start;
+            self.frames[start..body_start].copy_from_slice(&frame_header(PeerFrameKind::Raft, length)?);
         }
         Ok(())
     }

@@ -11,15 +11,15 @@ const SEEDS: std::ops::Range<u64> = 0..12;
 const ELECTION_TIMEOUT: Nanos = 10 * TICK;
 
 /// A cluster of three or five voters under load, and its leader.
-struct Scenario {
-    world: World,
-    leader: u64,
+pub(crate) struct Scenario {
+    pub(crate) world: World,
+    pub(crate) leader: u64,
     term: u64,
-    followers: Vec<u64>,
+    pub(crate) followers: Vec<u64>,
 }
 
 impl Scenario {
-    fn start(seed: u64) -> Result<Scenario, Violation> {
+    pub(crate) fn start(seed: u64) -> Result<Scenario, Violation> {
         let voters = 3 + 2 * (seed % 2);
         let mut world =
             World::new(Plan { voters, learners: 0, mixes_releases: false, ..crate::plan(seed, None) })?;
@@ -31,7 +31,7 @@ impl Scenario {
         Ok(Scenario { term: highest_term(&world), world, leader, followers })
     }
 
-    fn run_for(&mut self, time: Nanos) -> Result<(), Violation> {
+    pub(crate) fn run_for(&mut self, time: Nanos) -> Result<(), Violation> {
         let end = self.world.now + time;
         self.world.run_until("time stands still", |world| world.now >= end)
     }

@@ -23,13 +23,14 @@ impl World {
         if self.faults_ended {
             return;
         }
+        self.has_random_faults = true;
         let pause = self.rng.between(50 * MILLI, 900 * MILLI);
         self.after(pause, SimEvent::Fault);
         if self.rng.per_mille(300) {
             self.cancel_pending_operations();
         }
         let victim = self.victim();
-        match self.rng.below(18) {
+        match self.rng.below(19) {
             0 | 1 => self.take_down(victim, true),
             2 => self.take_down(victim, false),
             3 => self.take_down_several(),
@@ -51,6 +52,7 @@ impl World {
                 let members: Vec<u64> = self.ids().into_iter().filter(|_| self.rng.per_mille(600)).collect();
                 self.refuse_connections(victim, &members);
             }
+            17 => self.slow_links(victim),
             _ => self.heal(),
         }
     }
@@ -88,7 +90,7 @@ impl World {
     /// Sometimes schedules a crash during a snapshot installation. Installations are so rare that random
     /// faults would seldom hit one.
     pub(crate) fn maybe_crash_during_install(&mut self, id: u64, incarnation: u64, done: Nanos) {
-        if !self.faults_ended && self.rng.per_mille(200) {
+        if self.has_random_faults && !self.faults_ended && self.rng.per_mille(200) {
             let time = self.rng.between(self.now, done + MILLI);
             self.at(time, SimEvent::Crash { id, incarnation });
         }
@@ -162,6 +164,17 @@ impl World {
         self.add_trace(|| format!("of 1000 messages {loss} are lost, {double} duplicated, {late} late"));
         self.network.set_fault_rates(loss, double, late);
         self.fix_after(500 * MILLI, 3 * SECOND, SimFault::Network);
+    }
+
+    fn slow_links(&mut self, id: u64) {
+        self.report.hit("fault: slow link");
+        let bytes_per_second = self.rng.between(10_000, 100_000);
+        self.add_trace(|| format!("{id:x}'s links carry {bytes_per_second} bytes per second"));
+        for other in self.ids() {
+            self.network.limit_rate(id, other, bytes_per_second);
+            self.network.limit_rate(other, id, bytes_per_second);
+        }
+        self.fix_after(500 * MILLI, 4 * SECOND, SimFault::Network);
     }
 
     fn heal(&mut self) {

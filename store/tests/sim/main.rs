@@ -5,6 +5,7 @@
 
 #![allow(clippy::print_stdout, reason = "the tests print their seeds and coverage")]
 
+mod catch_up;
 mod checks;
 mod clients;
 mod disk;
@@ -45,12 +46,12 @@ const EXTRA_SEEDS: std::ops::RangeInclusive<u64> = 16..=60;
 const MUTANT_SEEDS: u64 = 10;
 
 /// The coverage counters that the fixed and extra seeds must hit.
-const MUST_OCCUR: [&str; 81] = [
+const MUST_OCCUR: [&str; 82] = [
     "bulk writes",
     "checkpoint sync",
     "clients: cancelled a write",
     "clients: gave up on an applied write",
-    "backlog full: entries dropped",
+    "backlog full: entries arrived",
     "expiry batch full",
     "expired keys",
     "fault: a running member refuses connections",
@@ -73,6 +74,7 @@ const MUST_OCCUR: [&str; 81] = [
     "fault: proposal lost with its connection",
     "fault: several down at once",
     "fault: slow disk",
+    "fault: slow link",
     "fault: snapshot lost",
     "fault: stalled disk",
     "fault: unsynced log writes lost",

@@ -46,7 +46,7 @@ const CATCH_UP_ENTRIES: u64 = 25;
 /// The capacity of the apply thread's queue. It is small, so that the backlog is exercised.
 const TASK_QUEUE: usize = 3;
 /// The backlog limit. It is small, so that members sometimes refuse entries.
-const MAX_UNAPPLIED: Unapplied = Unapplied { entries: 40, bytes: 1 << 20 };
+pub(crate) const MAX_UNAPPLIED: Unapplied = Unapplied { entries: 40, bytes: 1 << 20 };
 /// The maximum number of keys that one entry expires.
 const EXPIRE_BATCH_SIZE: u32 = 2;
 /// Wall time at the beginning of a run: 2020.
@@ -91,8 +91,8 @@ pub(crate) struct Results {
     pub(crate) sync_checkpoint: bool,
     /// A snapshot has replaced the state, and ended the watches.
     pub(crate) installed: Option<SnapshotInstall>,
-    /// The number of appends that were dropped because the apply backlog was full.
-    pub(crate) dropped_appends: u64,
+    /// The number of appends that arrived while the apply backlog was full.
+    pub(crate) excess_appends: u64,
     /// The number of forwarded proposals that were deferred because the apply backlog was full.
     pub(crate) deferred_proposals: u64,
     /// The number of lease renewals that the leader acknowledged from memory (see [`Promise`]).
@@ -364,7 +364,7 @@ impl RunningMember {
             let kind = message.get_msg_type();
             let appends = kind == MessageType::MsgAppend && !message.entries.is_empty();
             let is_forwarded = kind == MessageType::MsgPropose && self.replica.leadership().is_leader;
-            results.dropped_appends += u64::from(appends);
+            results.excess_appends += u64::from(appends);
             results.deferred_proposals += u64::from(is_forwarded);
         }
     }

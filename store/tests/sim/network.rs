@@ -1,11 +1,12 @@
 //! The simulated network between members. It drops, delays, duplicates and reorders messages, and can be
-//! partitioned.
+//! partitioned. A slow link instead delivers its messages in order and at a fixed rate, as TCP does.
 //!
 //! A proposal without a header is never duplicated, because TCP does not duplicate data and no member resends
 //! it. All other messages may be duplicated, and any message may be delayed by seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
 use crate::report::SimReport;
@@ -24,6 +25,52 @@ pub(crate) struct SimNetwork {
     late: u64,
     /// When the last new connection from a sender to a recipient is established.
     pub(crate) reconnections: BTreeMap<(u64, u64), Nanos>,
+    /// The slow directions, by sender and recipient.
+    slow_links: BTreeMap<(u64, u64), SlowLink>,
+}
+
+#[derive(Debug)]
+struct SlowLink {
+    bytes_per_second: u64,
+    /// When the messages that have been sent so far will have arrived.
+    busy_until: Nanos,
+    traffic: Traffic,
+}
+
+/// What a slow link has carried.
+#[derive(Debug, Default)]
+pub(crate) struct Traffic {
+    pub(crate) bytes: u64,
+    /// The part of `bytes` that is entries and snapshots.
+    pub(crate) payload_bytes: u64,
+    /// The indexes of the appended entries, in the order in which they were sent.
+    pub(crate) entries: Vec<u64>,
+    pub(crate) snapshots: u64,
+}
+
+impl SlowLink {
+    /// Returns the delay of a message that is sent at `now`.
+    fn carry(&mut self, message: &Message, now: Nanos) -> Nanos {
+        let bytes = u64::from(message.compute_size());
+        let duration = bytes * SECOND / self.bytes_per_second;
+        self.traffic.bytes += bytes;
+
+        // A snapshot has its own connection, so other messages do not wait for it.
+        if message.get_msg_type() == MessageType::MsgSnapshot {
+            self.traffic.snapshots += 1;
+            self.traffic.payload_bytes += bytes;
+            return duration;
+        }
+
+        if message.get_msg_type() == MessageType::MsgAppend {
+            for entry in &message.entries {
+                self.traffic.entries.push(entry.index);
+                self.traffic.payload_bytes += u64::from(entry.compute_size());
+            }
+        }
+        self.busy_until = self.busy_until.max(now) + duration;
+        self.busy_until - now
+    }
 }
 
 /// The deliveries of one message.
@@ -45,8 +92,23 @@ impl SimNetwork {
         self.late = late;
     }
 
+    pub(crate) fn limit_rate(&mut self, from: u64, to: u64, bytes_per_second: u64) {
+        let link = SlowLink { bytes_per_second, busy_until: 0, traffic: Traffic::default() };
+        self.slow_links.insert((from, to), link);
+    }
+
+    pub(crate) fn is_slow(&self, from: u64, to: u64) -> bool {
+        self.slow_links.contains_key(&(from, to))
+    }
+
+    /// Returns what a slow link has carried since the last call.
+    pub(crate) fn take_traffic(&mut self, from: u64, to: u64) -> Traffic {
+        self.slow_links.get_mut(&(from, to)).map(|link| std::mem::take(&mut link.traffic)).unwrap_or_default()
+    }
+
     pub(crate) fn heal(&mut self) {
         self.cut.clear();
+        self.slow_links.clear();
         self.set_fault_rates(0, 0, 0);
     }
 
@@ -55,8 +117,9 @@ impl SimNetwork {
     }
 
     pub(crate) fn plan_deliveries(
-        &self,
+        &mut self,
         message: &Message,
+        now: Nanos,
         rng: &mut SimRng,
         report: &mut SimReport,
     ) -> Deliveries {
@@ -67,6 +130,9 @@ impl SimNetwork {
         if rng.per_mille(self.loss) {
             report.hit("fault: message lost");
             return Deliveries::default();
+        }
+        if let Some(link) = self.slow_links.get_mut(&(message.from, message.to)) {
+            return Deliveries { delays: vec![link.carry(message, now)] };
         }
         let mut delays = vec![self.delay(rng, report)];
         let is_sent_once = message.get_msg_type() == MessageType::MsgPropose && message.term == 0;

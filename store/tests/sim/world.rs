@@ -127,6 +127,8 @@ pub(crate) struct World {
     pub(crate) report: SimReport,
     /// Whether the fault phase is over.
     pub(crate) faults_ended: bool,
+    /// Whether random faults have been injected. A scenario injects only its own.
+    pub(crate) has_random_faults: bool,
     /// The highest index that any member has treated as committed.
     pub(crate) committed: u64,
     /// The rounds that have committed entries beyond `committed`: the commit index and the raft
@@ -179,6 +181,7 @@ impl World {
             watchers: watched.iter().map(|(path, recursive)| SimWatcher::new(path, *recursive)).collect(),
             report: SimReport::default(),
             faults_ended: false,
+            has_random_faults: false,
             committed: machine.applied.index,
             commits: VecDeque::new(),
             members_seen: 0,
@@ -446,7 +449,7 @@ impl World {
         for (time, message) in results.outgoing {
             self.at(time, SimEvent::Send { incarnation, message });
         }
-        self.report.add("backlog full: entries dropped", results.dropped_appends);
+        self.report.add("backlog full: entries arrived", results.excess_appends);
         self.report.add("expiry batch full", results.full_expiry_batches);
         self.report.add("backlog full: proposals deferred", results.deferred_proposals);
         self.report.add("v3: renewal promised", results.promised);
@@ -592,12 +595,13 @@ impl World {
             (is_heartbeat_response && is_installing).into(),
         );
         let is_snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
-        let deliveries = self.network.plan_deliveries(message, &mut self.rng, &mut self.report);
+        let deliveries = self.network.plan_deliveries(message, now, &mut self.rng, &mut self.report);
         if is_snapshot {
             // The sender of a snapshot always learns whether it has arrived.
             let sent = !deliveries.delays.is_empty();
             self.report.hit(if sent { "snapshot sent" } else { "fault: snapshot lost" });
-            let after = self.rng.between(5 * MILLI, 100 * MILLI);
+            let transfer = if self.network.is_slow(from, to) { deliveries.delays.first() } else { None };
+            let after = transfer.unwrap_or(&0) + self.rng.between(5 * MILLI, 100 * MILLI);
             self.after(after, SimEvent::Report { id: from, input: SimInput::SnapshotSent { to, sent } });
         } else if deliveries.delays.is_empty() && self.rng.per_mille(300) {
             self.input(from, SimInput::Unreachable(to));

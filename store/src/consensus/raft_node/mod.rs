@@ -31,11 +31,12 @@ mod change;
 mod failover;
 mod follower_reads;
 mod logger;
+mod replication;
 mod start;
 mod storage;
 mod validate;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use raft::eraftpb::{Entry, EntryType, Message, MessageType, Snapshot};
@@ -48,6 +49,8 @@ use crate::storage::raft_log::{LogError, LogStore};
 pub use change::{ChangeRefused, ConfigChange};
 use failover::Failover;
 use logger::WarningLimiter;
+pub use replication::InFlight;
+use replication::Window;
 pub use start::{LogAlignment, LogMismatch, check_log};
 use storage::RaftStorage;
 pub use storage::SnapshotRequest;
@@ -66,10 +69,6 @@ pub struct RaftNodeConfig {
     pub fixed_election_ticks: Option<usize>,
 }
 
-/// The maximum size of entries in one append message.
-const MAX_MESSAGE_BYTES: u64 = 1 << 20;
-/// The maximum number of unacknowledged append messages to one follower.
-const MAX_IN_FLIGHT: usize = 256;
 /// The maximum size of uncommitted entries that a leader accepts.
 const MAX_UNCOMMITTED_BYTES: u64 = 64 << 20;
 /// The maximum number of committed entries by which a learner may lag when it is promoted.
@@ -142,6 +141,9 @@ pub struct RaftNode<L: LogStore> {
     raw: RawNode<RaftStorage<L>>,
     warnings: Arc<WarningLimiter>,
     failover: Failover,
+    /// On the leader, what is in flight to each follower.
+    windows: BTreeMap<u64, Window>,
+    max_in_flight: InFlight,
     pending_readies: VecDeque<PendingReady>,
     /// The number of the last `Ready` that must be durable before any message with a term is sent.
     messages_wait_for: u64,
@@ -187,14 +189,13 @@ impl<L: LogStore> RaftNode<L> {
             election_tick: config.election_ticks,
             heartbeat_tick: config.heartbeat_ticks,
             applied: applied.index,
-            max_size_per_msg: MAX_MESSAGE_BYTES,
-            max_inflight_msgs: MAX_IN_FLIGHT,
+            // The crate sends only probes, which need no more than one entry: see `replication`.
+            max_size_per_msg: 0,
             check_quorum: true,
             pre_vote: true,
             min_election_tick: fixed.unwrap_or(0),
             max_election_tick: fixed.map_or(0, |ticks| ticks + 1),
             read_only_option: ReadOnlyOption::Safe,
-            batch_append: true,
             max_uncommitted_size: MAX_UNCOMMITTED_BYTES,
             max_committed_size_per_ready: MAX_COMMITTED_BYTES,
             ..Config::default()
@@ -210,6 +211,8 @@ impl<L: LogStore> RaftNode<L> {
             raw,
             warnings,
             failover: Failover::default(),
+            windows: BTreeMap::new(),
+            max_in_flight: InFlight::UNLIMITED,
             pending_readies: VecDeque::new(),
             messages_wait_for: 0,
             entries_wait_for: 0,
@@ -269,7 +272,7 @@ impl<L: LogStore> RaftNode<L> {
         let is_append = message.get_msg_type() == MessageType::MsgAppend;
         let has_entries = !message.entries.is_empty();
         let committed = self.committed();
-        if let Err(error) = self.raw.step(message) {
+        if let Err(error) = self.step_and_track(message) {
             tracing::debug!(%error, "raft message ignored");
         }
 
@@ -583,11 +586,14 @@ impl<L: LogStore> RaftNode<L> {
         let mut effects = Effects::default();
         let mut made_progress = self.advance_persisted(&mut effects.messages)?;
         self.advance_failover();
+        self.replicate()?;
 
         if self.raw.has_ready() {
             made_progress = true;
             self.write(&mut effects)?;
             self.advance_persisted(&mut effects.messages)?;
+            // A member must be told that its removal is committed before that change is applied below.
+            self.replicate()?;
         }
 
         self.add_committed(&mut effects.committed)?;
@@ -700,8 +706,7 @@ impl<L: LogStore> RaftNode<L> {
 
     /// Holds a message until the `Ready` with this number is durable. If it already is, adds the message to
     /// `send_now`.
-    fn send_after(&mut self, ready: u64, mut message: Message, send_now: &mut Vec<Message>) {
-        self.fix_append_start(&mut message);
+    fn send_after(&mut self, ready: u64, message: Message, send_now: &mut Vec<Message>) {
         match self.pending_readies.binary_search_by_key(&ready, |pending| pending.ready) {
             Ok(at) => self.pending_readies[at].messages.push(message),
             Err(_) => send_now.push(message),
@@ -801,27 +806,6 @@ impl<L: LogStore> RaftNode<L> {
         let applied = self.applied.min(self.persisted_index()).min(self.committed());
         if applied > self.raw.raft.raft_log.applied {
             self.raw.advance_apply_to(applied);
-        }
-    }
-
-    /// Corrects the position before the first entry of an append message. The raft crate may add entries to
-    /// an append message that has not been sent. If that message had no entries, the crate does not check
-    /// that the new ones follow its position. The follower would store them under the wrong position and
-    /// acknowledge entries that it does not have.
-    fn fix_append_start(&self, message: &mut Message) {
-        let Some(first) = message.entries.first().map(|entry| entry.index) else { return };
-        if message.get_msg_type() == MessageType::MsgAppend && first != message.index + 1 {
-            let before = first.saturating_sub(1);
-            // In a later term, another leader may have replaced the entry that precedes these entries.
-            let is_current = message.term == self.raw.raft.term;
-            match self.raw.raft.raft_log.term(before) {
-                Ok(term) if is_current && (term > 0 || before == 0) => {
-                    message.index = before;
-                    message.log_term = term;
-                }
-                // The term before the first entry is unknown. Without entries the message is a valid probe.
-                _ => message.entries.clear(),
-            }
         }
     }
 }

@@ -344,30 +344,6 @@ fn a_new_member_gets_a_snapshot_whose_configuration_includes_it() {
     assert_eq!(snapshots(node), [(4, last + 1)]);
 }
 
-/// The raft crate may add entries to an unsent append message without checking that they follow its position.
-#[test]
-fn the_position_of_an_append_is_just_before_its_first_entry() {
-    let (mut cluster, leader) = cluster_with_leader();
-    let node = &mut cluster.members.get_mut(&leader).unwrap().node;
-    let term = node.leadership().term;
-    let last = node.log().last_index();
-    let others: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
-    node.propose([entry(Bytes::from_static(b"x"))]).unwrap();
-    drain_messages(node);
-    let mut response = Message { from: others[0], to: leader, term, index: last + 1, ..Message::default() };
-    response.set_msg_type(MessageType::MsgAppendResponse);
-    // One follower has the entry. That commits it and leads to an append message that only carries the new
-    // commit index. The other follower refuses that index at once.
-    node.step(response.clone()).unwrap();
-    let refusal = Message { from: others[1], reject: true, reject_hint: last, log_term: term, ..response };
-    node.step(refusal).unwrap();
-    let sent = drain_messages(node);
-    let appends = sent.iter().filter(|m| m.to == others[1] && !m.entries.is_empty());
-    let positions: Vec<(u64, u64, u64)> =
-        appends.map(|m| (m.index, m.log_term, m.entries[0].index)).collect();
-    assert_eq!(positions, [(last, term, last + 1)]);
-}
-
 #[test]
 fn malformed_appends_are_refused_without_a_response() {
     let (mut cluster, leader) = cluster_with_leader();
@@ -603,20 +579,6 @@ fn a_lone_voter_is_not_elected_with_unsaved_entries() {
         drain_messages(&mut node);
         assert!(node.leadership().is_leader);
     }
-}
-
-#[test]
-fn a_deposed_leader_does_not_put_its_entries_after_those_of_the_next_one() {
-    let mut node = first_member(vec![1, 2, 3].into());
-    let new_leader_entries = vec![Entry { index: START.index + 1, term: 2, ..Entry::default() }].into();
-    let append =
-        Message { index: START.index, log_term: START.term, ..message_from(2, MessageType::MsgAppend, 4) };
-    node.step(Message { entries: new_leader_entries, ..append.clone() }).unwrap();
-    // Raft batched this message while this member led term 3, when the preceding entry was also of term 3.
-    let entries = vec![Entry { index: START.index + 2, term: 3, ..Entry::default() }].into();
-    let mut batched = Message { from: 1, to: 3, term: 3, entries, ..append };
-    node.fix_append_start(&mut batched);
-    assert_eq!((batched.index, batched.log_term, batched.entries.len()), (START.index, START.term, 0));
 }
 
 /// Returns member 1 as the leader of the voters 1 and 2 and the learner 3, and the response of member 2 that
@@ -870,4 +832,75 @@ fn entries_are_kept_for_active_followers() {
         None,
         "a follower must not keep entries for other members"
     );
+}
+
+/// Returns member 1 as the leader of three, and the index up to which member 2 has acknowledged its log.
+fn replicating_leader(limit: InFlight) -> (RaftNode<MemLog>, u64) {
+    let mut node = new_leader(&[1, 2, 3]);
+    node.limit_in_flight(limit);
+    let index = node.last_index();
+    respond(&mut node, MessageType::MsgAppendResponse, |response| response.index = index);
+    (node, index)
+}
+
+/// Delivers a response of member 2. Returns the indexes of the entries that the leader then sends to it.
+fn respond(leader: &mut RaftNode<MemLog>, kind: MessageType, fill: impl FnOnce(&mut Message)) -> Vec<u64> {
+    let mut response = message_from(2, kind, leader.leadership().term);
+    fill(&mut response);
+    leader.step(response).unwrap();
+    entries_sent(leader)
+}
+
+fn entries_sent(leader: &mut RaftNode<MemLog>) -> Vec<u64> {
+    let sent = drain_messages(leader).into_iter().filter(|message| message.to == 2);
+    sent.flat_map(|message| message.entries.into_vec()).map(|entry| entry.index).collect()
+}
+
+#[test]
+fn only_an_acknowledgement_makes_room_for_more_entries() {
+    let by_count = InFlight { entries: 2, bytes: u64::MAX };
+    let by_size = InFlight { entries: u64::MAX, bytes: 2000 };
+    for limit in [by_count, by_size] {
+        let (mut leader, last) = replicating_leader(limit);
+        leader.propose(vec![entry(vec![0; 1000].into()); 10]).unwrap();
+        assert_eq!(entries_sent(&mut leader), [last + 1, last + 2]);
+
+        assert!(respond(&mut leader, MessageType::MsgHeartbeatResponse, |_| ()).is_empty());
+        let sent = respond(&mut leader, MessageType::MsgAppendResponse, |response| response.index = last + 2);
+        assert_eq!(sent, [last + 3, last + 4]);
+    }
+}
+
+#[test]
+fn appends_fit_into_a_frame_unless_they_have_a_single_entry() {
+    let (mut leader, _) = replicating_leader(InFlight::UNLIMITED);
+    leader.propose([400, 400, 400, 3000, 1].map(|kib| entry(vec![0; kib << 10].into()))).unwrap();
+
+    let appends = drain_messages(&mut leader).into_iter().filter(|message| message.to == 2);
+    assert_eq!(appends.map(|append| append.entries.len()).collect::<Vec<_>>(), [2, 1, 1, 1]);
+}
+
+/// A follower of release 0.7.0 drops entries for as long as its backlog is full.
+#[test]
+fn a_follower_that_drops_entries_gets_one_at_a_time_until_it_accepts_one() {
+    let (mut leader, last) = replicating_leader(InFlight { entries: 4, bytes: u64::MAX });
+    let term = leader.leadership().term;
+    leader.propose(vec![entry(Bytes::from_static(b"x")); 10]).unwrap();
+    let mut sent = entries_sent(&mut leader);
+    assert_eq!(sent.len(), 4);
+
+    for _ in 0..3 {
+        let rejected = *sent.last().unwrap();
+        let reject = |response: &mut Message| {
+            (response.reject, response.index) = (true, rejected);
+            (response.reject_hint, response.log_term) = (last, term);
+        };
+        assert!(respond(&mut leader, MessageType::MsgAppendResponse, reject).is_empty());
+        assert!(respond(&mut leader, MessageType::MsgHeartbeatResponse, |_| ()).is_empty());
+        sent = respond(&mut leader, MessageType::MsgAppendResponse, |response| response.index = last);
+        assert_eq!(sent, [last + 1]);
+    }
+
+    let sent = respond(&mut leader, MessageType::MsgAppendResponse, |response| response.index = last + 1);
+    assert_eq!(sent, [last + 2, last + 3, last + 4, last + 5]);
 }

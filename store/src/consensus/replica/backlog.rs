@@ -6,7 +6,8 @@
 //!
 //! | source of entries | while the backlog is full |
 //! |---|---|
-//! | entries from the leader | dropped before raft sees them. To raft they are lost messages, which the leader sends again. Heartbeats pass, so there is no election; they can only commit entries that are in the log already |
+//! | entries from the leader | not acknowledged, so the leader stops once it has [its limit](Unapplied::in_flight_limit) in flight. Heartbeats are answered, so there is no election |
+//! | entries far beyond the limit, as a leader of release 0.7.0 sends them | dropped before raft sees them. To raft they are lost messages, which the leader sends again |
 //! | proposals | stay [queued](super::proposals); a leader proposes nothing on its own |
 //!
 //! A leader that has pending work but makes no progress transfers leadership: after [`STUCK_TICKS`] if the
@@ -15,10 +16,11 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use raft::eraftpb::Entry;
+use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::ApplyTask;
 use super::compaction::entry_bytes;
+use crate::consensus::raft_node::InFlight;
 
 /// An amount of committed entries that are not yet applied or not yet persisted. When it is used as a limit,
 /// reaching either field reaches the limit.
@@ -28,9 +30,18 @@ pub struct Unapplied {
     pub bytes: u64,
 }
 
-/// The limit on entries that are waiting to be applied. The backlog may exceed it by the uncommitted entries
-/// in the log, because those can still be committed. They take at most 64 MiB if the leader obeys its own
-/// limit on uncommitted entries.
+impl Unapplied {
+    /// Returns how much a leader may have in flight to a follower whose backlog has this limit. The follower
+    /// still admits that much when it stops acknowledging, with room to spare for its uncommitted entries.
+    /// The share of bytes is smaller, because heartbeats wait behind them on a slow link.
+    pub(super) fn in_flight_limit(self) -> InFlight {
+        InFlight { entries: self.entries / 4, bytes: self.bytes / 8 }
+    }
+}
+
+/// The limit on entries that are waiting to be applied. The backlog may exceed it by the entries in flight,
+/// and by the uncommitted entries in the log, because those can still be committed. They take at most 64 MiB
+/// if the leader obeys its own limit on uncommitted entries.
 pub const MAX_UNAPPLIED: Unapplied = Unapplied { entries: 16 * 1024, bytes: 64 << 20 };
 /// The number of ticks without progress after which a leader whose backlog is at least half full transfers
 /// leadership. It retries at the same interval.
@@ -47,10 +58,12 @@ pub(super) struct Backlog {
     /// Tasks that do not fit into the queue of the apply thread yet. The raft thread does not block on that
     /// queue, because heartbeats must go on.
     pub(super) tasks: VecDeque<ApplyTask>,
-    /// Whether entries from the leader are being dropped. This starts when the backlog reaches the limit, and
-    /// ends when it falls below half of the limit. Without this hysteresis, the leader would often send
+    /// Whether entries from the leader are being dropped. This starts at [`Backlog::refusal_limit`], and ends
+    /// when the backlog falls below half of the limit. Without this hysteresis, the leader would often send
     /// entries that are dropped.
     refusing: bool,
+    /// The highest acknowledgement that the leader has not been sent, because the backlog was full.
+    withheld: Option<Message>,
     /// Entries received since the last round. They may be committed in the next one, so they count already.
     arrived: Unapplied,
     /// The last index that is both applied and persisted, and the last time at which it changed or no work
@@ -64,6 +77,7 @@ impl Backlog {
             max,
             tasks: VecDeque::new(),
             refusing: false,
+            withheld: None,
             arrived: Unapplied { entries: 0, bytes: 0 },
             last_progress: (0, now),
         }
@@ -74,9 +88,33 @@ impl Backlog {
         self.reaches(self.max, unapplied)
     }
 
-    /// Whether entries from the leader are being dropped.
-    pub(super) fn is_refusing(&self, unapplied: Unapplied) -> bool {
-        self.refusing && self.reaches(self.half_limit(), unapplied)
+    /// Whether the leader must not send more entries.
+    pub(super) fn is_blocking(&self, unapplied: Unapplied) -> bool {
+        self.is_full(unapplied) || (self.refusing && self.reaches(self.half_limit(), unapplied))
+    }
+
+    /// Removes the responses to appends from the outgoing `messages` while the leader must not send more
+    /// entries, and adds the highest acknowledgement afterwards. `term` is this member's current term.
+    pub(super) fn pace_leader(&mut self, messages: &mut Vec<Message>, term: u64, unapplied: Unapplied) {
+        self.withheld.take_if(|withheld| withheld.term != term);
+        if !self.is_blocking(unapplied) {
+            if let Some(withheld) = self.withheld.take() {
+                messages.insert(0, withheld);
+            }
+            return;
+        }
+
+        // A rejection is dropped, because the leader asks again after each heartbeat.
+        let is_response = |message: &mut Message| message.get_msg_type() == MessageType::MsgAppendResponse;
+        let responses = messages.extract_if(.., is_response);
+        let acknowledgements = responses.filter(|response| !response.reject && response.term == term);
+        self.withheld = acknowledgements.chain(self.withheld.take()).max_by_key(|response| response.index);
+    }
+
+    /// Returns the backlog at which entries are dropped. A leader of release 0.7.0 sends its whole log at
+    /// once, and repeats all that follows a dropped entry. So many small entries are admitted.
+    fn refusal_limit(&self) -> Unapplied {
+        Unapplied { entries: self.max.entries * 8, bytes: self.max.bytes * 3 / 2 }
     }
 
     fn half_limit(&self) -> Unapplied {
@@ -91,7 +129,8 @@ impl Backlog {
     /// Whether `entries` from the leader may go into the log, given the committed entries that are not
     /// applied.
     pub(super) fn admit(&mut self, entries: &[Entry], unapplied: Unapplied) -> bool {
-        self.refusing = self.reaches(if self.refusing { self.half_limit() } else { self.max }, unapplied);
+        let limit = if self.refusing { self.half_limit() } else { self.refusal_limit() };
+        self.refusing = self.reaches(limit, unapplied);
         if !self.refusing {
             self.arrived.entries += entries.len() as u64;
             self.arrived.bytes += bytes(entries);

@@ -272,7 +272,13 @@ pub struct Replica<L: LogStore, R> {
 
 impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Creates a member whose state is applied up to `applied`. Reads the whole log to measure its size.
-    pub fn new(node: RaftNode<L>, applied: u64, settings: ReplicaSettings, now: Instant) -> Replica<L, R> {
+    pub fn new(
+        mut node: RaftNode<L>,
+        applied: u64,
+        settings: ReplicaSettings,
+        now: Instant,
+    ) -> Replica<L, R> {
+        node.limit_in_flight(settings.max_unapplied.in_flight_limit());
         let log_sizes = LogSizes::measure(node.log(), applied).unwrap_or_else(|error| {
             tracing::error!(%error, "cannot measure the raft log; its existing entries are not counted");
             LogSizes::empty_after(applied)
@@ -359,7 +365,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Handles a raft message from another member.
     ///
     /// A proposal with an undecodable entry is refused, because every member would stop at that entry once it
-    /// is committed. Entries from the leader are dropped while [the apply backlog is full](backlog).
+    /// is committed. Entries from the leader are dropped if they overrun [the apply backlog](backlog).
     pub fn step(&mut self, message: Message, now: Now) {
         let from = message.from;
         let kind = message.get_msg_type();
@@ -470,9 +476,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     }
 
     fn track_stall(&mut self) {
-        let is_blocked = self.node.is_holding_messages()
-            || self.is_backlog_full()
-            || self.backlog.is_refusing(self.unapplied());
+        let is_blocked = self.node.is_holding_messages() || self.backlog.is_blocking(self.unapplied());
         if !is_blocked {
             self.blocked = None;
             return;
@@ -673,7 +677,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
 
         let leadership = self.visible_leader.update(self.leadership, now.monotonic);
-        annotate_heartbeats(&mut messages, now.wall_ns);
+        self.prepare_to_send(&mut messages, now.wall_ns);
         Ok(RoundResult { messages, refused, promises, leadership, is_late })
     }
 
@@ -683,8 +687,13 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Returns [`RaftNodeError`]; the member must stop.
     pub fn poll_log(&mut self, wall_ns: i64) -> Result<(Vec<Message>, bool), RaftNodeError> {
         let (mut messages, is_due) = self.node.poll_log()?;
-        annotate_heartbeats(&mut messages, wall_ns);
+        self.prepare_to_send(&mut messages, wall_ns);
         Ok((messages, is_due))
+    }
+
+    fn prepare_to_send(&mut self, messages: &mut Vec<Message>, wall_ns: i64) {
+        self.backlog.pace_leader(messages, self.node.leadership().term, self.unapplied());
+        annotate_heartbeats(messages, wall_ns);
     }
 
     /// Returns whether any work is waiting for entries to be applied. If so, the apply thread must trigger

@@ -455,13 +455,36 @@ fn an_expired_proposal_is_dropped_when_applying_has_caught_up() {
 }
 
 #[test]
-fn a_follower_takes_no_entries_while_applying_is_behind() {
+fn a_follower_withholds_its_acknowledgement_while_applying_is_behind() {
+    let mut fixture = TestReplica::new(&[1, 2]);
+    let acknowledged = |fixture: &mut TestReplica| -> Vec<u64> {
+        fixture.take_sent(MessageType::MsgAppendResponse).iter().map(|response| response.index).collect()
+    };
+    let almost_full = START.index + BACKLOG_LIMIT.entries - 1;
+    fixture.append(START.index + 1, BACKLOG_LIMIT.entries - 1, "");
+    assert_eq!(acknowledged(&mut fixture), [almost_full]);
+
+    let last = almost_full + BACKLOG_LIMIT.in_flight_limit().entries;
+    for index in almost_full + 1..=last {
+        fixture.append(index, 1, "");
+    }
+    assert_eq!(fixture.replica.log().last_index(), last, "the entries in flight must be admitted");
+    assert!(acknowledged(&mut fixture).is_empty());
+
+    fixture.replica.record_applied(almost_full);
+    assert_eq!(fixture.replica.next_tick(), fixture.now, "the leader must not wait for the next tick");
+    fixture.round();
+    assert_eq!(acknowledged(&mut fixture), [last]);
+}
+
+#[test]
+fn a_follower_drops_the_entries_of_a_leader_that_does_not_wait() {
     let mut fixture = TestReplica::new(&[1, 2]);
     for index in 4..1000 {
         fixture.append(index, 1, "");
     }
     let (_, last) = fixture.take_commands();
-    assert_eq!(last, 3 + BACKLOG_LIMIT.entries);
+    assert_eq!(last, 3 + BACKLOG_LIMIT.entries * 8);
     fixture.take_sent(MessageType::MsgAppendResponse);
     fixture.step(MessageType::MsgHeartbeat, |message| message.commit = last);
     fixture.round();
@@ -474,7 +497,7 @@ fn a_follower_takes_no_entries_while_applying_is_behind() {
     fixture.replica.record_applied(4);
     fixture.append(last + 1, 1, "");
     assert_eq!(fixture.replica.log().last_index(), last);
-    fixture.replica.record_applied(4 + BACKLOG_LIMIT.entries / 2);
+    fixture.replica.record_applied(last + 1 - BACKLOG_LIMIT.entries / 2);
     fixture.append(last + 1, 1, "");
     assert_eq!(fixture.replica.log().last_index(), last + 1);
     fixture.replica.record_applied(last);
@@ -495,8 +518,8 @@ fn the_backlog_is_limited_by_bytes_also_within_a_round() {
     fixture.round();
     assert_eq!(
         fixture.replica.log().last_index(),
-        3 + 11,
-        "the limit of 1 MiB must be reached after 11 entries"
+        3 + 16,
+        "the limit of 1 MiB must be exceeded by half after 16 entries"
     );
 }
 
