@@ -54,6 +54,7 @@ fn certificate_clock_and_url_problems_are_reported_with_fixes() -> Result<()> {
     pki::init(certs, &format!("--hosts {HOSTS} --out . --key-algo ecdsa"))?;
     pki::init(certs, &format!("--hosts {HOSTS} --out . --key-algo ecdsa --reuse-ca --force --expiry 243h"))?;
     let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs)?;
+    cluster.members.iter_mut().for_each(|member| member.push_flag("--client-cert-auth"));
     // One member uses a separate certificate on its peer port.
     let peer = certs.join("peer");
     std::fs::create_dir(&peer)?;
@@ -153,6 +154,7 @@ fn certificate_and_clock_problems_of_an_overlay_host_are_reported() -> Result<()
     let certs = dir.path();
     pki::init(certs, &format!("--hosts {HOSTS} --out . --key-algo ecdsa"))?;
     let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs)?;
+    cluster.members.iter_mut().for_each(|member| member.push_flag("--client-cert-auth"));
     cluster.start()?;
     let node = certs.join("node");
     std::fs::create_dir(&node)?;

@@ -52,6 +52,7 @@ impl<'f> MonitoredCluster<'f> {
         store.members[FAULTY].set_flag("data-dir", &volume.path().join("data").display().to_string())?;
         for (member, host) in store.members.iter_mut().zip(HOSTS) {
             member.push_flag(&format!("--listen-metrics-urls=http://{host}:2381"));
+            member.push_flag("--client-cert-auth");
         }
         store.start()?;
         let mut cluster = Self {

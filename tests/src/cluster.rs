@@ -111,7 +111,9 @@ impl<'f> Cluster<'f> {
             ] {
                 member.args.push(format!("--{flag}={}", certs.join(file).display()));
             }
-            member.push_flag("--client-cert-auth=false");
+            if server == Server::Weft {
+                member.push_flag("--allow-clients-without-cert");
+            }
             members.push(member);
         }
         Ok(Self { members, _dir: dir })

@@ -58,6 +58,14 @@ impl TlsServer {
         self.cli("kv put a 2")?.ok().map(drop)
     }
 
+    fn assert_open_and_reported(&self) -> Result<()> {
+        self.assert_open()?;
+        let health = self.cli("health")?;
+        let problem = "[client-auth] member m0 admits clients without a certificate";
+        ensure!(health.ok()?.contains(problem), "{health}");
+        Ok(())
+    }
+
     fn restart(&mut self) -> Result<()> {
         self.cluster.members[0].kill9()?;
         self.cluster.start()
@@ -79,23 +87,42 @@ fn a_client_ca_closes_a_new_member_and_an_old_one_is_reported() -> Result<()> {
     // Release 0.4.0 did not write this file.
     fs::remove_file(server.data_dir().join("member/strict-access"))?;
     server.restart()?;
-    server.assert_open()?;
-    let health = server.cli("health")?;
-    ensure!(
-        health.ok()?.contains("[client-auth] member m0 admits clients without a certificate"),
-        "{health}"
-    );
-    Ok(())
+    server.assert_open_and_reported()
 }
 
 #[test]
-fn an_explicit_flag_opens_a_new_member() -> Result<()> {
+fn only_its_own_flag_opens_a_new_member_and_is_reported() -> Result<()> {
+    let mut server = TlsServer::new()?;
+    // etcd's sample configuration file has this setting.
+    server.cluster.members[0].push_flag("--client-cert-auth=false");
+    server.cluster.start()?;
+    server.assert_closed()?;
+    server.restart()?;
+    server.assert_closed()?;
+
+    server.cluster.members[0].push_flag("--allow-clients-without-cert");
+    server.restart()?;
+    server.assert_open_and_reported()
+}
+
+#[test]
+fn a_member_that_was_open_before_its_upgrade_stays_open_until_it_is_closed_once() -> Result<()> {
     let mut server = TlsServer::new()?;
     server.cluster.members[0].push_flag("--client-cert-auth=false");
     server.cluster.start()?;
-    server.assert_open()?;
-    let health = server.cli("health")?;
-    ensure!(!health.ok()?.contains("[client-auth]"), "{health}");
+
+    // Release 0.7.0 did not write this file.
+    fs::remove_file(server.data_dir().join("member/strict-client-ca"))?;
+    for _ in 0..2 {
+        server.restart()?;
+        server.assert_open_and_reported()?;
+    }
+
+    for value in ["true", "false"] {
+        server.cluster.members[0].set_flag("client-cert-auth", value)?;
+        server.restart()?;
+        server.assert_closed()?;
+    }
     Ok(())
 }
 
@@ -107,6 +134,7 @@ fn a_client_ca_closes_a_new_proxy_but_not_an_old_one() -> Result<()> {
     let members = cluster.members[0].flag("initial-cluster").context("there is no member")?;
     proxy.cluster.members[0].set_flag("initial-cluster", members)?;
     proxy.cluster.members[0].push_flag("--proxy=on");
+    proxy.cluster.members[0].push_flag("--client-cert-auth=false");
     proxy.cluster.start()?;
     proxy.assert_closed()?;
 
@@ -114,9 +142,12 @@ fn a_client_ca_closes_a_new_proxy_but_not_an_old_one() -> Result<()> {
     proxy.restart()?;
     proxy.assert_closed()?;
 
-    fs::remove_file(proxy.data_dir().join("proxy/strict-access"))?;
-    proxy.restart()?;
-    proxy.assert_open()
+    for marker in ["proxy/strict-client-ca", "proxy/strict-access"] {
+        fs::remove_file(proxy.data_dir().join(marker))?;
+        proxy.restart()?;
+        proxy.assert_open()?;
+    }
+    Ok(())
 }
 
 fn status_line(address: SocketAddr, host: &str) -> Result<String> {

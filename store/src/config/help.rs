@@ -29,7 +29,10 @@ const GROUPS: &[Group] = &[
         "experimental-max-learners", "experimental-corrupt-check-time", "force-new-cluster",
         "extra-peer-urls",
     ]),
-    ("TLS for clients", &["cert-file", "key-file", "trusted-ca-file", "client-*", "auto-tls", "ca-file"]),
+    ("TLS for clients", &[
+        "cert-file", "key-file", "trusted-ca-file", "allow-clients-without-cert", "client-*", "auto-tls",
+        "ca-file",
+    ]),
     ("TLS between members", &["peer-*", "experimental-peer-*"]),
     ("Common TLS options", &["tls-*", "cipher-suites", "self-signed-cert-validity"]),
     ("Authentication and CORS", &["auth-*", "bcrypt-cost", "cors", "host-whitelist"]),

@@ -126,8 +126,10 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("key-file", Kind::Value, "", Full, "Private key (PEM) for --cert-file."),
     ("trusted-ca-file", Kind::Value, "", Full,
         "CA certificate (PEM) for verifying client certificates. Clients \
-        then need one, unless --client-cert-auth=false is given or release 0.4.0 or earlier has created the \
-        data directory."),
+        then need one, even with --client-cert-auth=false."),
+    ("allow-clients-without-cert", Kind::Bool, "false", Full,
+        "Admit all clients despite --trusted-ca-file, as etcd 3.2 does. \
+        It has no effect if another flag requires a certificate."),
     ("client-cert-auth", Kind::Bool, "false", Full,
         "Require a certificate from clients, and use its common name as their user name."),
     ("host-whitelist", Kind::Value, "", Full,

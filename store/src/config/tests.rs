@@ -395,8 +395,9 @@ fn unprotected_ports_cause_warnings() {
     assert!(warned(&[peer], "--listen-peer-urls"));
     assert!(!warned(&["--listen-peer-urls=http://127.0.0.1:2380"], "--listen-peer-urls"));
     let tls = ["--cert-file=c", "--key-file=k", "--trusted-ca-file=ca"];
-    assert!(warned(&[&tls[..], &["--client-cert-auth=false"]].concat(), "--client-cert-auth"));
-    assert!(!warned(&tls, "--client-cert-auth"));
+    let permissive = "--allow-clients-without-cert";
+    assert!(warned(&[&tls[..], &[permissive]].concat(), permissive));
+    assert!(!warned(&tls, permissive));
 }
 
 #[test]
@@ -406,7 +407,10 @@ fn a_client_ca_requires_certificates_unless_that_is_turned_off() {
     assert!(client_tls(&[]).requires_client_cert());
     assert!(!client_tls(&[]).cert_auth, "as in etcd, such a certificate must not name a user");
     assert!(client_tls(&[("ETCD_CLIENT_CERT_AUTH", "")]).requires_client_cert());
-    assert!(!client_tls(&[("ETCD_CLIENT_CERT_AUTH", "false")]).requires_client_cert());
+    assert!(client_tls(&[("ETCD_CLIENT_CERT_AUTH", "false")]).requires_client_cert());
+    assert!(!client_tls(&[("ETCD_ALLOW_CLIENTS_WITHOUT_CERT", "true")]).requires_client_cert());
+    let both = [("ETCD_ALLOW_CLIENTS_WITHOUT_CERT", "true"), ("ETCD_CLIENT_CERT_AUTH", "true")];
+    assert!(read(&flags, &both).unwrap().client_tls.requires_client_cert());
 }
 
 #[test]

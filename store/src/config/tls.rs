@@ -19,7 +19,8 @@ pub enum ImpliedAuth {
     None,
     /// Clients need a certificate, as in etcd 3.4 and later.
     Enforced,
-    /// Clients need no certificate, because release 0.4.0 or earlier has created the data directory.
+    /// Clients need no certificate, because of `--allow-clients-without-cert`, or because they needed none
+    /// before an upgrade.
     Waived,
 }
 
@@ -33,6 +34,8 @@ pub struct Tls {
     pub trusted_ca: Option<PathBuf>,
     /// Whether clients must present a certificate, whose common name is then their user name.
     pub cert_auth: bool,
+    /// Whether `cert_auth` is explicitly turned off. Up to release 0.7.0, that admitted all clients.
+    pub is_cert_auth_off: bool,
     pub implied_auth: ImpliedAuth,
     /// The certificate revocation list, in PEM or DER.
     pub crl_file: Option<PathBuf>,
@@ -78,9 +81,9 @@ pub(super) fn both_tls(parsed: &Parsed, data_dir: &Path) -> Result<(Tls, Tls), C
             "client-cert-allowed-hostname",
         ],
     )?;
-    let is_decided = clients.requires_client_cert() || parsed.source("client-cert-auth").is_some();
-    if clients.trusted_ca.is_some() && !is_decided {
-        clients.implied_auth = ImpliedAuth::Enforced;
+    if clients.trusted_ca.is_some() && !clients.requires_client_cert() {
+        let is_waived = parsed.bool("allow-clients-without-cert");
+        clients.implied_auth = if is_waived { ImpliedAuth::Waived } else { ImpliedAuth::Enforced };
     }
 
     let peers = tls(
@@ -171,6 +174,7 @@ fn tls(
         key: path(key),
         trusted_ca: path(ca).or_else(|| path(old_ca)),
         cert_auth: parsed.bool(auth) || parsed.source(old_ca).is_some(),
+        is_cert_auth_off: !parsed.bool(auth) && parsed.source(auth).is_some(),
         crl_file: path(revoked),
         allowed_hostnames: list(parsed, hosts).collect(),
         ..Tls::default()
@@ -289,8 +293,8 @@ pub(super) fn security_warnings(listen_peer: &[Url], client_tls: &Tls, peer_tls:
     });
     let is_cert_optional = client_tls.trusted_ca.is_some() && !client_tls.requires_client_cert();
     let without_auth = is_cert_optional.then(|| {
-        "--client-cert-auth=false: clients need no certificate, although etcd requires one whenever \
-        --trusted-ca-file is set. To require one, remove that setting"
+        "--allow-clients-without-cert: --trusted-ca-file does not restrict clients. Once every client has a \
+        certificate, remove that setting"
             .to_owned()
     });
     let any_host = peer_tls.skip_san_verification.then(|| {

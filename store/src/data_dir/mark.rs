@@ -29,6 +29,12 @@ impl Marker {
         Marker(dir.join("strict-access"))
     }
 
+    /// Returns the marker which records that `--client-cert-auth=false` does not open this member or proxy to
+    /// clients without a certificate, as it did up to release 0.7.0.
+    pub(crate) fn strict_client_ca(dir: &Path) -> Marker {
+        Marker(dir.join("strict-client-ca"))
+    }
+
     pub(crate) fn is_set(&self) -> bool {
         self.0.exists()
     }

@@ -107,8 +107,9 @@ pub(crate) fn open(config: &Config, joined: Option<JoinedCluster>) -> anyhow::Re
     log.when_full(disk_space::when_full(&space));
     let is_new = !SledState::exists_in(&state_dir);
     if is_unused(config) {
-        // The marker comes first, so that a crash cannot leave a new member that looks like an old one.
+        // The markers come first, so that a crash cannot leave a new member that looks like an old one.
         Marker::strict_access(&member_dir).set()?;
+        Marker::strict_client_ca(&member_dir).set()?;
     }
     let mut state = SledState::open(&state_dir)?;
     let keyspace_dirs = KeyspaceDirs::new(&member_dir);
@@ -204,13 +205,8 @@ pub(crate) fn has_member(config: &Config) -> bool {
 }
 
 /// Returns whether no member has run in the data directory yet: it is empty, or has just been restored.
-fn is_unused(config: &Config) -> bool {
+pub(crate) fn is_unused(config: &Config) -> bool {
     !has_member(config) || Marker::restored(&config.data_dir.join("member")).is_set()
-}
-
-/// Returns whether the data directory belongs to a member that first ran with release 0.4.0 or earlier.
-pub(crate) fn predates_strict_access(config: &Config) -> bool {
-    !is_unused(config) && !Marker::strict_access(&config.data_dir.join("member")).is_set()
 }
 
 /// Builds the initial state of a member that has joined a cluster. It contains only the membership, and the
@@ -298,6 +294,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path(), &[]);
         let member_dir = config.data_dir.join("member");
+        let predates_strict_access =
+            |config: &Config| !is_unused(config) && !Marker::strict_access(&member_dir).is_set();
         assert!(!predates_strict_access(&config));
         drop(open(&config, None).unwrap());
         assert!(!predates_strict_access(&config));
