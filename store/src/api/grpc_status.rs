@@ -222,6 +222,7 @@ impl From<ApiError> for GrpcStatus {
             ApiErrorKind::Invalid => GrpcCode::InvalidArgument,
             ApiErrorKind::BodyTimeout => GrpcCode::DeadlineExceeded,
             ApiErrorKind::Overloaded => GrpcCode::ResourceExhausted,
+            ApiErrorKind::Closed => GrpcCode::PermissionDenied,
             ApiErrorKind::Corrupt => GrpcCode::DataLoss,
             ApiErrorKind::Unconfirmed => GrpcCode::Unavailable,
         };

@@ -8,6 +8,7 @@ pub use super::v2_body::{
     action_body, event_body, event_size, get_body, get_size, get_size_within, rfc3339, short_event_body,
 };
 pub use super::v2_path::{KEYS_ROOT, full_path, user_path};
+use crate::auth::access::Api;
 use crate::keyspace::v2::{TreeError, TreeErrorCode};
 
 /// etcd's codes for the errors that arise outside the tree. [`TreeErrorCode`] has the others.
@@ -37,6 +38,8 @@ pub enum ApiErrorKind {
     Overloaded,
     /// The `CORRUPT` alarm is raised, so the member has not proposed the request.
     Corrupt,
+    /// The API accepts no writes, because only the other one has authentication enabled.
+    Closed,
     /// The member's disk is full, so it has not proposed the request.
     NoSpace,
     /// Raft has not committed or confirmed the request. A write may still be applied.
@@ -103,6 +106,18 @@ impl ApiError {
     /// Creates the error for a client that lacks the required permission.
     pub fn no_credentials() -> ApiError {
         ApiError::new(error_code::UNAUTHORIZED, "Insufficient credentials")
+    }
+
+    /// Creates the error for a write to an API that has no keys, while only the other API has authentication
+    /// enabled.
+    pub fn closed(api: Api) -> ApiError {
+        let (closed, protected) = if api == Api::V2 { (2, 3) } else { (3, 2) };
+        let cause = format!(
+            "etcdserver: permission denied: the v{closed} API accepts no writes, because it has no keys and \
+             only the v{protected} API has authentication: use the v{protected} API \
+             (ETCDCTL_API={protected}), or enable authentication for the v{closed} API too"
+        );
+        ApiError { kind: ApiErrorKind::Closed, ..ApiError::new(error_code::UNAUTHORIZED, cause) }
     }
 
     /// Creates the error for a request body that exceeds the size limit.
