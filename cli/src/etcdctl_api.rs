@@ -1,8 +1,8 @@
 //! Chooses the API for a symlink named `etcdctl` if `ETCDCTL_API` is not set.
 //!
 //! etcd's own etcdctl defaults to v2 before release 3.4, and to v3 since then, and scripts rely on either. A
-//! command line that is valid for v2 therefore keeps that meaning, and one that only v3 understands uses v3.
-//! This module performs no I/O.
+//! command line that only one API understands uses that API. For the others, the store's contents decide: see
+//! [`v2::detect_api`]. This module performs no I/O.
 
 use std::ffi::OsString;
 
@@ -12,42 +12,45 @@ use cli_etcdctl::{v2, v3};
 
 use crate::args::Cli;
 
-/// The note for a v3 command that manages authentication. Scripts mix it with commands that both APIs have.
-const USERS_NOTE: &str = "Note: this command applies to the users of the v3 API. Unless you set \
-    ETCDCTL_API=3, command lines that are also valid for the v2 API, such as `user add NAME` and \
-    `auth enable`, apply to its separate users.";
-
 /// How a command line is interpreted.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Choice {
     V2,
-    /// It uses the v3 API, and `note` must be printed first.
-    V3 {
-        note: Option<&'static str>,
-    },
+    V3,
+    /// It is valid for both APIs, but would use different keys or users in each.
+    Either,
 }
 
 pub(crate) fn choose(argv: &[OsString]) -> Choice {
     let cli = Cli::command();
     let words = for_clap(argv, &cli);
-    let is_users_command = command_name(&words).is_some_and(v2::is_users_command);
+    let name = command_name(&words).unwrap_or_default();
+    let is_users_command = v2::is_users_command(name);
+    // Both APIs also have `member`, but they share their members.
+    let is_in_both_apis = is_users_command || ["get", "watch"].contains(&name);
     let v2_syntax = if is_users_command { v2::UsersLine::command() } else { cli.clone() };
 
-    // Any other error, such as an invalid value, is a mistake in a v2 command.
-    let is_unknown_to_v2 = v2_syntax.try_get_matches_from(words).is_err_and(|error| {
-        matches!(error.kind(), ErrorKind::InvalidSubcommand | ErrorKind::UnknownArgument)
-    });
-    if !is_unknown_to_v2 || !is_for_v3(argv, &cli) {
-        return Choice::V2;
+    match v2_syntax.try_get_matches_from(words).map_err(|error| error.kind()) {
+        Ok(_) if is_in_both_apis && is_valid_for_v3(argv) => Choice::Either,
+        Err(ErrorKind::InvalidSubcommand | ErrorKind::UnknownArgument) if is_for_v3(argv, &cli) => Choice::V3,
+        // Any other error, such as an invalid value, is a mistake in a v2 command.
+        _ => Choice::V2,
     }
+}
 
-    Choice::V3 { note: is_users_command.then_some(USERS_NOTE) }
+/// Returns the v3 syntax without abbreviations. With them, a mistyped `user grant` of v2 would run as
+/// `user grant-role`.
+fn v3_syntax() -> Command {
+    v3::Etcdctl::command().infer_subcommands(false)
+}
+
+fn is_valid_for_v3(argv: &[OsString]) -> bool {
+    v3_syntax().try_get_matches_from(for_clap(argv, &v3_syntax())).is_ok()
 }
 
 /// Returns whether the command line is valid for v3, or names a command that `cli` does not have but v3 does.
 fn is_for_v3(argv: &[OsString], cli: &Command) -> bool {
-    // With abbreviations, a mistyped `user grant` of v2 would run as `user grant-role`.
-    let v3_syntax = v3::Etcdctl::command().infer_subcommands(false);
+    let v3_syntax = v3_syntax();
     let words = for_clap(argv, &v3_syntax);
 
     match v3_syntax.clone().try_get_matches_from(&words) {
@@ -77,17 +80,16 @@ mod tests {
             "",
             "--help",
             "get --help",
-            "get /a",
-            "--endpoints http://a:1 get /a -o json",
+            "get",
+            "get /a --quorum",
             "get /a -o yaml",
             "get /a --quorum --prefix",
-            "watch /a",
+            "watch /a --forever",
+            "--ca-file=ca.pem --endpoints=https://a:1 cluster-health",
             "set /a 1 --lease=1",
             "member list",
-            "user add root",
             "user grant root admin",
             "role revoke admin /a",
-            "auth enable",
             "no-such-command",
         ] {
             assert_eq!(choose_for(line), Choice::V2, "{line}");
@@ -112,15 +114,19 @@ mod tests {
             "-w json get a",
             "watch a --rev 1",
             "--cacert ca.pem member list",
+            "auth status",
+            "--user root:x user grant-role a b",
         ] {
-            assert_eq!(choose_for(line), Choice::V3 { note: None }, "{line}");
+            assert_eq!(choose_for(line), Choice::V3, "{line}");
         }
     }
 
     #[test]
-    fn v3_commands_for_users_mention_the_users_of_v2() {
-        for line in ["auth status", "--user root:x user grant-role a b", "--cacert ca.pem user add a"] {
-            assert_eq!(choose_for(line), Choice::V3 { note: Some(USERS_NOTE) }, "{line}");
+    fn commands_that_both_apis_have_are_left_to_the_store() {
+        for line in
+            ["get /a", "--endpoints http://a:1 get /a -o json", "watch /a", "user add root", "auth enable"]
+        {
+            assert_eq!(choose_for(line), Choice::Either, "{line}");
         }
     }
 }

@@ -71,12 +71,12 @@ pub fn main(version: &'static str) -> ExitCode {
         }
         (Some("etcdctl"), "") => match etcdctl_api::choose(&argv) {
             Choice::V2 => run(&argv, Api::V2, version),
-            Choice::V3 { note } => {
-                if let Some(note) = note {
-                    output::print_stderr(note);
-                }
-                v3::etcdctl(&argv)
-            }
+            Choice::V3 => v3::etcdctl(&argv),
+            Choice::Either => match v2::detect_api(&argv) {
+                Ok(Api::V2) => run(&argv, Api::V2, version),
+                Ok(Api::V3) => v3::etcdctl(&argv),
+                Err(exit) => exit.into(),
+            },
         },
         (_, "2") => run(&argv, Api::V2, version),
         (Some("etcdctl"), _) => {

@@ -26,32 +26,95 @@ impl Fixture {
         assert_eq!((result.code, result.stderr.as_str()), (0, ""), "{line}");
         result.stdout
     }
+
+    fn assert_fails(&self, line: &str, cause: &str) {
+        let result = self.run(line);
+        assert_ne!(result.code, 0, "{line}: {result:?}");
+        assert!(result.stderr.contains(cause), "{line}: {result:?}");
+    }
 }
 
 #[test]
-fn without_etcdctl_api_both_apis_work_and_get_warns_of_a_v3_key() {
+fn without_etcdctl_api_get_uses_the_api_that_has_the_key() {
     let mut fixture = Fixture::new();
+    assert_eq!(fixture.output("put /new v3"), "OK\n");
+    assert_eq!(fixture.output("get /missing"), "", "only the v3 API is in use");
     assert_eq!(fixture.output("set /old v2"), "v2\n");
     assert_eq!(fixture.output("get /old"), "v2\n");
-    assert_eq!(fixture.output("put /new v3"), "OK\n");
+    assert_eq!(fixture.output("get /new"), "/new\nv3\n");
     assert_eq!(fixture.output("get / --prefix"), "/new\nv3\n");
-
-    let missing = fixture.run("get /new");
-    assert_eq!((missing.code, missing.stdout.as_str()), (4, ""));
-    assert!(missing.stderr.contains("Set ETCDCTL_API=3"), "{missing:?}");
+    assert_eq!(fixture.run("get /missing").code, 4);
 
     fixture.output("put /old v3");
-    let shadowed = fixture.run("get /old");
-    assert_eq!((shadowed.code, shadowed.stdout.as_str()), (0, "v2\n"));
-    assert!(shadowed.stderr.contains("Set ETCDCTL_API=3"), "{shadowed:?}");
+    for line in ["get /old", "watch /old", "user add root:secret", "role list", "auth enable"] {
+        fixture.assert_fails(line, "set ETCDCTL_API=3 for the API of `put`");
+    }
 
-    let status = fixture.run("auth status");
-    assert!(status.stdout.starts_with("Authentication Status: false"), "{status:?}");
-    assert!(status.stderr.contains("users of the v3 API"), "{status:?}");
+    let with_v2_flag = fixture.run("get /old --quorum");
+    assert_eq!((with_v2_flag.code, with_v2_flag.stdout.as_str()), (0, "v2\n"));
+    assert!(with_v2_flag.stderr.contains("Set ETCDCTL_API=3"), "{with_v2_flag:?}");
 
-    assert_eq!(fixture.output("del /new"), "1\n");
     fixture.store.api = "2";
     assert_eq!(fixture.output("get /old"), "v2\n");
+}
+
+#[test]
+fn without_etcdctl_api_authentication_protects_the_v3_keys_and_closes_the_v2_api() {
+    let fixture = Fixture::new();
+    fixture.output("put /a secret");
+    fixture.output("user add root:secret");
+    assert!(fixture.run("auth enable").strip_auth_warning("v2"));
+
+    fixture.assert_fails("get /a", "user name is empty");
+    assert_eq!(fixture.output("--user root:secret get /a"), "/a\nsecret\n");
+    for line in ["set /b 1", "mkdir /b", "-u root:secret set /b 1"] {
+        fixture.assert_fails(line, "the v2 API accepts no writes");
+    }
+
+    fixture.output("--user root:secret auth disable");
+    fixture.output("set /b 1");
+}
+
+#[test]
+fn without_etcdctl_api_authentication_protects_the_v2_keys_and_closes_the_v3_api() {
+    let mut fixture = Fixture::new();
+    fixture.output("set /a 1");
+    fixture.output("user add root:secret");
+    assert!(fixture.run("auth enable").strip_auth_warning("v3"));
+    fixture.output("-u root:secret role revoke guest --path /* --readwrite");
+
+    fixture.assert_fails("get /a", "Insufficient credentials");
+    assert_eq!(fixture.output("-u root:secret get /a"), "1\n");
+    for line in ["put /b 1", "lease grant 60", "lock name true", "--user root:secret put /b 1"] {
+        fixture.assert_fails(line, "the v3 API accepts no writes");
+    }
+
+    fixture.store.api = "3";
+    for line in ["user add root:secret", "auth enable", "put /b 1"] {
+        fixture.output(&format!("--user root:secret {line}"));
+    }
+}
+
+#[test]
+fn an_api_with_keys_stays_open_for_its_clients() {
+    let mut fixture = Fixture::new();
+    fixture.output("set /coreos.com/network/subnets/a 1");
+    fixture.store.api = "3";
+    fixture.output("user add root:secret");
+    assert!(fixture.run("auth enable").strip_auth_warning("v2"));
+
+    fixture.store.api = "";
+    fixture.output("set /coreos.com/network/subnets/a 2");
+    assert_eq!(fixture.output("get /coreos.com/network/subnets/a"), "2\n");
+}
+
+#[test]
+fn without_etcdctl_api_the_first_user_of_an_empty_store_comes_with_a_note() {
+    let fixture = Fixture::new();
+    let added = fixture.run("user add root:secret");
+    assert_eq!(added.code, 0, "{added:?}");
+    assert!(added.stderr.contains("applies to the v2 API"), "{added:?}");
+    assert_eq!(fixture.output("user list"), "root\n");
 }
 
 #[test]

@@ -9,6 +9,8 @@
 //! - A value from standard input is stored as UTF-8 without a byte-order mark.
 
 mod args;
+mod detect;
+mod evidence;
 mod members;
 mod print;
 mod users;
@@ -31,6 +33,7 @@ use weft_common::{failure::FailureCause, text};
 
 use args::{DirArgs, LsArgs, ValueArgs, WatchArgs};
 pub use args::{KeyCommand, MemberArgs};
+pub use detect::detect_api;
 use print::print_key;
 pub use users::{UsersLine, is_users_command, parses_as_users_command, run_users};
 

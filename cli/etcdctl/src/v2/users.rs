@@ -30,7 +30,7 @@ pub struct UsersLine {
     #[command(subcommand)]
     command: V2Command,
     #[command(flatten)]
-    store: StoreArgs,
+    pub(super) store: StoreArgs,
 }
 
 #[derive(Debug, Subcommand)]

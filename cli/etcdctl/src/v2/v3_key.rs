@@ -1,7 +1,7 @@
 //! Warns if `etcdctl get` or `etcdctl watch` uses a v2 key although the user may mean a v3 key.
 //!
-//! Without `ETCDCTL_API`, `put` writes a v3 key, but `get` and `watch` keep the meaning that they have in v2.
-//! They would then show nothing, or the value of another key with the same name.
+//! Without `ETCDCTL_API`, [the store's contents decide](super::detect) which API they use. That does not
+//! cover a command line with a flag that only v2 has, or a v3 key that is written after a watch has begun.
 
 use cli_common::{
     command_line::program_name,

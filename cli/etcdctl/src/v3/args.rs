@@ -23,7 +23,8 @@ use super::{
     args_override_self = true,
     max_term_width = 100,
     after_help = "With ETCDCTL_API=2, the commands use etcd's v2 API instead. If the variable is not set, a \
-                  command line that is valid for both APIs, such as `get KEY`, uses the v2 API."
+                  command line that is valid for both APIs, such as `get KEY`, uses the API that has the \
+                  key, or the only one that is in use."
 )]
 pub struct Etcdctl {
     #[command(subcommand)]

@@ -21,6 +21,8 @@ use super::{
 
 /// The endpoint if neither an option nor a variable names one.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
+/// The default of `--max-recv-bytes`, as in etcdctl.
+const DEFAULT_MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
 
 /// The connection and output options. A flag takes precedence over a `WEFT_` variable, which takes precedence
 /// over etcdctl's `ETCDCTL_` variable.
@@ -71,7 +73,7 @@ pub(crate) struct ClientOptions {
     /// Do not send a larger request [env: ETCDCTL_MAX_REQUEST_BYTES] [default: only the store limits it]
     #[arg(long, global = true, value_name = "BYTES")]
     max_request_bytes: Option<String>,
-    /// Do not accept a larger response [env: ETCDCTL_MAX_RECV_BYTES] [default: 128 MiB]
+    /// Do not accept a larger response [env: ETCDCTL_MAX_RECV_BYTES] [default: 2 GiB]
     #[arg(long, global = true, value_name = "BYTES")]
     max_recv_bytes: Option<String>,
     /// Show on stderr which endpoints fail, and why [env: ETCDCTL_DEBUG]
@@ -124,10 +126,7 @@ impl ClientSettings {
         if let Some(bytes) = self.max_request_bytes {
             client = client.with_request_limit(bytes);
         }
-        if let Some(bytes) = self.max_response_bytes {
-            client = client.with_response_limit(bytes);
-        }
-        Ok(client)
+        Ok(client.with_response_limit(self.max_response_bytes.unwrap_or(DEFAULT_MAX_RESPONSE_BYTES)))
     }
 }
 

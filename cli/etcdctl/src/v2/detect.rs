@@ -1,0 +1,178 @@
+//! Asks the store which API an `etcdctl` command line means, if both APIs have that command and `ETCDCTL_API`
+//! is not set. [`super::evidence`] draws the conclusion from the answers.
+
+use std::ffi::OsString;
+
+use clap::Parser;
+use cli_common::{
+    command_line::parse,
+    connect::{
+        self, ConnectError, StoreArgs, failover,
+        login::{Api, GivenLogin},
+    },
+    exit::Exit,
+    output::print_stderr,
+    runtime::with_runtime,
+};
+use etcd_proto::etcdserverpb::{AuthUserListRequest, RangeRequest};
+use store_client::{
+    ClientError, Config, GetOptions, UsersRequest,
+    v3::{Client, Code},
+};
+
+use super::{
+    KeyCommand, StoreError, UsersLine,
+    evidence::{self, Presence, Verdict},
+};
+
+/// The v2 error codes for a missing key, for a path that leads through a key, and for a denied request.
+const KEY_NOT_FOUND: u32 = 100;
+const NOT_A_DIRECTORY: u32 = 104;
+const UNAUTHORIZED: u32 = 110;
+
+const UNUSED_NOTE: &str = "Note: this command applies to the v2 API, because the store has no keys or users \
+    yet. Set ETCDCTL_API=3 for the v3 API, or ETCDCTL_API=2 to hide this note.";
+
+#[derive(Debug, Parser)]
+struct KeyLine {
+    #[command(subcommand)]
+    command: KeyCommand,
+}
+
+/// Returns the API for a `get`, `watch`, `user`, `role` or `auth` command line that is valid for both. If the
+/// store does not tell, prints why, and returns the exit code instead.
+pub fn detect_api(argv: &[OsString]) -> Result<Api, Exit> {
+    let (store, key) = match (parse::<KeyLine>(argv), parse::<UsersLine>(argv)) {
+        (Ok(KeyLine { command: KeyCommand::Get(args) }), _) => (args.store, args.key),
+        (Ok(KeyLine { command: KeyCommand::Watch(args) }), _) => (args.store, args.key),
+        (_, Ok(line)) => (line.store, None),
+        _ => return Ok(Api::V2),
+    };
+    // The v2 command reports invalid settings.
+    let Some(client) = client_without_prompt(&store) else { return Ok(Api::V2) };
+
+    let limit = connect::total_timeout(&store);
+    let asked = async { tokio::time::timeout(limit, ask_store(&client, key.as_deref())).await };
+    let error = match with_runtime(false, asked).map_err(|error| fail(&error.into()))? {
+        Ok(Ok(Verdict::Only(api))) => return Ok(api),
+        Ok(Ok(Verdict::Neither)) => {
+            // A missing key is reported by `get`, and `watch` warns when the v3 key appears.
+            if key.is_none() {
+                print_stderr(UNUSED_NOTE);
+            }
+            return Ok(Api::V2);
+        }
+        Ok(Ok(Verdict::Both)) => StoreError::Arguments(ambiguity(key.as_deref())),
+        Ok(Err(error)) => StoreError::Connect(ConnectError::Sync(error)),
+        Err(_) => StoreError::TotalTimeout(limit),
+    };
+    Err(fail(&error))
+}
+
+fn fail(error: &StoreError) -> Exit {
+    print_stderr(super::error_message(error));
+    error.exit()
+}
+
+fn ambiguity(key: Option<&str>) -> String {
+    let cause = match key {
+        Some(key) => format!("this store uses both the v2 and the v3 API, and {key} may be a key of either"),
+        None => "this store uses both the v2 and the v3 API, which have separate users".to_owned(),
+    };
+    format!("{cause}: set ETCDCTL_API=3 for the API of `put`, or ETCDCTL_API=2 for the API of `set`")
+}
+
+/// Creates a client, which is anonymous if the command itself is going to prompt for the password.
+fn client_without_prompt(store: &StoreArgs) -> Option<Client> {
+    let login = GivenLogin::new(store.username.as_ref(), None, Api::V2, &|name| std::env::var(name).ok());
+    let GivenLogin::WithoutPassword(name) = login else { return connect::store(store).ok() };
+
+    // The settings are valid only with a password.
+    let completed = StoreArgs { username: Some(format!("{name}:unused")), ..store.clone() };
+    let config = connect::settings_from_environment(&completed).ok()?;
+    Client::new(Config { username: None, password: None, ..config }).ok()
+}
+
+/// For a key, only local reads are used, because the v2 commands work without a quorum too.
+async fn ask_store(client: &Client, key: Option<&str>) -> Result<Verdict, ClientError> {
+    let client = &failover::prefer_responsive(client).await;
+    let apis = client.apis().await?;
+    if !apis.v2 || !apis.v3 {
+        return Ok(Verdict::Only(if apis.v3 { Api::V3 } else { Api::V2 }));
+    }
+
+    let Some(key) = key else { return used_api(client).await };
+    let (v2, v3) = tokio::try_join!(v2_key(client, key), v3_keys(client, key.as_bytes(), b""))?;
+    if let Some(verdict) = evidence::by_key(v2, v3) {
+        return Ok(verdict);
+    }
+
+    let (v2_keys, v3_keys) = tokio::try_join!(any_key(client, Api::V2), any_key(client, Api::V3))?;
+    Ok(evidence::without_key(v3, evidence::by_use(&[v2_keys], &[v3_keys])))
+}
+
+/// Finds the APIs that have keys or users.
+async fn used_api(client: &Client) -> Result<Verdict, ClientError> {
+    let (v2_keys, v2_users, v3_keys, v3_users) = tokio::try_join!(
+        any_key(client, Api::V2),
+        v2_users(client),
+        any_key(client, Api::V3),
+        v3_users(client)
+    )?;
+    Ok(evidence::by_use(&[v2_keys, v2_users], &[v3_keys, v3_users]))
+}
+
+/// Finds out whether the keyspace of `api` has a key.
+async fn any_key(client: &Client, api: Api) -> Result<Presence, ClientError> {
+    match api {
+        Api::V2 => {
+            let root = client.v2().get("/", GetOptions::default()).await;
+            presence(root.map(|root| root.node.is_some_and(|node| !node.nodes.is_empty())))
+        }
+        Api::V3 => v3_keys(client, b"\0", b"\0").await,
+    }
+}
+
+async fn v2_key(client: &Client, key: &str) -> Result<Presence, ClientError> {
+    presence(client.v2().get(key, GetOptions::default()).await.map(|_| true))
+}
+
+async fn v3_keys(client: &Client, key: &[u8], range_end: &[u8]) -> Result<Presence, ClientError> {
+    let request = RangeRequest {
+        key: key.to_vec().into(),
+        range_end: range_end.to_vec().into(),
+        serializable: true,
+        count_only: true,
+        ..RangeRequest::default()
+    };
+    presence(client.range(request).await.map(|response| response.count > 0))
+}
+
+async fn v2_users(client: &Client) -> Result<Presence, ClientError> {
+    let list = client.v2().v2_users(&["users"], UsersRequest::Get).await;
+    presence(list.map(|list| list["users"].as_array().is_some_and(|users| !users.is_empty())))
+}
+
+async fn v3_users(client: &Client) -> Result<Presence, ClientError> {
+    presence(client.user_list(AuthUserListRequest {}).await.map(|list| !list.users.is_empty()))
+}
+
+/// Interprets the result of a read, which tells whether it has found something.
+fn presence(is_found: Result<bool, ClientError>) -> Result<Presence, ClientError> {
+    match is_found {
+        Ok(true) => Ok(Presence::Present),
+        Ok(false) | Err(ClientError::Api { code: KEY_NOT_FOUND | NOT_A_DIRECTORY, .. }) => {
+            Ok(Presence::Absent)
+        }
+        // The v3 API answers missing or wrong credentials with `InvalidArgument`.
+        Err(
+            ClientError::Api { code: UNAUTHORIZED, .. }
+            | ClientError::Http { status: 401 | 403, .. }
+            | ClientError::Rpc {
+                code: Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument,
+                ..
+            },
+        ) => Ok(Presence::Hidden),
+        Err(error) => Err(error),
+    }
+}
