@@ -4,7 +4,10 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | this module | defines the command line |
-//! | [`commands`] | `install` and `uninstall`: inspect the cluster, show the plan, confirm, and apply it |
+//! | [`install`], [`uninstall`] | plan the two commands |
+//! | [`session`] | inspects the cluster, shows a plan, and asks for confirmation |
+//! | [`switch`] | applies a plan to an existing DaemonSet |
+//! | [`installed`] | describes that DaemonSet |
 //! | [`detect`] | detects what is installed, and who manages it |
 //! | [`edit`] | changes flannel's pod template, and reverts the changes |
 //! | [`manifest`] | builds the objects for a cluster without a network |
@@ -13,19 +16,23 @@
 //! | [`protection`] | acknowledges that a protection has ended |
 //! | [`probe`] | runs pods that test pod-to-pod connectivity |
 //!
-//! `detect`, `edit` and `manifest` perform no I/O.
+//! `detect`, `edit`, `installed` and `manifest` perform no I/O.
 
-mod commands;
 mod detect;
 mod edit;
+mod install;
+mod installed;
 mod manifest;
 mod pod_security;
 mod probe;
 mod protection;
 mod rollout;
+mod session;
+mod switch;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests;
+mod uninstall;
 
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
@@ -42,7 +49,7 @@ use overlay_api::protection::Protection;
 use overlay_types::Subnet;
 use serde_json::Value;
 
-use self::commands::Session;
+use self::session::Session;
 
 /// The timeout of one request to the API server.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -214,8 +221,8 @@ async fn run_async(args: &KubeCommandArgs) -> Result<u8> {
     let session = Session { api: &api, screen: &screen, args: common, has_changed: false.into() };
     let outcome = match &args.command {
         KubeCommand::Acknowledge { ended, .. } => session.acknowledge(&ended.iter().copied().collect()).await,
-        KubeCommand::Install(install) => Box::pin(session.run(Some(install))).await,
-        _ => Box::pin(session.run(None)).await,
+        KubeCommand::Install(install) => Box::pin(session.install(install)).await,
+        _ => Box::pin(session.uninstall()).await,
     };
     match outcome {
         Ok(()) => Ok(Exit::Success.code()),
