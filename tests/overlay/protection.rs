@@ -188,7 +188,9 @@ impl<'f> Kubernetes<'f> {
 fn kube_manifest_and_installer_keep_a_running_network() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
     let mut cluster = Kubernetes::new(&fabric)?;
+    cluster.api.set_ready("a", false)?;
     cluster.install("--network 10.9.0.0/16 --network-policy")?;
+    cluster.api.set_ready("a", true)?;
     cluster.edit_config_map()?;
     cluster.reboot(&[])?;
     for verb in ["apply", "apply --server-side --force-conflicts", "replace"] {

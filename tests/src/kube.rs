@@ -209,6 +209,16 @@ impl<'f> ApiServer<'f> {
         self.request("POST", "/api/v1/nodes", &node).map(drop)
     }
 
+    /// Sets a Node's `Ready` condition. A kubelet reports `false` until its host has a CNI configuration.
+    ///
+    /// # Errors
+    /// See [`Self::request`].
+    pub fn set_ready(&self, node: &str, is_ready: bool) -> Result<()> {
+        let conditions = [json!({"type": "Ready", "status": if is_ready { "True" } else { "False" }})];
+        let patch = json!({"status": {"conditions": conditions}});
+        self.request("PATCH", &format!("/api/v1/nodes/{node}/status"), &patch).map(drop)
+    }
+
     /// Invalidates the pods' service account token, and issues a new one.
     ///
     /// # Errors
@@ -315,6 +325,27 @@ fn text(body: &Value) -> String {
     if body.is_null() { String::new() } else { body.to_string() }
 }
 
+/// Reports a pod's addresses to the overlayd with this status `socket`, as the CNI plugin does. Returns when
+/// the pod's rules are installed.
+///
+/// # Errors
+/// Fails if overlayd does not confirm that.
+pub fn announce(socket: &Path, pod: &Value, addresses: &[std::net::IpAddr]) -> Result<()> {
+    let field = |key| format!("{key}={}", pod["metadata"][key].as_str().unwrap_or_default());
+    let mut query = ["namespace", "name", "uid"].map(field).to_vec();
+    query.extend(addresses.iter().map(|address| format!("address={address}")));
+    let target = format!("/v1/pod?{}", query.join("&"));
+    let request = crate::http::Request { method: "POST", target: &target, ..Default::default() };
+    let reply = wait_for("overlayd to learn about the pod", SOON, || {
+        let reply = crate::http::send_unix(socket, &request, SOON)?;
+        // overlayd waits only 3 s for the API server, so retry as a kubelet would.
+        ensure!(!reply.text().contains("has not reported the pod to overlayd yet"), "{}", reply.text());
+        Ok(reply)
+    })?;
+    ensure!(reply.status == 200, "POST {target}: {} {}", reply.status, reply.text());
+    Ok(())
+}
+
 /// The simulated pod in which overlayd runs on a host.
 #[derive(Debug)]
 pub struct Pod<'f> {
@@ -390,19 +421,7 @@ impl Pod<'_> {
     /// # Errors
     /// Fails if overlayd does not confirm that.
     pub fn announce(&self, pod: &Value, addresses: &[std::net::IpAddr]) -> Result<()> {
-        let field = |key| format!("{key}={}", pod["metadata"][key].as_str().unwrap_or_default());
-        let mut query = ["namespace", "name", "uid"].map(field).to_vec();
-        query.extend(addresses.iter().map(|address| format!("address={address}")));
-        let target = format!("/v1/pod?{}", query.join("&"));
-        let request = crate::http::Request { method: "POST", target: &target, ..Default::default() };
-        let reply = wait_for("overlayd to learn about the pod", SOON, || {
-            let reply = crate::http::send_unix(&self.dir.join("run/overlayd.sock"), &request, SOON)?;
-            // overlayd waits only 3 s for the API server, so retry as a kubelet would.
-            ensure!(!reply.text().contains("has not reported the pod to overlayd yet"), "{}", reply.text());
-            Ok(reply)
-        })?;
-        ensure!(reply.status == 200, "POST {target}: {} {}", reply.status, reply.text());
-        Ok(())
+        announce(&self.dir.join("run/overlayd.sock"), pod, addresses)
     }
 
     /// Checks that `/readyz` reports the expected readiness.

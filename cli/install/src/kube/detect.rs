@@ -54,11 +54,14 @@ pub(super) struct KubeNode {
     /// Whether the Node's kubelet reports its status. A Node without a pod network is up, although it is not
     /// ready.
     pub(super) is_up: bool,
+    pub(super) is_ready: bool,
     pub(super) is_linux: bool,
     pub(super) has_control_plane: bool,
     pub(super) pod_cidrs: Vec<String>,
     /// Whether a daemon has written flannel's annotations.
     pub(super) is_announced: bool,
+    /// Whether a daemon has ever used the Node's podCIDR, even if the Node is no longer announced.
+    pub(super) had_flannel: bool,
     /// The arguments of k3s, if the Node runs it.
     pub(super) k3s: Option<Vec<String>>,
     /// overlayd's record of the protections that it has used on the Node.
@@ -75,10 +78,12 @@ impl KubeNode {
         Self {
             name: name(node).to_owned(),
             is_up: ["True", "False"].contains(&text(&condition(node, "Ready")["status"])),
+            is_ready: condition(node, "Ready")["status"] == "True",
             is_linux: labels["kubernetes.io/os"] != "windows",
             has_control_plane: labels.get("node-role.kubernetes.io/control-plane").is_some(),
             pod_cidrs: string_list(&node["spec"]["podCIDRs"]),
             is_announced: annotations["flannel.alpha.coreos.com/kube-subnet-manager"] == "true",
+            had_flannel: annotations["flannel.alpha.coreos.com/backend-type"].is_string(),
             k3s: serde_json::from_str(text(&annotations["k3s.io/node-args"])).ok(),
             protection: record
                 .and_then(|(_, json)| serde_json::from_str(text(json)).ok())
@@ -225,8 +230,8 @@ pub(super) fn daemon_set<'a>(
     }
     if let Some((set, network)) = sets.iter().find_map(other_network) {
         bail!(
-            "the pod network is {network} (DaemonSet {}), and Weft replaces only flannel. Remove it as its \
-             documentation describes, run this command again, and then restart all pods",
+            "the pod network is {network} (DaemonSet {}), and Weft replaces only flannel. Drain the Nodes, \
+             remove it as its documentation describes, and run this command again",
             full_name(set)
         );
     }

@@ -20,7 +20,9 @@ use super::{
     detect::{self, KubeNode, containers, full_name},
     edit::{DATAPATH, NETWORK_POLICY, State},
     installed::Installed,
-    manifest, name, path,
+    manifest, name,
+    other_network::{self, PodAddress},
+    path,
     probe::Probes,
     protection,
     rollout::MAX_CONCURRENCY,
@@ -158,6 +160,10 @@ impl Session<'_> {
 
     /// Installs Weft in a cluster without a pod network, and checks that pods reach each other.
     async fn install_fresh(&self, args: &InstallArgs, nodes: &[KubeNode]) -> Result<()> {
+        // This comes first, because a network with subnets from a store needs no podCIDRs.
+        let addresses = self.api.list("/api/v1/pods", &[], |pod| Some(PodAddress::read(pod))).await?;
+        other_network::check_absent(nodes, &addresses.concat())?;
+
         let nodes = &self.wait_for_pod_cidrs(nodes.to_vec()).await?;
         let (networks, source) = if args.network.is_empty() {
             let managers = [("labelSelector", "component=kube-controller-manager")];

@@ -9,6 +9,7 @@
 //! | [`switch`] | applies a plan to an existing DaemonSet |
 //! | [`installed`] | describes that DaemonSet |
 //! | [`detect`] | detects what is installed, and who manages it |
+//! | [`other_network`] | detects a pod network that runs outside Kubernetes |
 //! | [`edit`] | changes flannel's pod template, and reverts the changes |
 //! | [`manifest`] | builds the objects for a cluster without a network |
 //! | [`pod_security`] | checks that the namespace allows the DaemonSet's pods |
@@ -16,13 +17,14 @@
 //! | [`protection`] | acknowledges that a protection has ended |
 //! | [`probe`] | runs pods that test pod-to-pod connectivity |
 //!
-//! `detect`, `edit`, `installed` and `manifest` perform no I/O.
+//! `detect`, `edit`, `installed`, `manifest` and `other_network` perform no I/O.
 
 mod detect;
 mod edit;
 mod install;
 mod installed;
 mod manifest;
+mod other_network;
 mod pod_security;
 mod probe;
 mod protection;
