@@ -20,6 +20,7 @@ use store_client::{ClientError, pem};
 use tokio::sync::{mpsc, watch};
 use tracing::{debug, warn};
 
+use super::duplicate_addresses;
 use super::exchange::Exchange;
 use super::probe::examine::conntrack_fault;
 use super::probe::forwarding::device_faults;
@@ -196,6 +197,8 @@ impl Reporter {
         let mut faults: Vec<Fault> = errors.into_iter().map(problem::Problem::into_fault).collect();
         faults.extend(problems.into_iter().map(|(code, text)| Fault::new(code, text, "")));
         faults.extend(device_faults(&self.netlink, &self.me).await);
+        let subnets = [&self.me].into_iter().chain(&self.ipv6).map(|identity| identity.subnet).collect();
+        faults.extend(duplicate_addresses::fault(subnets).await);
         faults.extend(conntrack_fault());
         faults.extend(replaced_binary());
 

@@ -138,6 +138,8 @@ codes! {
         in the message, and make the setting persist across reboots.",
     BridgeAddress Error "A container bridge is not configured with the host's subnet." => "Restart the \
         container runtime with the options that `cli docker-opts` generates.",
+    DuplicateAddress Error "Several containers or pods on a host have the same IP address." => "Make sure \
+        that only one runtime or CNI configuration uses the host's subnet, and recreate those containers.",
     AddressesLow Warning "A host has used at least 80% of the dynamic addresses of Docker's `weft` network. \
         Without a free one, no container can start there." => "Move services to other hosts, or widen the \
             range as `cli help compose` describes.",

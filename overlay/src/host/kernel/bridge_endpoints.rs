@@ -53,6 +53,8 @@ pub(crate) struct BridgeEndpoint {
 pub(crate) struct BridgeEndpoints {
     /// The endpoints by IP address. Contains only addresses in this host's subnets.
     pub by_address: BTreeMap<IpAddr, BridgeEndpoint>,
+    /// The addresses that several endpoints have on the overlay's bridges, each with a port of each endpoint.
+    pub duplicates: BTreeMap<IpAddr, Vec<String>>,
     /// All ports of the overlay's bridges.
     pub ports: BTreeSet<String>,
     /// The host's own addresses.
@@ -108,6 +110,7 @@ impl BridgeEndpoints {
         // Both collections identify a port by its container end: `(namespace ID, interface index)`.
         let mut non_overlay_ends = BTreeSet::new();
         let mut all_ports = BTreeMap::new();
+        let mut overlay_ports = BTreeMap::new();
         for Link { index, name, bridge, namespace, peer, unfiltered, is_hairpin } in links {
             snapshot.hairpin_ports.extend(is_hairpin.then_some(index));
             if overlay_bridges.contains(&index) && !unfiltered.is_empty() {
@@ -124,6 +127,9 @@ impl BridgeEndpoints {
             }
             endpoint.ports.extend(is_ours.then(|| name.clone()));
             endpoint.port_indexes.extend(is_ours.then_some(index));
+            if is_ours {
+                overlay_ports.extend(namespace.zip(peer).map(|end| (end, name.clone())));
+            }
             all_ports.extend(namespace.zip(peer).map(|end| (end, name)));
         }
         for (namespace, mut endpoint) in
@@ -142,6 +148,14 @@ impl BridgeEndpoints {
                 non_overlay_ends.contains(&(namespace, assigned.0)) && !is_ipv6_link_local(assigned.1)
             });
             endpoint.other_addresses = others.map(|assigned| assigned.1).collect();
+            // An address on another device, such as a nested Docker's bridge, conflicts with nothing.
+            let attached = inside.iter().filter(|assigned| is_own(&assigned.1));
+            let ports: BTreeMap<IpAddr, &String> = attached
+                .filter_map(|(index, address)| Some((*address, overlay_ports.get(&(namespace, *index))?)))
+                .collect();
+            for (address, port) in ports {
+                snapshot.duplicates.entry(address).or_default().push(port.clone());
+            }
             for address in inside.into_iter().map(|assigned| assigned.1).filter(is_own) {
                 let rank =
                     |endpoint: &BridgeEndpoint| (before.holder(address) == Some(endpoint.id), endpoint.id);
@@ -150,6 +164,7 @@ impl BridgeEndpoints {
                 }
             }
         }
+        snapshot.duplicates.retain(|_, ports| ports.len() > 1);
         Ok(snapshot)
     }
 
