@@ -69,7 +69,9 @@ use crate::backend::vxlan::fd_store::FdStore;
 use crate::catalog::Catalog;
 use crate::diagnosis::{crash_loop, last_report};
 use crate::dns::Role;
+use crate::host::system::retry::retry_while_taken;
 use crate::host::system::service_manager::notify;
+use crate::host::system::unix_socket;
 use crate::host::{HostError, saved_subnet};
 use crate::leases::lease::LeaseLoss;
 use crate::leases::source::{self, SourceError};
@@ -94,6 +96,10 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
         });
         let fd_stores = FdStore::inherited(&mut files);
         let mut stop = ShutdownSignals::new().map_err(DaemonError::Signal)?;
+        // A second daemon must exit before it touches the files and the rules of the first.
+        if let Some(path) = &config.status_socket {
+            retry_while_taken(|| unix_socket::check_unused(path, "-subnet-file"), |_| true).await?;
+        }
         origin::record_local_traces(&config);
         let local = LocalServices::start(&config, Role::Daemon, files);
         crash_loop::record_start(&config);

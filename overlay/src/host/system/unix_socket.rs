@@ -60,6 +60,14 @@ pub(crate) fn bind(path: &Path, flag: &'static str) -> Result<(UnixListener, Soc
     Ok((listener, socket_file))
 }
 
+/// Fails if a server listens at `path`. Any other obstacle is left for [`bind`] to report.
+pub(crate) fn check_unused(path: &Path, flag: &'static str) -> Result<(), SocketError> {
+    if matches!(occupant(path), Ok(Occupant::Alive)) {
+        return Err(SocketError::InUse(path.to_owned(), flag));
+    }
+    Ok(())
+}
+
 impl Drop for SocketFile {
     fn drop(&mut self) {
         let ours = self.directory.identity(&self.name).is_ok_and(|identity| identity == self.identity);
