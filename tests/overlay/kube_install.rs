@@ -194,6 +194,8 @@ fn cli_kube_changes_only_the_images_and_the_privileges_of_every_installation() -
     }
 
     api.add_node("a", HOSTS[0], &["10.9.0.0/24"])?;
+    run(install, 3, &["the Node a is Ready"])?;
+    api.set_ready("a", false)?;
     run(install, 3, &["as --network"])?;
     let kubeadm = json!({
         "metadata": {"name": "kubeadm-config"},
@@ -512,4 +514,29 @@ fn nothing_is_left(fabric: &Fabric, api: &ApiServer<'_>, kubelets: &mut Kubelets
         ensure!(!api.request("GET", "/api/v1/pods", &Value::Null)?.to_string().contains("weft-probe"));
         Ok(())
     })
+}
+
+/// flanneld holds no lock, so the test only creates what it and Docker leave on a host.
+#[test]
+fn daemon_set_leaves_the_network_of_a_flanneld_service_alone() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let api = ApiServer::new(&fabric)?;
+    api.add_node("a", HOSTS[0], &["10.244.0.0/24"])?;
+    let pod = api.pod(0, "a", r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "vxlan"}}"#)?;
+    let subnet_file = pod.dir.join("run/subnet.env");
+    let options = "DOCKER_NETWORK_OPTIONS=\" --bip=172.17.92.1/24 --ip-masq=false --mtu=1450\"\n";
+    fs::write(&subnet_file, options)?;
+    pod.host.add_docker0("172.17.92.1/24", 1450)?;
+    pod.host.ns.ip("link add flannel.1 up type vxlan id 1 dev eth0 dstport 8472 nolearning")?;
+    pod.host.ns.ip("address add 172.17.92.0/32 dev flannel.1")?;
+
+    let mut daemon = pod.start(&[])?;
+    ensure!(daemon.wait_exit(TIMEOUT)?.code() == Some(1), "{}", daemon.log());
+    ensure!(daemon.log().contains("docker0 has the subnet 172.17.92.0/24"), "{}", daemon.log());
+    ensure!(pod.host.ns.ip("address show flannel.1")?.contains("172.17.92.0/32"));
+    ensure!(fs::read_to_string(&subnet_file)? == options);
+
+    // Follow the advice for a flanneld that has been stopped.
+    fs::remove_file(&subnet_file)?;
+    pod.start(&[])?.wait_until("readiness", TIMEOUT, |_| pod.check_readiness(true))
 }

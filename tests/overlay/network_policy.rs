@@ -7,6 +7,8 @@
 
 #![expect(clippy::disallowed_methods, reason = "packets travel in real time")]
 
+mod store_subnets;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};

@@ -138,7 +138,11 @@ pub(super) async fn start(
     let source = source::open(config)?;
     tasks.spawn(filter.clone().maintain(config.iptables_resync, source.endpoints()).boxed());
     let config = &source.apply_overrides(config).await;
-    let isolation = Isolation::start(config, catalog, source.kubernetes(), tasks);
+    let api = match &config.policy_api {
+        Some(options) => Some(source::kube::api_client(options).map_err(SourceError::Policies)?),
+        None => source.kubernetes(),
+    };
+    let isolation = Isolation::start(config, catalog, api, tasks);
     let services = Services::start(config.into(), catalog, saved_config.clone(), tasks);
     Box::pin(missing_address::serve_saved_subnet(config, &netlink, &isolation)).await;
     let mut underlay = Underlay::open(config, &netlink, fd_stores, tasks).await?;

@@ -43,6 +43,8 @@ pub(super) struct Outbox {
     pub needed: Vec<Published>,
     /// The pods whose addresses follow from the statuses alone.
     pub confirmed: Vec<NewPod>,
+    /// The name of the Node to which the newest of these pods is bound.
+    pub node: Option<String>,
 }
 
 #[derive(Debug, Default)]
@@ -132,6 +134,9 @@ impl Announcements {
         let mut outbox = Outbox::default();
         for local in &self.local {
             let known = find(pods, &local.pod).map(|(_, pod)| pod);
+            if let Some(known) = known.filter(|known| !known.node.is_empty()) {
+                outbox.node = Some(known.node.clone());
+            }
             let pod =
                 NewPod { uid: known.map_or(&local.pod.uid, |known| &known.uid).clone(), ..local.pod.clone() };
             let claimants = local.pod.addresses.iter().flat_map(|address| &claims[address]).copied();

@@ -127,7 +127,11 @@ impl Enforcer {
         let guards =
             self.rules.iter().flat_map(|rules| rules.guards.keys().filter(|guard| rules.is_own(guard.1)));
         let protected = guards.map(|guard| guard.1).collect::<BTreeSet<_>>().len();
-        (!matches!(self.source, Source::Disabled)).then_some(IsolationStatus { protected })
+        match self.source {
+            Source::Disabled => None,
+            Source::Containers(_) => Some(IsolationStatus { protected, enforces_policies: false }),
+            Source::Pods(_) => Some(IsolationStatus { protected, enforces_policies: true }),
+        }
     }
 
     /// Returns whether the rules may change just because time passes.

@@ -11,7 +11,7 @@
 //! | `tables`, `port_table` | translates the rules into nftables tables | yes |
 //! | `pending` | decides on the packets of containers that are not identified yet | yes |
 //! | `containers` | watches the container lists | |
-//! | `pods`, `watching`, `node_annotation` | watches the API server, and exchanges announcements | |
+//! | `pods`, `watching`, `nodes`, `node_annotation` | watches the API server, and exchanges announcements | |
 //! | `enforcer`, `installed` | writes the tables, and reads them back | |
 //! | `owner` | holds the socket that owns the tables, for the next process | |
 //! | `queue` | reads queued packets, and sets their verdicts | |
@@ -27,6 +27,7 @@ mod installed;
 mod inventory;
 mod labels;
 mod node_annotation;
+mod nodes;
 mod objects;
 pub(crate) mod owner;
 mod peers;
@@ -132,7 +133,7 @@ impl Isolation {
         api: Option<Client>,
         tasks: &mut JoinSet<()>,
     ) -> Self {
-        let api = api.filter(|_| config.kube.as_ref().is_some_and(|kube| kube.enforces_policies));
+        let api = api.filter(|_| config.enforces_policies());
         let pods = api.as_ref().map(|_| Pods::new(config.runtime_file("pods.json")));
         let watcher = pods.as_ref().map(|pods| Arc::clone(&pods.watcher));
         let source = match (pods, catalog.zip(config.dns.as_ref())) {
@@ -164,6 +165,10 @@ impl Isolation {
         }));
         if let Some((watcher, api)) = this.0.watcher.clone().zip(api) {
             tasks.spawn(this.clone().wake_on_change(watcher.changes.subscribe()).boxed());
+            if config.kube.is_none() {
+                let (watcher, api) = (Arc::clone(&watcher), api.clone());
+                tasks.spawn(async move { nodes::follow(&api, &watcher.annotation).await });
+            }
             tasks.spawn(async move { watcher.follow(&api).await });
         } else if let Some((list, table)) = catalog.map(Catalog::subscribe) {
             tasks.spawn(vacated::run(table.clone(), this.0.vni.subscribe()).boxed());

@@ -1,7 +1,8 @@
 //! Exchanges [announcements](super::announcements) with the other nodes, through an annotation on each Node.
-//! Every overlayd already watches the Nodes and may annotate its own, so this needs no further permission.
+//! flannel's role lets overlayd watch the Nodes and annotate its own, so this needs no further permission.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use overlay_kube::{Client, Node};
@@ -30,16 +31,19 @@ pub(super) struct NodeAnnotation {
 impl NodeAnnotation {
     /// Reads the announcements of a Node. Those that cannot be parsed or lie outside its subnets are ignored.
     pub(super) fn read(&self, node: &Node, is_own: bool) {
+        let subnets = || node.pod_cidrs.iter().filter_map(|text| Node::parse_cidr(text));
+        self.read_if(node, is_own, |address| subnets().any(|subnet| subnet.contains(address)));
+    }
+
+    /// Reads the announcements of a Node, and keeps those whose addresses all satisfy `may_announce`.
+    pub(super) fn read_if(&self, node: &Node, is_own: bool, may_announce: impl Fn(IpAddr) -> bool) {
         let parsed = node.annotations.get(ANNOTATION).and_then(|text| serde_json::from_str(text).ok());
         let mut published: Vec<Published> = parsed.unwrap_or_default();
         if is_own {
-            self.own.send_replace(Some((node.name.clone(), published)));
-            return;
+            // The Node may have been read as another host's before, so its entry in the inbox is removed too.
+            self.own.send_replace(Some((node.name.clone(), std::mem::take(&mut published))));
         }
-        let subnets = || node.pod_cidrs.iter().filter_map(|text| Node::parse_cidr(text));
-        published.retain(|announced| {
-            announced.pod.addresses.iter().all(|ip| subnets().any(|subnet| subnet.contains(*ip)))
-        });
+        published.retain(|announced| announced.pod.addresses.iter().copied().all(&may_announce));
         self.inbox.send_if_modified(|inbox| {
             let has_changed = inbox.remove(&node.name).unwrap_or_default() != published;
             if !published.is_empty() {
@@ -53,10 +57,37 @@ impl NodeAnnotation {
         self.outbox.send_if_modified(|current| current.replace(outbox) != *current);
     }
 
-    /// Keeps the annotation of this host's Node up to date.
+    /// Waits until the local pods are bound to a Node other than `known`, and returns its name.
+    pub(super) async fn node_of_local_pods(&self, known: Option<&str>) -> String {
+        let mut changes = self.outbox.subscribe();
+        loop {
+            let node = changes.borrow_and_update().as_ref().and_then(|outbox| outbox.node.clone());
+            if let Some(node) = node.filter(|node| Some(node.as_str()) != known) {
+                return node;
+            }
+            // The wait cannot fail, because `self` has the sender.
+            drop(changes.changed().await);
+        }
+    }
+
+    /// Keeps the annotation of this host's Node up to date, also if the kubelet registers under a new name.
     pub(super) async fn publish(&self, client: &Client) {
-        let own = self.own.subscribe().wait_for(Option::is_some).await.ok().and_then(|own| own.clone());
-        let Some((name, mut written)) = own else { return };
+        let mut changes = self.own.subscribe();
+        loop {
+            let own = changes.wait_for(Option::is_some).await.ok().and_then(|own| own.clone());
+            let Some((name, written)) = own else { return };
+            let renamed = async {
+                drop(changes.wait_for(|own| own.as_ref().is_some_and(|(new, _)| *new != name)).await);
+            };
+            tokio::select! {
+                () = self.publish_on(client, &name, written) => {}
+                () = renamed => {}
+            }
+        }
+    }
+
+    /// Keeps the annotation of the Node `name` up to date. It contains `written` at first.
+    async fn publish_on(&self, client: &Client, name: &str, mut written: Vec<Published>) {
         let mut changes = self.outbox.subscribe();
         // The wait cannot fail, because `self` has the sender.
         drop(changes.wait_for(Option::is_some).await);
@@ -81,7 +112,7 @@ impl NodeAnnotation {
             }
             written = wanted;
             let value = serde_json::to_string(&written).ok().filter(|_| !written.is_empty());
-            let result = client.annotate(&name, &[(ANNOTATION.to_owned(), value)].into()).await;
+            let result = client.annotate(name, &[(ANNOTATION.to_owned(), value)].into()).await;
             has_failed = result.is_err();
             if let Err(error) = result {
                 retry.after_error("the addresses of new pods cannot be published", &error).await;

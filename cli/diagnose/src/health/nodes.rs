@@ -179,8 +179,10 @@ impl<'a> Hosts<'a> {
         let named: Vec<_> = self.reports().map(|(_, report)| (self.name(report), report)).collect();
         let encryption_states: Vec<_> =
             named.iter().map(|(name, report)| (name.as_str(), &report.encryption[..])).collect();
-        let isolation_states: Vec<_> =
-            named.iter().map(|(name, report)| (name.clone(), report.isolation)).collect();
+        let isolation_states: Vec<_> = named
+            .iter()
+            .map(|(name, report)| (name.clone(), isolation::HostState::from_report(report)))
+            .collect();
         let running = named.iter().filter(|(_, report)| !report.is_final());
         let fast_paths: Vec<_> =
             running.map(|(name, report)| (name.as_str(), report.fast_path.as_ref())).collect();

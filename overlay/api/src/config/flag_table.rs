@@ -44,7 +44,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         "kubeconfig-file",
         Kind::Value,
         "",
-        "kubeconfig for -kube-subnet-mgr; defaults to the pod's service account",
+        "kubeconfig for -kube-subnet-mgr or -network-policy; defaults to the pod's service account",
     ),
     flag(
         "kube-api-url",
@@ -69,7 +69,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         "network-policy",
         Kind::Bool,
         "false",
-        "with -kube-subnet-mgr: enforce the cluster's NetworkPolicies",
+        "enforce Kubernetes NetworkPolicies; outside a pod, requires -kubeconfig-file",
     ),
     flag(
         "ip-blackhole-route",

@@ -1,5 +1,5 @@
 //! Parses the flags and environment variables of `-kube-subnet-mgr`, with which overlayd takes subnets from
-//! Kubernetes instead of the store.
+//! Kubernetes instead of the store, and of `-network-policy`, which works with either.
 
 use std::path::PathBuf;
 
@@ -10,16 +10,23 @@ use super::{FLAGS, UsageError, invalid_value, text};
 use crate::protection::{ACKNOWLEDGED_VARIABLE, Acknowledgements};
 
 /// The flags that apply only with `-kube-subnet-mgr`.
-const KUBE_ONLY_FLAGS: [&str; 5] =
-    ["network-policy", "kube-api-url", "kubeconfig-file", "kube-annotation-prefix", "net-config-path"];
+const KUBE_ONLY_FLAGS: [&str; 2] = ["kube-annotation-prefix", "net-config-path"];
+/// The flags that apply only with `-kube-subnet-mgr` or `-network-policy`.
+const API_FLAGS: [&str; 2] = ["kube-api-url", "kubeconfig-file"];
 
-/// The options for reading subnets from Kubernetes.
+/// The options for connecting to the API server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KubeOptions {
+pub struct ApiOptions {
     pub kubeconfig: Option<PathBuf>,
     pub api_url: Option<String>,
     /// The API server's in-cluster URL, from the environment variables that the kubelet sets in a pod.
     pub in_cluster: Option<String>,
+}
+
+/// The options for reading subnets from Kubernetes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KubeOptions {
+    pub api: ApiOptions,
     /// The file with the network config.
     pub net_config: PathBuf,
     pub prefix: Prefix,
@@ -48,10 +55,8 @@ pub(super) fn options(
     env: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Option<KubeOptions>, UsageError> {
     if !parsed.bool("kube-subnet-mgr") {
-        // Default values are accepted, because systemd units and Helm charts pass them explicitly.
-        let mut flags = FLAGS.iter().filter(|flag| KUBE_ONLY_FLAGS.contains(&flag.name));
-        let given = flags.find(|flag| parsed.value(flag.name).is_some_and(|given| given != flag.default));
-        return given.map_or(Ok(None), |flag| Err(UsageError::OnlyForKubernetes(flag.name)));
+        return first_given(parsed, &KUBE_ONLY_FLAGS)
+            .map_or(Ok(None), |flag| Err(UsageError::OnlyForKubernetes(flag)));
     }
     if parsed.bool("dns") {
         let why = "DNS records are kept in the store, which -kube-subnet-mgr does not use; pods use the \
@@ -60,6 +65,48 @@ pub(super) fn options(
     }
     let prefix = text(parsed, "kube-annotation-prefix");
     let prefix = Prefix::parse(prefix).map_err(|why| invalid_value("kube-annotation-prefix", prefix, why))?;
+    let api = api_options(parsed, env)?;
+    let variable = |name| env(name).filter(|value| !value.is_empty());
+    let node = match (variable("NODE_NAME"), variable("POD_NAMESPACE").zip(variable("POD_NAME"))) {
+        (Some(name), _) => NodeName::Given(name),
+        (None, Some((namespace, name))) => NodeName::OfPod { namespace, name },
+        (None, None) => return Err(UsageError::NoNodeName),
+    };
+    Ok(Some(KubeOptions {
+        api,
+        net_config: PathBuf::from(text(parsed, "net-config-path")),
+        prefix,
+        sets_condition: parsed.bool("set-node-network-unavailable"),
+        enforces_policies: parsed.bool("network-policy"),
+        acknowledged: Acknowledgements::parse(&env(ACKNOWLEDGED_VARIABLE).unwrap_or_default()),
+        node,
+    }))
+}
+
+/// Parses the options of `-network-policy` for a network whose subnets are in the store.
+pub(super) fn policy_api(
+    parsed: &Parsed,
+    env: &dyn Fn(&str) -> Option<String>,
+) -> Result<Option<ApiOptions>, UsageError> {
+    if parsed.bool("kube-subnet-mgr") {
+        return Ok(None);
+    }
+    if !parsed.bool("network-policy") {
+        return first_given(parsed, &API_FLAGS).map_or(Ok(None), |flag| Err(UsageError::ApiUnused(flag)));
+    }
+    if parsed.bool("dns") {
+        let why = "-dns enforces weft.allow labels and Isolate, which cannot be combined with \
+            NetworkPolicies on one host: set -dns=false, because pods use the Kubernetes cluster DNS";
+        return Err(invalid_value("network-policy", "true", why));
+    }
+    let api = api_options(parsed, env)?;
+    if api.kubeconfig.is_none() && api.api_url.is_none() && api.in_cluster.is_none() {
+        return Err(UsageError::NoApiServer);
+    }
+    Ok(Some(api))
+}
+
+fn api_options(parsed: &Parsed, env: &dyn Fn(&str) -> Option<String>) -> Result<ApiOptions, UsageError> {
     let api_url = parsed.value("kube-api-url");
     // Reject credentials here, before the URL is logged at startup.
     if let Some((_, host)) = api_url.and_then(|url| url.rsplit_once('@')) {
@@ -69,23 +116,19 @@ pub(super) fn options(
             "the URL must not contain credentials: pass -kubeconfig-file",
         ));
     }
-    let variable = |name| env(name).filter(|value| !value.is_empty());
-    let node = match (variable("NODE_NAME"), variable("POD_NAMESPACE").zip(variable("POD_NAME"))) {
-        (Some(name), _) => NodeName::Given(name),
-        (None, Some((namespace, name))) => NodeName::OfPod { namespace, name },
-        (None, None) => return Err(UsageError::NoNodeName),
-    };
-    Ok(Some(KubeOptions {
+    Ok(ApiOptions {
         kubeconfig: parsed.value("kubeconfig-file").map(PathBuf::from),
         api_url: api_url.map(str::to_owned),
         in_cluster: in_cluster_url(env),
-        net_config: PathBuf::from(text(parsed, "net-config-path")),
-        prefix,
-        sets_condition: parsed.bool("set-node-network-unavailable"),
-        enforces_policies: parsed.bool("network-policy"),
-        acknowledged: Acknowledgements::parse(&env(ACKNOWLEDGED_VARIABLE).unwrap_or_default()),
-        node,
-    }))
+    })
+}
+
+/// Returns the first of these flags that is set. Default values do not count, because systemd units and Helm
+/// charts pass them explicitly.
+fn first_given(parsed: &Parsed, names: &[&str]) -> Option<&'static str> {
+    let mut flags = FLAGS.iter().filter(|flag| names.contains(&flag.name));
+    let given = flags.find(|flag| parsed.value(flag.name).is_some_and(|given| given != flag.default));
+    given.map(|flag| flag.name)
 }
 
 /// The prefix of the Node annotation keys.

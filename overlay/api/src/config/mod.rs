@@ -31,7 +31,7 @@ pub use self::help::usage;
 pub use self::interface::InterfaceChoice;
 pub use self::interface::public_ip_flag;
 pub use self::kube::Prefix;
-pub use self::kube::{KubeOptions, NodeName};
+pub use self::kube::{ApiOptions, KubeOptions, NodeName};
 use crate::wire::env::sibling_file;
 
 mod datapath;
@@ -85,6 +85,8 @@ pub struct Config {
     pub etcd_api: EtcdApi,
     /// The Kubernetes options, if `-kube-subnet-mgr` is set. The store settings are then unused.
     pub kube: Option<KubeOptions>,
+    /// The API server that has the NetworkPolicies, if `-network-policy` is set without `-kube-subnet-mgr`.
+    pub policy_api: Option<ApiOptions>,
     /// Whether to maintain a blackhole route for this host's subnet.
     pub blackhole_route: bool,
     /// How the external interface is chosen.
@@ -199,6 +201,12 @@ pub enum UsageError {
     #[error("flag -{0} applies only to Kubernetes: add -kube-subnet-mgr, or remove the flag")]
     OnlyForKubernetes(&'static str),
     #[error(
+        "flag -{0} applies only to Kubernetes: add -network-policy or -kube-subnet-mgr, or remove the flag"
+    )]
+    ApiUnused(&'static str),
+    #[error("flag -network-policy needs the Kubernetes API: pass a kubeconfig with -kubeconfig-file")]
+    NoApiServer,
+    #[error(
         "flag -kube-subnet-mgr needs the name of this host's Node: set the variable NODE_NAME, or in a pod \
          POD_NAME and POD_NAMESPACE"
     )]
@@ -254,10 +262,11 @@ pub fn parse(args: &[String], env: &dyn Fn(&str) -> Option<String>) -> Result<Co
     } else {
         Command::Run
     };
-    build_config(&parsed, kube::options(&parsed, env)?).map(|config| command(Box::new(config)))
+    build_config(&parsed, env).map(|config| command(Box::new(config)))
 }
 
-fn build_config(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, UsageError> {
+fn build_config(parsed: &Parsed, env: &dyn Fn(&str) -> Option<String>) -> Result<Config, UsageError> {
+    let kube = kube::options(parsed, env)?;
     let raw = text(parsed, "etcd-endpoints").split(',').map(str::trim);
     let endpoints: Vec<String> = raw.filter(|s| !s.is_empty()).map(str::to_owned).collect();
     if endpoints.is_empty() && kube.is_none() {
@@ -309,6 +318,7 @@ fn build_config(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, Us
         prefix: text(parsed, "etcd-prefix").trim_end_matches('/').to_owned(),
         etcd_api: etcd_api(parsed)?,
         kube,
+        policy_api: kube::policy_api(parsed, env)?,
         blackhole_route: parsed.bool("ip-blackhole-route"),
         interface: interface(parsed)?,
         public_ip: public_ip(Family::V4)?,
@@ -347,6 +357,11 @@ impl Config {
             Family::V4 => self.public_ip,
             Family::V6 => self.public_ipv6,
         }
+    }
+
+    /// Returns whether `-network-policy` is set.
+    pub fn enforces_policies(&self) -> bool {
+        self.policy_api.is_some() || self.kube.as_ref().is_some_and(|kube| kube.enforces_policies)
     }
 
     /// Returns the path of WireGuard's private key. In Kubernetes this is the file that flanneld uses, so

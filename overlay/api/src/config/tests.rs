@@ -104,7 +104,20 @@ fn kubernetes_needs_the_name_of_a_node() {
     assert!(error("-kube-subnet-mgr -kube-annotation-prefix=a/b/c").contains("must be a lowercase domain"));
     assert!(!error("-kube-subnet-mgr -kube-api-url=https://me:hunter2@a").contains("hunter2"));
     assert!(error("-kube-subnet-mgr -names").contains("DNS records are kept in the store"));
-    assert!(error("-kubeconfig-file=/k").contains("add -kube-subnet-mgr, or remove the flag"));
+    assert!(error("-net-config-path=/n").contains("add -kube-subnet-mgr, or remove the flag"));
+}
+
+#[test]
+fn policies_with_subnets_from_the_store_need_only_a_kubeconfig() {
+    let c = config("-network-policy -kubeconfig-file=/k", &[]);
+    assert!(c.kube.is_none());
+    assert!(c.enforces_policies());
+    assert_eq!(c.policy_api.unwrap().kubeconfig.unwrap(), Path::new("/k"));
+    assert!(!config("", &[]).enforces_policies());
+    assert!(error("-network-policy").contains("pass a kubeconfig"));
+    assert!(error("-kubeconfig-file=/k").contains("add -network-policy or -kube-subnet-mgr"));
+    assert!(error("-network-policy -kubeconfig-file=/k -dns").contains("set -dns=false"));
+    assert!(!error("-network-policy -kube-api-url=https://me:hunter2@a").contains("hunter2"));
 }
 
 #[test]

@@ -30,6 +30,14 @@ pub enum SourceError {
     PodCidrInUse { own: Subnet, reached: ReachableNetwork },
     #[error("flag -kube-subnet-mgr: {0}")]
     Kubernetes(#[from] AccessError),
+    #[error("flag -network-policy: {0}")]
+    Policies(AccessError),
+    #[error(
+        "this host already has a flannel network that Kubernetes does not manage, in which docker0 has the \
+         subnet {subnet}: replace that flanneld with overlayd instead of adding a DaemonSet (`cli help \
+         migration`), or stop it and delete {}", file.display()
+    )]
+    OtherNetwork { subnet: Subnet, file: PathBuf },
     #[error("flag -net-config-path: {}: {why}", path.display())]
     NetConf { path: PathBuf, why: String },
     /// The store's client cannot be set up.

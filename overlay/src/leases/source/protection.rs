@@ -35,6 +35,7 @@ pub(crate) struct ProtectionMonitor {
     /// The contents of `file`.
     saved: Record,
     has_dns: bool,
+    enforces_policies: bool,
     kube: Option<KubeOptions>,
     /// The command that the problems suggest.
     command: String,
@@ -61,6 +62,7 @@ impl ProtectionMonitor {
             record: saved.clone(),
             saved,
             has_dns: config.dns.is_some(),
+            enforces_policies: config.enforces_policies(),
             kube: config.kube.clone(),
             command: acknowledge_command(config),
             ended: Problems::new(Code::ProtectionEnded),
@@ -76,15 +78,23 @@ impl ProtectionMonitor {
         let in_use = self.in_use(&network);
         self.record.expected.extend(&in_use);
         self.save();
+        // The flags are known to be current only at the start.
+        let mut by_flags = &in_use & &Protections::from([Protection::NetworkPolicy]);
         while !self.record.expected.is_empty() {
-            if self.check_store(&registry, &in_use).await.is_err_and(|error| !is_gap(&error)) {
+            if self.check_store(&registry, &in_use, &mut by_flags).await.is_err_and(|error| !is_gap(&error)) {
                 sleep(COMPARE_RETRY).await;
             }
         }
     }
 
-    /// Reads the acknowledgements and the config, and then waits until either may have changed.
-    async fn check_store(&mut self, registry: &Registry, in_use: &Protections) -> Result<(), ClientError> {
+    /// Reads the acknowledgements and the config, and then waits until either may have changed. The
+    /// protections in `by_flags` count as configured, and are taken out of it.
+    async fn check_store(
+        &mut self,
+        registry: &Registry,
+        in_use: &Protections,
+        by_flags: &mut Protections,
+    ) -> Result<(), ClientError> {
         let keys = registry.keys();
         let key = acknowledged_key(registry.prefix());
         let config_key = format!("{}/config", registry.prefix());
@@ -96,7 +106,8 @@ impl ProtectionMonitor {
             }
         })?;
         let (config, config_index) = keys.value(&config_key).await?;
-        let configured = Protection::in_text(&config.unwrap_or_default());
+        let mut configured = Protection::in_text(&config.unwrap_or_default());
+        configured.append(by_flags);
         self.update(in_use, &configured, &Acknowledgements::parse(&acknowledged.unwrap_or_default()));
         let mut acknowledgements = keys.watch(&key, index);
         let mut configs = keys.watch(&config_key, config_index);
@@ -152,7 +163,7 @@ impl ProtectionMonitor {
         if !self.has_dns {
             in_use.remove(&Protection::Isolation);
         }
-        if self.kube.as_ref().is_some_and(|kube| kube.enforces_policies) {
+        if self.enforces_policies {
             in_use.insert(Protection::NetworkPolicy);
         }
         in_use

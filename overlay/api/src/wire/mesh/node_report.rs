@@ -128,6 +128,9 @@ pub struct IsolationStatus {
     /// The number of the host's addresses that a label or a policy protects.
     #[serde(rename = "guarded")]
     pub protected: usize,
+    /// Whether the host enforces NetworkPolicies instead of labels. Releases up to 0.7.0 do not report it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub enforces_policies: bool,
 }
 
 impl NodeReport {

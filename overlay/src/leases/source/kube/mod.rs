@@ -25,13 +25,13 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use overlay_api::config::network::NetworkConfig;
-use overlay_api::config::{Config, InterfaceChoice, KubeOptions, NodeName};
+use overlay_api::config::{ApiOptions, Config, InterfaceChoice, KubeOptions, NodeName};
 use overlay_api::keys::Keys;
 use overlay_api::wire::config_keys::unknown_keys;
 use overlay_api::wire::lease::{Lease, LeaseName, VXLAN};
 use overlay_api::wire::problem::Code;
 use overlay_kube::own_node::{Announced, NodeAction, OwnNode, foreign_address};
-use overlay_kube::{Access, ApiError, Client, Families, Node, Search, annotations};
+use overlay_kube::{Access, AccessError, ApiError, Client, Families, Node, Search, annotations};
 use overlay_types::{Family, HostId, IPV6_EXTRA_HEADER_BYTES, Mtu, Routing, Subnet, VtepMac};
 use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::time::timeout;
@@ -59,6 +59,13 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// The addresses in the Node annotations `node-public-ip` and `node-public-ipv6`.
 type PublicIps = [Option<IpAddr>; 2];
 
+/// Creates a client of the API server. Does not connect yet.
+pub(crate) fn api_client(options: &ApiOptions) -> Result<Client, AccessError> {
+    let ApiOptions { kubeconfig, api_url, in_cluster } = options.clone();
+    let search = Search { files: Vec::from_iter(kubeconfig), context: None, url: api_url, in_cluster };
+    Client::new(Access::find(&search)?)
+}
+
 pub(super) struct Kubernetes {
     client: Client,
     options: KubeOptions,
@@ -74,7 +81,7 @@ pub(super) struct Kubernetes {
 
 impl Kubernetes {
     pub(super) fn open(config: &Config, options: &KubeOptions) -> Result<Self, SourceError> {
-        let KubeOptions { kubeconfig, api_url, in_cluster, net_config, .. } = options;
+        let KubeOptions { api, net_config, .. } = options;
         let config_error = |why: String| SourceError::NetConf { path: net_config.clone(), why };
         // Use `std::fs`, which follows symlinks, because a ConfigMap's files are symlinks.
         let text = std::fs::read_to_string(net_config).map_err(|error| config_error(error.to_string()))?;
@@ -83,13 +90,7 @@ impl Kubernetes {
         for unknown in unknown_keys(&text) {
             log_only(Code::ConfigUnknownKey, &unknown.to_string());
         }
-        let search = Search {
-            files: Vec::from_iter(kubeconfig.clone()),
-            context: None,
-            url: api_url.clone(),
-            in_cluster: in_cluster.clone(),
-        };
-        let client = Client::new(Access::find(&search)?)?;
+        let client = api_client(api)?;
         let guesses_address =
             config.interface.is_empty() && config.public_ip.or(config.public_ipv6).is_none();
         let options = options.clone();
@@ -187,6 +188,11 @@ impl LeaseSource for Kubernetes {
             info!("taking subnets from the Nodes of Kubernetes at {}", self.client.server());
             let netlink = Netlink::open()?;
             let (own, node) = self.usable_node(config, &netlink).await?;
+            let families = Families::from_config(&self.network);
+            let is_announced = |node: &Node| annotations::lease(node, &own.prefix, families) != Ok(None);
+            if !node.as_ref().is_some_and(is_announced) {
+                host::check_no_flanneld_serves_docker(config, &netlink).await?;
+            }
             warn_of_unfiltered_bridges(self.network.network.family());
             saved_state::save_network(config, &self.network_text);
             if self.network.backend.is_encrypted() {
@@ -199,7 +205,7 @@ impl LeaseSource for Kubernetes {
                 netlink,
                 interface: config.interface.clone(),
                 own,
-                families: Families::from_config(&self.network),
+                families,
                 sets_condition: self.options.sets_condition,
                 node: watch::Sender::new(None),
                 status: watch::Sender::new(Status::default()),
