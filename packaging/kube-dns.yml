@@ -1,4 +1,4 @@
-# CoreDNS at 10.96.0.10, for the cluster that docs/guides/kubernetes-manual.md sets up manually. kubeadm installs its own.
+# CoreDNS at 10.96.0.10, for the clusters of docs/guides/kubernetes-manual.md and kubernetes-classic.md. kubeadm installs its own.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: coredns, namespace: kube-system}

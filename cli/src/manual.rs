@@ -37,7 +37,8 @@ const PAGES: [(&str, &str); 27] = [
             "guides/kubernetes.md",
             "reference/kubernetes.md",
             "guides/kubernetes-store.md",
-            "guides/kubernetes-manual.md"
+            "guides/kubernetes-manual.md",
+            "guides/kubernetes-classic.md"
         ),
     ),
     ("lost-host", pages!("guides/lost-host.md")),

@@ -211,6 +211,13 @@ const RUN_MANUALLY: &[(&str, usize)] = &[
     ("docs/guides/kubernetes-manual.md#nodes", 0),
     ("docs/guides/kubernetes-manual.md#pods", 0),
     ("docs/guides/kubernetes-manual.md#pods", 1),
+    ("docs/guides/kubernetes-classic.md#kubernetes-on-a-classic-installation", 0),
+    ("docs/guides/kubernetes-classic.md#replacing-docker-with-containerd", 0),
+    ("docs/guides/kubernetes-classic.md#binaries-and-certificates", 0),
+    ("docs/guides/kubernetes-classic.md#starting-kubernetes", 0),
+    ("docs/guides/kubernetes-classic.md#pods-and-a-service", 0),
+    ("docs/guides/kubernetes-classic.md#enforcing-networkpolicies", 0),
+    ("docs/guides/kubernetes-classic.md#a-policy", 0),
 ];
 
 /// Shell blocks that build the binaries or an image, and change no cluster. `demo.rs` runs the demo, and
