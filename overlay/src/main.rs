@@ -11,6 +11,7 @@ use anyhow::Context;
 use overlay::exports::daemon::{self, Log};
 use overlay_api::config::{self, Command, Config};
 use weft_common::allocator;
+use weft_common::local_settings::{Daemon, LocalSettings};
 
 /// How long the exit waits for blocking work. A DNS lookup may block for much longer.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -93,10 +94,30 @@ fn run(config: Config, is_dns_only: bool) -> anyhow::Result<()> {
     let outcome = if is_dns_only {
         runtime.block_on(daemon::run_fallback_dns(&config))
     } else {
+        publish_settings(&config);
         runtime.block_on(daemon::run(config))
     };
     // A check of the isolation rules may still be running. It gives up the ownership of the tables when it
     // ends.
     runtime.shutdown_timeout(EXIT_TIMEOUT);
     Ok(outcome?)
+}
+
+/// Tells `cli` on this host how to reach the store. A failure does not stop the daemon, because `cli` also
+/// has options.
+fn publish_settings(config: &Config) {
+    if config.kube.is_some() {
+        return;
+    }
+    let tls = config.tls.clone();
+    let settings = LocalSettings {
+        endpoints: config.endpoints.clone(),
+        ca: tls.ca,
+        cert: tls.cert,
+        key: tls.key,
+        ..LocalSettings::default()
+    };
+    if let Err(error) = settings.publish(Daemon::Overlayd) {
+        eprintln!("overlayd: `cli` needs --endpoints on this host, because it cannot ask overlayd: {error}");
+    }
 }

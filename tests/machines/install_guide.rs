@@ -38,7 +38,7 @@ impl Site<'_> {
 
     /// Runs commands on the first host, where `cli` is set up.
     fn on_first(&self, lines: impl Display) -> Result<Output> {
-        let done = self.machines[0].run(&format!("cd /root; . /etc/profile.d/weft-cli.sh\n{lines}"))?;
+        let done = self.machines[0].run(&format!("cd /root\n{lines}"))?;
         done.ok()?;
         Ok(done)
     }
@@ -122,10 +122,7 @@ fn manual_installation_commands_produce_a_working_cluster() -> Result<()> {
         adds_ipv6_and_dns(&site, &fabric).context("IPv6 and DNS")?;
         // The upgrade uses the same package, so it tests only the rolling restart.
         site.run(block("docs/install/manual.md#managing-the-cluster", 0)?)?;
-        expect_stdout(
-            &site.machines[0].run(". /etc/profile.d/weft-cli.sh; cli health")?,
-            "cluster is healthy",
-        )?;
+        expect_stdout(&site.machines[0].run("cli health")?, "cluster is healthy")?;
         replaces_lost_keys(&site).context("lost keys")?;
         restores_a_backup(&site).context("a restore")?;
         replaces_a_member(&site).context("a lost member")?;
@@ -180,7 +177,7 @@ fn unrelated_changes_keep_the_network(site: &Site<'_>) -> Result<()> {
     site.on_first(reserve.with("71.0", "72.0")?.with(".65", ".67")?)?;
     let compact = block("docs/troubleshooting/disk.md#storage-quota-exceeded", 0)?;
     let first = HOSTS[0];
-    let cli = format!(r#"cli() {{ ssh -n root@{first} ". /etc/profile.d/weft-cli.sh; cli $*"; }}"#);
+    let cli = format!(r#"cli() {{ ssh -n root@{first} "cli $*"; }}"#);
     site.run(format!("{cli}\ncli kv put old 1\n{compact}"))?;
 
     let config = block("docs/reference/network.md#multiple-networks-on-a-host", 0)?;
@@ -298,10 +295,6 @@ fn migration_commands_switch_from_etcd_and_roll_back() -> Result<()> {
 /// The `etcdctl` command for the local etcd or store member.
 const ETCDCTL: &str = "ETCDCTL_API=2 /opt/etcd/bin/etcdctl --no-sync";
 
-/// The flags with which `cli` connects to the migrated store. Like etcd, the store requires a certificate.
-const TLS_FILES: &str = "--ca-file /opt/etcd/ssl/ca.pem --cert-file /opt/etcd/ssl/server.pem --key-file \
-    /opt/etcd/ssl/server-key.pem";
-
 fn starts_etcd_and_flanneld(site: &Site<'_>) -> Result<()> {
     // Since 3.4, etcd refuses a setting that comes both as a flag and as a variable.
     let etcd = r#"cp /root/weft.deb /tmp; cd /opt/etcd/bin; mv etcd real
@@ -335,14 +328,12 @@ fn migrates_and_rolls_back(site: &Site<'_>) -> Result<()> {
     on_all(&block("docs/install/migration.md#2-switch-to-weft", 0)?.to_string())?;
     has_the_keys("/usr/bin/store")?;
     wait_for("a healthy store", TIMEOUT, || {
-        expect_stdout(&site.machines[0].run(&format!("cli health {TLS_FILES}"))?, "cluster is healthy")
+        expect_stdout(&site.machines[0].run("cli health")?, "cluster is healthy")
     })?;
     site.on_container_hosts(block("docs/install/migration.md#2-switch-to-weft", 1)?)?;
     site.on_container_hosts(unit_runs_binary("flanneld", "/usr/bin/overlayd"))?;
     site.reaches_address("IPAddress")?;
-    wait_for("encryption", TIMEOUT, || {
-        expect_stdout(&site.machines[0].run(&format!("cli ping-mesh {TLS_FILES}"))?, ENCRYPTED)
-    })?;
+    wait_for("encryption", TIMEOUT, || expect_stdout(&site.machines[0].run("cli ping-mesh")?, ENCRYPTED))?;
 
     let [etcd @ .., flanneld] = block("docs/install/migration.md#rolling-back", 0)?.commands::<5>()?;
     on_all(&etcd.join("\n"))?;

@@ -1,6 +1,7 @@
 //! End-to-end tests of the `overlayd` binary. Hosts and containers are network namespaces, and the store is
 //! real.
 
+mod by_hand;
 mod clouds;
 mod cni;
 mod cni_commands;

@@ -9,9 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, Result};
+use nix::unistd::{AccessFlags, access};
+
+use crate::connect::own_cluster::member_binary;
 
 /// Replaces this process with the `store` binary, which is looked up next to the current executable and then
-/// in `PATH`.
+/// in `PATH`. Failing that, it is the binary of a running member, which may be installed as `etcd`.
 pub fn exec_store(args: &[OsString]) -> Result<Infallible> {
     let program = program();
     let error = Command::new(&program).args(args).exec();
@@ -34,7 +37,11 @@ pub fn run_store(args: &[OsString], stderr: Stdio) -> Result<Output> {
 
 fn program() -> PathBuf {
     let sibling = env::current_exe().ok().and_then(|cli| Some(cli.parent()?.join("store")));
-    sibling.filter(|path| path.is_file()).unwrap_or_else(|| PathBuf::from("store"))
+    let search_path = env::var_os("PATH").unwrap_or_default();
+    let in_path = env::split_paths(&search_path).map(|dir| dir.join("store"));
+    let is_executable = |path: &PathBuf| path.is_file() && access(path, AccessFlags::X_OK).is_ok();
+    let installed = sibling.into_iter().chain(in_path).find(is_executable);
+    installed.or_else(member_binary).unwrap_or_else(|| PathBuf::from("store"))
 }
 
 fn cannot_run(program: &Path) -> String {

@@ -20,7 +20,7 @@ use cli_common::{
     exit::Exit,
     hosts::{
         self, KnownClusters,
-        locate::{Inventory, Source},
+        locate::{Inventory, Scope, Source},
     },
     output::{print_stderr, with_causes, wrong_usage},
     runtime::with_runtime,
@@ -45,7 +45,12 @@ pub(crate) fn choose(
 
     let inventory = match Inventory::find(request.scope, None) {
         Ok(Some(inventory)) => inventory,
-        Ok(None) => return Ok(None),
+        Ok(None) => {
+            if request.scope == Scope::Everywhere {
+                own_cluster::prefer_overlayd();
+            }
+            return Ok(None);
+        }
         Err(error) => return Ok(Some(wrong_usage(with_causes(&error)).into())),
     };
     let text = inventory.read()?;

@@ -269,6 +269,7 @@ impl Startup<'_> {
             isolation: self.isolation.clone(),
             renew_margin: config.renew_margin,
             certificate: config.tls.cert.clone(),
+            tls_files: config.tls.clone(),
             reconcile: device_changed,
             reconciled: self.ready.subscribe(),
             handshakes: self.handshakes.subscribe(),

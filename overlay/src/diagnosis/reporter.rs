@@ -16,7 +16,7 @@ use overlay_api::wire::mesh::node_report::{
 use overlay_api::wire::problem::{Code, Severity};
 use overlay_datapath::status::Source;
 use overlay_types::{Family, Mtu};
-use store_client::{ClientError, pem};
+use store_client::{ClientError, TlsFiles, pem};
 use tokio::sync::{mpsc, watch};
 use tracing::{debug, warn};
 
@@ -57,6 +57,7 @@ pub(crate) struct Reporter {
     pub(crate) renew_margin: Duration,
     /// The file with the client certificate for the store.
     pub(crate) certificate: Option<PathBuf>,
+    pub(crate) tls_files: TlsFiles,
     /// Asks the main loop to reconcile the kernel with the leases.
     pub(crate) reconcile: mpsc::Sender<()>,
     /// Changes after each reconciliation.
@@ -201,6 +202,9 @@ impl Reporter {
         faults.extend(duplicate_addresses::fault(subnets).await);
         faults.extend(conntrack_fault());
         faults.extend(replaced_binary());
+        if matches!(self.exchange, Exchange::Store(_)) {
+            faults.extend(unusable_tls_file(&self.tls_files));
+        }
 
         let warning = |active: problem::Problem| Warning {
             age_s: active.age().map(|age| age.as_secs()),
@@ -237,6 +241,16 @@ impl Reporter {
             fast_path: Some(self.fast_path()),
         }
     }
+}
+
+/// Returns a fault if a new client could not load the TLS files. The running client keeps their previous
+/// contents, so a renewed key that overlayd cannot read would go unnoticed until the old certificate expires.
+fn unusable_tls_file(files: &TlsFiles) -> Option<Fault> {
+    let settings = store_client::Config { tls: files.clone(), ..store_client::Config::default() };
+    let error = store_client::Client::new(settings).err()?;
+
+    let what = format!("a TLS file cannot be loaded, so its previous contents are still in use: {error}");
+    Some(Fault::new(Code::Certificate, what, "correct the file, or let overlayd's user read it"))
 }
 
 /// Returns a fault if another file has taken the place of the running binary.

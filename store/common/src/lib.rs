@@ -1,7 +1,8 @@
 //! Small utilities that all three binaries share: Go's [flags] and [durations](duration), [help] texts,
 //! [hosts and ports](url), [text files](text) in any encoding, [atomic writes](mod@file), a [progress] line,
 //! the [host] name, [error] messages, a page of [metrics], a [backoff], a log [throttle], a [watchdog], the
-//! [allocator]'s settings, and the causes of an [alarm] and of a request's [failure].
+//! [allocator]'s settings, the causes of an [alarm] and of a request's [failure], and the
+//! [settings](local_settings) that a daemon shares with `cli`.
 
 pub mod alarm;
 pub mod allocator;
@@ -13,6 +14,7 @@ pub mod file;
 pub mod flags;
 pub mod help;
 pub mod host;
+pub mod local_settings;
 pub mod metrics;
 pub mod progress;
 pub mod text;

@@ -11,6 +11,7 @@ use super::identity::Authenticator;
 use crate::consensus::replica::ProposalMemory;
 use crate::peers::PeerTable;
 use crate::shared::handle::MemberHandle;
+use crate::tls::TlsFiles;
 use crate::wire::v2::ApiError;
 
 /// The limits of v3 requests.
@@ -42,6 +43,8 @@ pub struct ApiContext {
     pub peer_certificate: Option<PathBuf>,
     /// The pairs of certificate file and CA file, first for clients and then for peers.
     pub certificates: Arc<[[Option<PathBuf>; 2]; 2]>,
+    /// All TLS files, so that `cli health` can ask whether they are still usable.
+    pub tls_files: Arc<TlsFiles>,
     /// Whether removing a member is refused when too few of the other members are connected.
     pub strict_reconfig: bool,
     /// The maximum number of learners that may wait for promotion. `None` means no limit.

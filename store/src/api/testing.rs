@@ -42,6 +42,7 @@ pub(super) fn member(machine: Machine) -> (ApiContext, Receiver<Input>) {
         admission: Arc::new(Admission::small()),
         peer_certificate: None,
         certificates: Arc::default(),
+        tls_files: Arc::default(),
         strict_reconfig: true,
         max_learners: None,
         v3,

@@ -3,6 +3,7 @@
 //! errors into messages that name the cause and the fix.
 
 mod guard;
+mod renewed;
 mod revoked;
 mod self_signed;
 mod stream;
@@ -32,6 +33,7 @@ use weft_common::url;
 
 use self::guard::OpenCertificates;
 pub(crate) use self::guard::{Guard, Guarded};
+pub use self::renewed::TlsFiles;
 pub use self::revoked::RevocationList;
 pub use self::self_signed::ensure_self_signed;
 pub(crate) use self::stream::TlsStream;

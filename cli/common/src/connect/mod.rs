@@ -101,8 +101,8 @@ pub fn fix_hint(error: &str) -> &'static str {
         FailureCause::DefaultEndpoint => {
             "\nNo cluster is selected for this command. Run `cli cluster use`, or, for the commands of \
              etcdctl, set WEFT_CLUSTER to a name from `cli cluster list`.\n\
-             If you have installed the store by hand, start it on this host, or specify it with \
-             --endpoints or WEFT_ENDPOINTS"
+             If you have installed the store by hand, run this as root on a host where the store or overlayd \
+             is running, or specify it with --endpoints or WEFT_ENDPOINTS"
         }
         FailureCause::NoResponse => {
             "\n`cli health` shows whether too many members are down. A new store responds only after most of \
@@ -162,7 +162,7 @@ pub fn settings(args: &StoreArgs, env: &dyn Fn(&str) -> Option<String>) -> Resul
     })
 }
 
-/// Calls [`settings`] with this process's environment, plus defaults from the files that `cli cluster` wrote.
+/// Calls [`settings`] with this process's environment, plus the defaults of [`own_cluster`].
 pub fn settings_from_environment(args: &StoreArgs) -> Result<Config, ConnectError> {
     let has_files = args.ca_file.is_some() && args.cert_file.is_some();
     let env = own_cluster::environment(&args.endpoints, has_files);
@@ -423,7 +423,9 @@ mod tests {
             ),
             (StoreArgs { cert_file: Some("c.pem".into()), ..StoreArgs::default() }, "--key-file", "c.pem"),
         ] {
-            let error = store(&args).unwrap_err().to_string();
+            // Without endpoints, root would ask the daemons of other tests.
+            let endpoints = [args.endpoints.clone(), vec![DEFAULT_ENDPOINT.to_owned()]].concat();
+            let error = store(&StoreArgs { endpoints, ..args }).unwrap_err().to_string();
             assert!(error.starts_with(flag) && error.contains(expected), "{error}");
         }
     }

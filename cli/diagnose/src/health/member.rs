@@ -8,7 +8,7 @@ use store_client::{Alarm, Client, ClientError, Member};
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep};
 
-use super::{certificates::CertificateUse, clocks};
+use super::{certificates::CertificateUse, clocks, credentials, tls_files};
 
 /// The reason for skipping a plaintext URL when the given endpoints use TLS.
 pub(super) const SKIPPED_PLAINTEXT: &str = "skipped, because it does not use https, unlike --endpoints";
@@ -55,6 +55,8 @@ pub(super) struct MemberCheck {
     pub(super) certificates: Vec<Vec<u8>>,
     /// The certificate that the member presents to its peers.
     pub(super) peer_certificate: Option<Vec<u8>>,
+    /// The errors with which the member fails to load its TLS files again.
+    pub(super) tls_errors: Vec<String>,
     /// The number of seconds by which the member's clock is ahead of this machine's.
     pub(super) ahead_s: Option<i64>,
     /// The time that the member's disk takes to persist a write.
@@ -74,6 +76,14 @@ impl MemberCheck {
     /// Returns whether all of the member's URLs were skipped, so that its health is unknown.
     pub(super) fn was_skipped(&self) -> bool {
         self.all_failures_match(is_skip_reason)
+    }
+
+    /// Returns what `cli` lacks for asking this member, if that is why the member's health is unknown.
+    pub(super) fn missing_credential(&self) -> Option<credentials::Missing> {
+        if self.status != MemberHealth::Unreachable {
+            return None;
+        }
+        self.failures.iter().find_map(|(_, why)| credentials::Missing::of(why))
     }
 
     /// Returns whether the member reports an alarm about itself, which is enough to make it unhealthy.
@@ -203,6 +213,7 @@ async fn check_once(client: &Client, member: Member) -> MemberCheck {
         check.save_time_ms = identity.save_time_ms;
         check.ahead_s = identity.date.and_then(|date| clocks::ahead_s(&date, now));
         check.release = client.release(&url).await.unwrap_or_default();
+        check.tls_errors = tls_files::errors(client, &url).await;
         if url.starts_with("https:") {
             check.ignores_client_ca = client.ignores_client_ca(&url).await.unwrap_or_default();
         }
@@ -220,10 +231,7 @@ pub(super) fn reason(error: ClientError) -> String {
         ClientError::Unavailable { attempts } => {
             attempts.into_iter().map(|(_, why)| why).collect::<Vec<_>>().join("; ")
         }
-        ClientError::Config { field: "tls.ca", .. } => {
-            "the CA that signed the server's certificate is not known: pass its file with --ca-file"
-                .to_owned()
-        }
+        ClientError::Config { field: "tls.ca", .. } => credentials::NO_CA.to_owned(),
         other => other.to_string(),
     }
 }

@@ -6,8 +6,8 @@
 //!
 //! Further sections follow. [`overlay`] checks the network config and subnet leases. [`query`] collects
 //! reports from the hosts with leases, which [`nodes`], [`paths`] and [`encryption`] evaluate. The remaining
-//! sections come from [`certificates`], [`client_auth`], [`clocks`], [`disks`], [`backups`] and
-//! [`containers`].
+//! sections come from [`certificates`], [`tls_files`], [`client_auth`], [`clocks`], [`disks`], [`backups`]
+//! and [`containers`].
 //!
 //! In the text output, [`outage`] groups the consequences of a silent host, and [`verdict`] writes the last
 //! line.
@@ -16,6 +16,7 @@ mod backups;
 mod certificates;
 mod client_auth;
 mod clocks;
+mod credentials;
 mod direct;
 mod disks;
 mod encryption;
@@ -31,6 +32,7 @@ mod query;
 mod releases;
 mod renewal;
 mod report;
+mod tls_files;
 mod verdict;
 
 use std::{
@@ -237,6 +239,7 @@ fn evaluate(
         |check: &MemberCheck| Some(DiskLatency { of: check.name(), save_time_ms: check.save_time_ms? });
     ExtraSections {
         certificates: certificates::evaluate(&uses, &ca_file, &urls, is_managed(), OffsetDateTime::now_utc()),
+        tls_files: tls_files::evaluate(checks),
         client_auth: client_auth::evaluate(checks),
         clocks: clocks::evaluate(clock_offsets),
         disks: disks::evaluate(checks.iter().filter_map(disk).collect()),
@@ -265,6 +268,9 @@ fn print_text(
     report::print_store(out, checks, &member_problems)?;
     extras.print(out)?;
 
+    if let Some(verdict) = report::unchecked_verdict(checks) {
+        return writeln!(out, "{verdict}");
+    }
     let problems = extras.problems().chain([&member_problems]);
     writeln!(out, "{}", verdict::line(report::is_healthy(checks), args.strict, &silent, problems))
 }

@@ -23,10 +23,12 @@ use super::{
     certificates::{self, Certificates},
     client_auth::{self, ClientAuth},
     clocks::{self, Clocks},
+    credentials::Missing,
     disks::{self, Disks},
     member::{MemberCheck, MemberHealth, is_skip_reason},
     nodes::{self, HostSection},
     overlay::{self, OverlayReport},
+    tls_files::{self, TlsFiles},
 };
 use crate::{
     containers::{backups::VolumeBackups, findings::Findings},
@@ -46,6 +48,8 @@ pub(super) struct ExtraSections {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) certificates: Option<Certificates>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) tls_files: Option<TlsFiles>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) client_auth: Option<ClientAuth>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) clocks: Option<Clocks>,
@@ -64,6 +68,7 @@ impl ExtraSections {
             nodes,
             containers,
             certificates,
+            tls_files,
             client_auth,
             clocks,
             disks,
@@ -73,6 +78,7 @@ impl ExtraSections {
         let others = [
             containers.as_ref().map(|section| &section.problems),
             certificates.as_ref().map(|section| &section.problems),
+            tls_files.as_ref().map(|section| &section.problems),
             client_auth.as_ref().map(|section| &section.problems),
             clocks.as_ref().map(|section| &section.problems),
             disks.as_ref().map(|section| &section.problems),
@@ -100,6 +106,7 @@ impl ExtraSections {
             nodes,
             containers,
             certificates,
+            tls_files,
             client_auth,
             clocks,
             disks,
@@ -110,6 +117,7 @@ impl ExtraSections {
         nodes.iter().try_for_each(|nodes| nodes::print_text(out, nodes))?;
         containers.iter().try_for_each(|containers| containers.print(out))?;
         certificates.iter().try_for_each(|certificates| certificates::print_text(out, certificates))?;
+        tls_files.iter().try_for_each(|section| tls_files::print_text(out, section))?;
         client_auth.iter().try_for_each(|section| client_auth::print_text(out, section))?;
         clocks.iter().try_for_each(|clocks| clocks::print_text(out, clocks))?;
         backups.iter().try_for_each(|backups| backups.print_text(out))?;
@@ -122,6 +130,7 @@ fn code(check: &MemberCheck) -> Option<Code> {
     match check.status {
         MemberHealth::Healthy(_) => None,
         MemberHealth::Unhealthy(_) => Some(Code::MemberUnhealthy),
+        MemberHealth::Unreachable if check.missing_credential().is_some() => Some(Code::MemberTls),
         MemberHealth::Unreachable if check.all_failures_match(is_tls_error) => Some(Code::MemberTls),
         MemberHealth::Unreachable => Some(Code::MemberUnreachable),
     }
@@ -269,7 +278,22 @@ pub(super) fn print_as_etcdctl(out: &mut dyn Write, checks: &[MemberCheck]) -> i
     print_members(out, checks, false)?;
     print_alarms(out, checks, "")?;
     print_quorum(out, checks, if is_degraded(checks) { ", so the cluster is degraded" } else { "" })?;
+    if let Some(verdict) = unchecked_verdict(checks) {
+        return writeln!(out, "{verdict}");
+    }
     writeln!(out, "cluster is {}", if is_healthy(checks) { "healthy" } else { "unhealthy" })
+}
+
+/// Returns the verdict for a store whose health is unknown, because `cli` lacks a CA or a certificate.
+pub(super) fn unchecked_verdict(checks: &[MemberCheck]) -> Option<String> {
+    if answering_count(checks) > 0 || is_any_healthy(checks) {
+        return None;
+    }
+    checks.iter().find_map(MemberCheck::missing_credential).map(not_checked)
+}
+
+fn not_checked(missing: Missing) -> String {
+    format!("cluster could not be checked: {}", missing.cause())
 }
 
 /// Prints the store's part of `cli health`. `problems` comes from [`member_advice`].
@@ -293,7 +317,8 @@ pub(super) fn member_advice(checks: &[MemberCheck]) -> Problems {
         if is_explained || check.was_skipped() {
             return None;
         }
-        Some((check.name(), code, code.fix().to_owned()))
+        let advice = check.missing_credential().map_or_else(|| code.fix().to_owned(), Missing::advice);
+        Some((check.name(), code, advice))
     };
 
     let mut problems = Problems::default();
@@ -307,8 +332,10 @@ fn answering_count(checks: &[MemberCheck]) -> usize {
 
 /// Returns whether the store is down because too few members are running.
 fn lacks_majority(checks: &[MemberCheck]) -> bool {
-    let may_be_running =
-        |check: &MemberCheck| check.all_failures_match(|why| is_skip_reason(why) || is_tls_error(why));
+    let may_be_running = |check: &MemberCheck| {
+        check.missing_credential().is_some()
+            || check.all_failures_match(|why| is_skip_reason(why) || is_tls_error(why))
+    };
     if checks.is_empty() || is_any_healthy(checks) || checks.iter().any(may_be_running) {
         return false;
     }
@@ -317,7 +344,7 @@ fn lacks_majority(checks: &[MemberCheck]) -> bool {
 
 /// Prints etcdctl's lines. `with_names` adds the members' names.
 fn print_members(out: &mut dyn Write, checks: &[MemberCheck], with_names: bool) -> io::Result<()> {
-    for MemberCheck { member, status, failures, .. } in checks {
+    for check @ MemberCheck { member, status, failures, .. } in checks {
         let id = &member.id;
         let name =
             (with_names && !member.name.is_empty()).then(|| format!(" ({})", output::name(&member.name)));
@@ -327,6 +354,10 @@ fn print_members(out: &mut dyn Write, checks: &[MemberCheck], with_names: bool) 
             let why = short(why);
             let url_path = format!("{}/health", url.trim_end_matches('/'));
             writeln!(out, "failed to check the health of member {id} on {url}: Get \"{url_path}\": {why}")?;
+        }
+        if let Some(missing) = check.missing_credential() {
+            writeln!(out, "member {id} could not be checked: {}{name}", missing.cause())?;
+            continue;
         }
         match status {
             MemberHealth::Healthy(url) => {
@@ -402,17 +433,22 @@ pub(super) fn print_no_members(
     format: OutputFormat,
     out: &mut dyn Write,
 ) -> io::Result<Exit> {
+    let missing = Missing::of(why);
     if format == OutputFormat::Json {
+        let code = if missing.is_some() { Code::MemberTls } else { Code::MemberUnreachable };
         let error = format!("failed to list members: {why}");
         let mut problems = Problems::default();
-        problems.add(Code::MemberUnreachable, ["the store"], error.clone());
+        problems.add(code, ["the store"], error.clone());
         let extras = &ExtraSections { certificates, ..ExtraSections::default() };
         output::print_json(
             out,
             &ReportJson { error: Some(error), ..ReportJson::new(&[], &problems, extras) },
         )?;
     } else {
-        writeln!(out, "cluster may be unhealthy: failed to list members")?;
+        match missing {
+            Some(missing) => writeln!(out, "{}", not_checked(missing))?,
+            None => writeln!(out, "cluster may be unhealthy: failed to list members")?,
+        }
         let problems = certificates.filter(|certificates| !certificates.problems.is_empty());
         problems.iter().try_for_each(|problems| certificates::print_text(out, problems))?;
         // Truncate only the error, so that the advice is always printed.

@@ -30,6 +30,12 @@ pub(in crate::api) fn self_stats(api: &ApiContext) -> Response<ResponseBody> {
             body.truncate(body.len() - 1);
             let _ = write!(body, ",\"peerCertificate\":\"{certificate}\"}}");
         }
+        // `cli health` reports a renewed key that this member cannot read.
+        let errors = api.tls_files.errors();
+        if !errors.is_empty() {
+            body.truncate(body.len() - 1);
+            let _ = write!(body, ",\"tlsErrors\":{}}}", serde_json::Value::from(errors));
+        }
         Ok(body)
     });
     // `cli health` also reads the write latency of the Raft log. It is sent as a header, so that the body

@@ -4,6 +4,7 @@
 //! them.
 
 mod discovery;
+mod local_settings;
 mod registered;
 mod registry;
 pub mod run;

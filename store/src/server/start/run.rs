@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use weft_common::allocator;
 
 use super::registered::Discovered;
-use super::{discovery, strict_access};
+use super::{discovery, local_settings, strict_access};
 use crate::api::admission::Admission;
 use crate::api::browser::BrowserPolicy;
 use crate::api::context::{ApiContext, V3Limits};
@@ -142,6 +142,7 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
         _lock,
     } = data_dir::open(&config, joined)?;
     weft_common::watchdog::start()?;
+    local_settings::publish(&config, identity.cluster_id);
     allocator::set_for_serving().context("cannot start the trim thread")?;
     revoked.extend(replay::all_revocations(&log, &machine)?);
     let members: Vec<Member> = machine.membership.members().cloned().collect();
@@ -393,6 +394,7 @@ fn new_api(
         certificates: Arc::new(
             [&config.client_tls, &config.peer_tls].map(|tls| [tls.cert.clone(), tls.trusted_ca.clone()]),
         ),
+        tls_files: Arc::new(tls::TlsFiles::new([&config.client_tls, &config.peer_tls])),
         strict_reconfig: config.strict_reconfig,
         max_learners: config.max_learners,
         v3: V3Limits {

@@ -193,7 +193,7 @@ async fn first_certificate(endpoints: &[String], ca: &str) -> Option<(usize, Vec
     Some(tokio::time::timeout(DEFAULT_RESPONSE_TIMEOUT, select_ok(requests)).await.ok()?.ok()?.0)
 }
 
-fn certificates(file: &[u8], now: OffsetDateTime) -> Vec<Certificate> {
+pub(super) fn certificates(file: &[u8], now: OffsetDateTime) -> Vec<Certificate> {
     let certificate = |item| match item {
         Item::Certificate(certificate) => Some(*certificate),
         Item::PrivateKey(_) | Item::Request(_) => None,

@@ -1,10 +1,11 @@
-//! Supplies default endpoints and TLS files for a cluster installed by `cli cluster`, when a command is given
-//! no endpoints.
+//! Supplies default endpoints and TLS files when a command is given no endpoints.
 //!
-//! On the cluster's hosts they come from `/etc/weft`, which also works under ssh and cron, where no shell
-//! profile is read. On the administrator's machine, [`admin`] supplies them.
+//! On a host that `cli cluster` has installed, they come from `/etc/weft`, which also works under ssh and
+//! cron, where no shell profile is read. On the administrator's machine, [`admin`] supplies them. On any
+//! other host, [`local`] asks the daemons.
 
 mod admin;
+mod local;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,9 +15,11 @@ use std::path::Path;
 use overlay_api::wire::env::variables;
 use pki::cluster::file_names;
 
-use crate::hosts::locate::named_cluster;
+use crate::hosts::locate::{Inventory, Scope, named_cluster};
 
 pub use self::admin::{Access, is_found as uses_inventory_file, is_in_memory_file, open};
+pub(crate) use self::local::member_binary;
+pub use self::local::prefer_overlayd;
 
 const SETTINGS: &str = "/etc/weft";
 /// The variables that get defaults: endpoints, CA, certificate and key. Each is followed by its aliases.
@@ -36,13 +39,24 @@ pub fn environment(
 ) -> anyhow::Result<impl Fn(&str) -> Option<String> + use<>> {
     let mut defaults = BTreeMap::new();
     if endpoints.is_empty() && !is_set(VARIABLES[0], &env_var) {
-        let values = match own_host_defaults() {
-            Some(values) => Some(values),
-            None => admin::settings(has_files || has_file_variables())?,
-        };
-        defaults = missing_variables(&env_var, values);
+        defaults = missing_variables(&env_var, default_values(has_files)?);
     }
     Ok(move |name: &str| defaults.get(name).cloned().or_else(|| env_var(name)))
+}
+
+/// Returns the values for [`VARIABLES`] from the first source that has any.
+fn default_values(has_files: bool) -> anyhow::Result<Option<Vec<String>>> {
+    if let Some(values) = own_host_defaults() {
+        return Ok(Some(values));
+    }
+    if let Some(values) = admin::settings(has_files || has_file_variables())? {
+        return Ok(Some(values));
+    }
+    // An unusable inventory must not lead to another cluster.
+    if Inventory::find(Scope::WorkingDir, None)?.is_some() {
+        return Ok(None);
+    }
+    Ok(local::settings())
 }
 
 /// Returns whether a variable or this host's settings name the store, which takes precedence over any
@@ -113,7 +127,8 @@ fn missing_variables(
         return BTreeMap::new();
     }
     let defaults = VARIABLES.into_iter().zip(values.unwrap_or_default());
-    defaults.filter(|(names, _)| !is_set(names, env_var)).map(|(names, value)| (names[0], value)).collect()
+    let missing = defaults.filter(|(names, value)| !is_set(names, env_var) && !value.is_empty());
+    missing.map(|(names, value)| (names[0], value)).collect()
 }
 
 #[cfg(test)]
@@ -134,7 +149,7 @@ mod tests {
             found.into_values().map(|value| value.replace(&prefix, "")).collect::<Vec<_>>()
         };
         write("overlayd.env", "# The overlay.\nFLANNELD_ETCD_ENDPOINTS=\"https://a:1,https://b:1\"\n");
-        assert!(with("").is_empty(), "a manually installed host must get no defaults");
+        assert!(with("").is_empty(), "a manually installed host has only its daemons to ask");
         write("hosts", "");
         assert_eq!(with(""), ["ca.pem", "overlay.pem", "https://a:1,https://b:1", "overlay-key.pem"]);
         fs::create_dir(dir.path().join("ssl")).unwrap();

@@ -1,0 +1,115 @@
+//! Gives root's `cli` the endpoints and TLS files of a daemon on this host, if nothing else names a store.
+//!
+//! 1. A command for the network uses overlayd's store, which has that network's keys.
+//! 2. If a trusted process listens on the default endpoint, that store is used, as etcdctl would use it.
+//! 3. Otherwise the store of this host's members is used, or else that of its overlayd.
+
+mod ask;
+mod choose;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use nix::unistd::geteuid;
+use time::OffsetDateTime;
+use weft_common::local_settings::{Daemon, LocalSettings};
+use weft_common::url::is_tls;
+
+use self::choose::Undecided;
+use super::{SETTINGS, admin::certificates};
+use crate::output::print_stderr;
+
+static IS_FOR_NETWORK: AtomicBool = AtomicBool::new(false);
+
+/// Declares that this command works on the overlay network. Call it before the command creates a client.
+pub fn prefer_overlayd() {
+    IS_FOR_NETWORK.store(true, Ordering::Relaxed);
+}
+
+/// Returns the endpoints, the CA file, the certificate and its key. A missing file is an empty string.
+pub(super) fn settings() -> Option<Vec<String>> {
+    static FOUND: OnceLock<Option<LocalSettings>> = OnceLock::new();
+
+    // Other users can read neither the keys nor a daemon's entry in `/proc`.
+    if !geteuid().is_root() {
+        return None;
+    }
+    let found = FOUND.get_or_init(|| {
+        let report =
+            |why| print_stderr(format_args!("Warning: {why}: pass --endpoints, or set WEFT_ENDPOINTS"));
+        find().map_err(report).ok()?.map(with_admin_certificate)
+    });
+
+    let LocalSettings { endpoints, ca, cert, key, .. } = found.as_ref()?;
+    let files = [ca, cert, key].map(|file| file.as_deref().and_then(Path::to_str).unwrap_or_default());
+    Some([endpoints.join(",")].into_iter().chain(files.map(str::to_owned)).collect())
+}
+
+/// Returns the binary of a member that runs on this host. Only a binary that root already runs qualifies.
+pub(crate) fn member_binary() -> Option<PathBuf> {
+    let member = ask::daemons(Daemon::Store).into_iter().find(|member| member.is_root)?;
+    let binary = fs::read_link(format!("/proc/{}/exe", member.pid)).ok()?;
+    // The kernel adds this suffix once an upgrade has replaced the file.
+    Some(binary.to_str()?.trim_end_matches(" (deleted)").into())
+}
+
+fn find() -> Result<Option<LocalSettings>, Undecided> {
+    let of_overlayd = || Ok(choose::unanimous(&ask::daemons(Daemon::Overlayd))?.cloned());
+    if IS_FOR_NETWORK.load(Ordering::Relaxed)
+        && let Ok(Some(settings)) = of_overlayd()
+    {
+        return Ok(Some(settings));
+    }
+
+    let members = ask::daemons(Daemon::Store);
+    if let Some(member) = choose::on_default_endpoint(&members) {
+        return Ok(Some(for_client(member)));
+    }
+    // etcd may run there, and scripts rely on reaching it.
+    if ask::trusted_listeners().iter().any(choose::is_default) {
+        return Ok(None);
+    }
+    match choose::unanimous(&members)? {
+        Some(member) => Ok(Some(for_client(member))),
+        None => of_overlayd(),
+    }
+}
+
+/// Removes those of a member's files that would not work for a client.
+fn for_client(member: &LocalSettings) -> LocalSettings {
+    let read = |file: &Option<PathBuf>| {
+        let pem = file.as_ref().and_then(|file| fs::read(file).ok()).unwrap_or_default();
+        certificates(&pem, OffsetDateTime::now_utc())
+    };
+    let chain = read(&member.cert);
+    let authorities = read(&member.ca);
+    let without_files = LocalSettings { ca: None, cert: None, key: None, ..member.clone() };
+
+    // The member's CA file is for verifying others, so another CA may have signed its own certificate.
+    if !chain.iter().any(|certificate| authorities.iter().any(|ca| certificate.signed_by(ca))) {
+        return without_files;
+    }
+
+    let has_usage = |usage: &str| chain[0].usages.iter().any(|listed| listed == usage);
+    if has_usage("client auth") || has_usage("any") || !has_usage("server auth") {
+        return member.clone();
+    }
+    // With a CA, commands leave a plaintext endpoint for the advertised URLs, which may need a certificate.
+    if member.endpoints.iter().all(|endpoint| is_tls(endpoint)) {
+        return LocalSettings { ca: member.ca.clone(), ..without_files };
+    }
+    without_files
+}
+
+/// Prefers the administrator's certificate if the package's directory has one, because a daemon's certificate
+/// may lack permissions once authentication is enabled.
+fn with_admin_certificate(settings: LocalSettings) -> LocalSettings {
+    let [ca, cert, key] =
+        ["ca.pem", "admin.pem", "admin-key.pem"].map(|name| Path::new(SETTINGS).join("ssl").join(name));
+    if settings.ca == Some(ca) && cert.exists() && key.exists() {
+        return LocalSettings { cert: Some(cert), key: Some(key), ..settings };
+    }
+    settings
+}
