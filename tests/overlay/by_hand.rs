@@ -1,5 +1,6 @@
-//! Tests `cli` without any option on hosts that were installed by hand: it asks the local daemons how to reach
-//! the store, and the commands that it and the manual advise work on the tutorial's cluster with its v2 keys.
+//! Tests `cli` without any option on hosts that were installed by hand: it asks the local daemons how to
+//! reach the store, and the commands that it and the manual advise work on the tutorial's cluster with its v2
+//! keys.
 
 use std::fs;
 
