@@ -39,7 +39,7 @@ const CRATES: Levels = &[
     &["overlay-kube", "overlay-status", "overlay-wireguard"],
     &["cli-common"],
     &["cli-compose", "cli-diagnose", "cli-etcdctl", "cli-protocol", "overlay"],
-    &["cli-ssh"],
+    &["cli-restic", "cli-ssh"],
     &["cli-agent", "cli-deploy", "cli-install"],
     &["cli", "store"],
     &["weft"],

@@ -16,7 +16,8 @@ use overlay_api::containers::Name;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 pub(crate) use self::volume::{
-    BackupArgs, PruneArgs, RestoreArgs, RunScheduleArgs, ScheduleArgs, SnapshotsArgs, VolumeCommand,
+    BackupArgs, PruneArgs, RestoreArgs, RunScheduleArgs, ScheduleArgs, SnapshotsArgs, VerifyArgs,
+    VolumeCommand,
 };
 
 const CHANGE_CODES: &str =

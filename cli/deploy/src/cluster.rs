@@ -1,6 +1,6 @@
 //! Finds a cluster's hosts, and keeps one connection to the agent on each of them for the whole command.
 
-mod local;
+mod agent;
 mod login;
 
 use std::{
@@ -14,18 +14,18 @@ use cli_common::{
         self, Fingerprints, Roster,
         locate::{Inventory, Scope, Source, no_cluster},
     },
-    output::{print_stderr, with_causes},
+    output::with_causes,
     section::english_list,
 };
 use cli_protocol::{
     Call,
     projects::{DockerFacts, Facts, RegistryChange, requests, requests::Request},
 };
-use cli_ssh::ssh::{Login, Ssh};
+use cli_ssh::ssh::Ssh;
 use futures_util::future::join_all;
 use overlay_api::services::Registry;
-use tokio::sync::Mutex;
 
+pub(crate) use self::agent::{Agent, Agents};
 use self::login::Patience;
 use crate::args::ClusterArgs;
 
@@ -34,7 +34,7 @@ pub(crate) struct Host {
     pub(crate) listed: hosts::Host,
     pub(crate) facts: Facts,
     pub(crate) uses_sudo: bool,
-    login: Mutex<Login>,
+    pub(crate) agent: Agent,
 }
 
 pub(crate) struct Cluster {
@@ -65,34 +65,17 @@ impl Host {
         self.facts.docker.as_ref()?.as_ref().ok()
     }
 
-    /// Sends a request. Do not drop the future early, because the response would be mistaken for the next
-    /// one.
+    /// See [`Agent::request`].
     pub(crate) async fn request<C: Call<Protocol = Request>>(&self, call: C) -> Result<C::Response> {
-        let connection = &mut self.login.lock().await.connection;
-        let response = connection.request(call).await;
-
-        for warning in connection.take_warnings() {
-            print_stderr(format_args!("Warning: {}: {warning}", self.name()));
-        }
-        response.with_context(|| self.name().to_owned())
+        self.agent.request(call).await
     }
 
-    /// Returns the next chunk of the host's outgoing stream, or `None` at its end.
     pub(crate) async fn read_chunk(&self) -> Result<Option<Vec<u8>>> {
-        let connection = &mut self.login.lock().await.connection;
-        let read = async {
-            match connection.request(requests::ReadChunk).await? {
-                0 => Ok(None),
-                size => connection.read_payload(size).await.map(Some),
-            }
-        };
-        read.await.with_context(|| self.name().to_owned())
+        self.agent.read_chunk().await
     }
 
     pub(crate) async fn write_chunk(&self, chunk: &[u8]) -> Result<()> {
-        let call = requests::WriteChunk { size: chunk.len() as u64 };
-        let connection = &mut self.login.lock().await.connection;
-        connection.request_with_payload(call, chunk).await.with_context(|| self.name().to_owned())
+        self.agent.write_chunk(chunk).await
     }
 }
 

@@ -1,12 +1,12 @@
 //! The part that the commands which change a project share: they lock it, inspect it, confirm a plan, and
 //! [record](records) the result.
 
+pub(crate) mod knowledge;
 mod records;
 
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeSet,
-    fs,
     process::ExitCode,
 };
 
@@ -17,15 +17,12 @@ use cli_common::{
     output::{OutputFormat, TextOrJson, with_causes},
 };
 use cli_protocol::projects::{
-    PROTOCOL, Survey, ingress,
-    probes::Baseline,
-    project_dir,
-    release::{Data, History, Ports, Release},
+    PROTOCOL, Survey,
+    release::{History, Ports, Release},
     requests,
 };
 use cli_ssh::{screen::Screen, ssh::ssh_argument};
 use futures_util::future::join_all;
-use nix::unistd::{User, getuid};
 use overlay_api::{
     containers::Name,
     dns::known::project_of,
@@ -35,9 +32,10 @@ use overlay_api::{
     },
 };
 
+use self::knowledge::Knowledge;
 use crate::{
     args::ChangeArgs,
-    cluster::{Cluster, Host, all},
+    cluster::{Agent, Agents, Cluster, Host, all},
     planning::{HostState, World, item::Item, ledger},
 };
 
@@ -114,16 +112,7 @@ pub(crate) struct Session<'a> {
 impl<'a> Session<'a> {
     /// Locks the project on all hosts that respond, and reads its history.
     pub(crate) async fn lock(mut cluster: Cluster, screen: &'a Screen, project: Name) -> Result<Self> {
-        let lock = async |host: &Host| {
-            let lock = requests::Lock {
-                project: project.clone(),
-                holder: operator(),
-                protocol: PROTOCOL,
-                ingress_revision: ingress::REVISION,
-                accepts_warnings: true,
-            };
-            host.request(lock).await
-        };
+        let lock = async |host: &Host| host.request(knowledge::lock_request(&project)).await;
         let hosts: Vec<&Host> = cluster.docker_hosts().collect();
         let (first, others) =
             hosts.split_first().ok_or_else(|| anyhow!("no host of the cluster has Docker"))?;
@@ -142,22 +131,8 @@ impl<'a> Session<'a> {
         cluster.read_store().await?;
         let registry = cluster.registry.clone().map_err(|why| anyhow!("the store cannot be read: {why}"))?;
 
-        let record = registry.deployments.get(&project).cloned().unwrap_or_default();
-        let generation = record.generation;
-        let newest = copies
-            .into_iter()
-            .max_by_key(|copy| copy.generation)
-            .filter(|copy| copy.generation >= generation);
-        let has_history = newest.is_some();
-        let mut history = newest.unwrap_or(History { generation, ..History::default() });
-        if !history.is_unfinished {
-            // A baseline that an earlier command has left behind is outdated.
-            history.baseline = Baseline::default();
-        }
-
-        let ledger =
-            if history.ledger.version > record.ledger.version { &history.ledger } else { &record.ledger };
-        let ledger = ledger.clone().into();
+        let Knowledge { history, has_history, record, ledger } =
+            Knowledge::newest(&project, copies, &registry);
         Ok(Self {
             cluster,
             screen,
@@ -166,7 +141,7 @@ impl<'a> Session<'a> {
             has_history,
             registry,
             record: record.into(),
-            ledger,
+            ledger: ledger.into(),
             arrived: Vec::new(),
             is_confirmed: Cell::default(),
             printed_notes: RefCell::default(),
@@ -180,12 +155,7 @@ impl<'a> Session<'a> {
     }
 
     pub(crate) fn require_complete_restore(&self) -> Result<()> {
-        ensure!(
-            !self.history.is_restoring,
-            "a restore was interrupted, so the data may be from different times: repeat `cli volume \
-             restore`, or run `cli deploy` with --accept-data to go on with that data"
-        );
-        Ok(())
+        knowledge::require_complete_restore(&self.history)
     }
 
     /// Returns the ledger with the facts of all surveys.
@@ -229,26 +199,10 @@ impl<'a> Session<'a> {
         data: &BTreeSet<String>,
     ) -> (World, Vec<anyhow::Error>) {
         let (record, ledger) = (self.record.borrow().clone(), self.ledger.borrow().clone());
-        let mut data = data | &ledger::names(&ledger);
-        data.extend(record.services.values().flat_map(|service| service.data.iter().cloned()));
-        data.extend(
-            self.history
-                .services()
-                .flat_map(|(_, service)| service.written_data())
-                .filter_map(Data::local_name)
-                .map(str::to_owned),
-        );
-
-        let mut world = World {
-            project_dir: format!("{}/", project_dir(&self.project)),
-            skipped: self.cluster.skipped.iter().chain(self.cluster.down.keys()).cloned().collect(),
-            record,
-            ledger,
-            arrived: self.arrived.clone(),
-            current: self.history.current.clone(),
-            is_from_0_5_0: !self.history.has_followed_files,
-            ..World::default()
-        };
+        let (mut world, known) = knowledge::begin_survey(&self.project, &self.history, record, ledger);
+        let data = data | &known;
+        world.skipped = self.cluster.skipped.iter().chain(self.cluster.down.keys()).cloned().collect();
+        world.arrived.clone_from(&self.arrived);
         self.add_single_instances(&mut world);
 
         let hosts: Vec<&Host> = self.cluster.docker_hosts().collect();
@@ -266,8 +220,7 @@ impl<'a> Session<'a> {
             }
         }
 
-        world.ignore_parents();
-        world.ledger = ledger::observe(&world);
+        knowledge::end_survey(&mut world);
         self.ledger.replace(world.ledger.clone());
         (world, errors)
     }
@@ -373,11 +326,14 @@ impl<'a> Session<'a> {
     }
 }
 
-/// Returns the user and the machine that run this command.
-fn operator() -> String {
-    let uid = getuid();
-    let user = User::from_uid(uid).ok().flatten().map_or(uid.to_string(), |user| user.name);
-    format!("{user}@{}", fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim())
+impl Agents for Session<'_> {
+    fn agents(&self) -> impl Iterator<Item = &Agent> {
+        self.cluster.docker_hosts().map(|host| &host.agent)
+    }
+
+    fn screen(&self) -> &Screen {
+        self.screen
+    }
 }
 
 fn host_state(host: &Host, survey: Survey) -> HostState {

@@ -28,10 +28,10 @@ const MAX_WARNINGS: usize = 100;
 
 /// The channel for requests to one host.
 pub enum Connection {
-    /// An SSH session in which `cli host serve` runs as root.
-    Ssh {
-        /// Dropping it kills `ssh`.
-        _ssh: Box<Child>,
+    /// The pipes of an SSH session in which the agent runs as root, or those of this host's own agent.
+    Pipes {
+        /// Dropping it kills `ssh`, but not an agent of this host.
+        _process: Box<Child>,
         input: ChildStdin,
         output: BufReader<ChildStdout>,
         /// The agent's warnings that have not been taken yet.
@@ -45,13 +45,13 @@ pub enum Connection {
 }
 
 impl Connection {
-    pub fn from_ssh(ssh: Child, input: ChildStdin, output: BufReader<ChildStdout>) -> Self {
-        Self::Ssh { _ssh: Box::new(ssh), input, output, warnings: Vec::new() }
+    pub fn over_pipes(process: Child, input: ChildStdin, output: BufReader<ChildStdout>) -> Self {
+        Self::Pipes { _process: Box::new(process), input, output, warnings: Vec::new() }
     }
 
     /// Returns the warnings that have arrived since the last call.
     pub fn take_warnings(&mut self) -> Vec<String> {
-        if let Self::Ssh { warnings, .. } = self { std::mem::take(warnings) } else { Vec::new() }
+        if let Self::Pipes { warnings, .. } = self { std::mem::take(warnings) } else { Vec::new() }
     }
 
     /// Sends a request without a payload, and returns the response.
@@ -71,7 +71,7 @@ impl Connection {
     async fn exchange<T: DeserializeOwned>(&mut self, request: &impl Protocol, contents: &[u8]) -> Result<T> {
         let line = encode(request)?;
         let (input, output, warnings) = match self {
-            Self::Ssh { input, output, warnings, .. } => (input, output, warnings),
+            Self::Pipes { input, output, warnings, .. } => (input, output, warnings),
             Self::Lost => bail!("the connection is lost"),
             Self::File(file) => {
                 file.write_all(line.as_bytes())?;
@@ -100,7 +100,7 @@ impl Connection {
 
     /// Reads the bytes that follow a response. `size` is the number that the response has announced.
     pub async fn read_payload(&mut self, size: u64) -> Result<Vec<u8>> {
-        let Self::Ssh { output, .. } = self else { bail!("the connection is lost") };
+        let Self::Pipes { output, .. } = self else { bail!("the connection is lost") };
         ensure!(size <= MAX_RESPONSE, "its response is larger than {} MiB", MAX_RESPONSE >> 20);
 
         let mut payload = vec![0; usize::try_from(size)?];
@@ -175,7 +175,7 @@ mod tests {
         let mut child = shell.spawn().unwrap();
         let input = child.stdin.take().unwrap();
         let output = child.stdout.take().unwrap();
-        Connection::from_ssh(child, input, BufReader::new(output))
+        Connection::over_pipes(child, input, BufReader::new(output))
     }
 
     #[tokio::test]
@@ -194,7 +194,7 @@ mod tests {
             assert_eq!(endless.request(requests::Tunnel).await.unwrap_err().to_string(), why);
         }
         let mut unresponsive = shell("exec sleep 600");
-        let Connection::Ssh { input, output, .. } = &mut unresponsive else { unreachable!() };
+        let Connection::Pipes { input, output, .. } = &mut unresponsive else { unreachable!() };
         let error = read_response(output, Duration::from_millis(10)).await.unwrap_err();
         assert!(error.to_string().starts_with("it has not answered"), "{error}");
         let error = send(input, &vec![0; 4 << 20], Duration::from_millis(10)).await.unwrap_err();

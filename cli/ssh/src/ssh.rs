@@ -294,7 +294,7 @@ impl Ssh {
         };
 
         let client_address = client_address.split(' ').next().and_then(|address| address.parse().ok());
-        let connection = Connection::from_ssh(root.ssh, root.input, root.output);
+        let connection = Connection::over_pipes(root.ssh, root.input, root.output);
         Ok(Login { connection, uses_sudo, time_to_root: root.time_to_root, client_address })
     }
 

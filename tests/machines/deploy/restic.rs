@@ -16,7 +16,13 @@ pub(super) const CREDENTIAL: &str = "letmein-4711";
 pub(super) fn start_server(site: &Site<'_>) -> Result<Process> {
     let directory = site.directory();
     let mut server = site.fabric().outside.command(prepared::directory("debian-restic")?.join("rclone"))?;
-    server.args(["serve", "restic", "--config=/dev/null", &format!("--addr={ROUTER}:8000")]);
+    server.args([
+        "serve",
+        "restic",
+        "--config=/dev/null",
+        "--cache-objects=false",
+        &format!("--addr={ROUTER}:8000"),
+    ]);
     server.args(["--user=ops", &format!("--pass={CREDENTIAL}")]).arg(directory.join("repositories"));
     let server = Process::spawn("rclone", server, &directory.join("rclone.log"))?;
 

@@ -21,6 +21,14 @@ fn snapshots(site: &Site<'_>) -> Result<Vec<String>> {
     Ok(all.iter().map(|snapshot| snapshot["hostname"].as_str().unwrap_or_default().to_owned()).collect())
 }
 
+/// Waits for the deletion of old snapshots, which may go on after a backup has been reported.
+fn await_end(site: &Site<'_>) -> Result<()> {
+    wait_for("the end of the backups", LONG, || {
+        site.on(0, &format!("! systemctl is-active {UNIT}"))?;
+        site.on(2, &format!("! systemctl is-active {UNIT}")).map(drop)
+    })
+}
+
 fn expect_health(site: &Site<'_>, code: i32, text: &str) -> Result<()> {
     wait_for(text, TIMEOUT, || site.expect("cli health --strict", code, text))?;
 
@@ -76,6 +84,7 @@ fn first_schedule(site: &Site<'_>) -> Result<()> {
 
 /// restic would take the end of a killed backup's output for the end of the archive.
 fn killed_backup(site: &Site<'_>) -> Result<()> {
+    await_end(site)?;
     let script = format!(
         "systemctl start {UNIT}; until test -e /srv/weft/shop/suspended.json; do sleep 0.02; done
         cat /proc/[0-9]*/cmdline 2>/dev/null | tr '\\0' ' '
@@ -105,9 +114,9 @@ fn timer_without_the_store(site: &mut Site<'_>) -> Result<()> {
     ensure!(snapshots(site)?.len() == 4, "the timer has fired too early for this test");
     wait_for("the timers", LONG, || {
         ensure!(snapshots(site)?.len() == 6);
-        site.on(0, &format!("! systemctl is-active {UNIT}"))?;
-        site.on(2, &format!("! systemctl is-active {UNIT}"))
+        Ok(())
     })?;
+    await_end(site)?;
 
     site.on(0, "systemctl start --no-block store")?;
     site.boot(1)?;
@@ -118,6 +127,11 @@ fn restore(site: &Site<'_>) -> Result<()> {
     let [list, newest, chosen] = block("docs/guides/volumes.md#restoring-a-backup", 0)?.commands()?;
     let listed = site.ok(&list)?;
     let oldest = listed.lines().nth(1).and_then(|line| line.split(' ').next()).context("no snapshot")?;
+
+    ensure!(listed.contains("postgres"), "the list lacks the release: {listed}");
+
+    let verify = block("docs/guides/volumes.md#verifying-a-backup", 0)?.command()?;
+    site.expect(&verify, 0, "the backup of shop can be restored")?;
 
     // The parts are from different instants, so only the first row is certain to be in all of them.
     let mut counts = Vec::new();
@@ -163,10 +177,17 @@ fn new_cluster(site: &Site<'_>) -> Result<()> {
     site.expect("cli volume restore shop --yes", 3, "--restic-env FILE")?;
     let commands = block("docs/guides/volumes.md#restoring-in-a-new-cluster", 0)?.with("web2", "web1")?;
     let [restore, deploy, schedule] = commands.commands()?;
-    site.ok(&format!("{restore} --yes; DB=web1 APP=web1 {deploy} --yes; {schedule} --yes"))?;
+    site.expect(&format!("{restore} --yes"), 0, "this cluster lacks web2")?;
+    site.ok(&format!("DB=web1 APP=web1 {deploy} --yes"))?;
+    site.expect(&format!("{schedule} --yes"), 0, "the last one of 14 days")?;
     site.expect("cli exec app psql -Atc 'select * from writes' | grep -cFf first", 0, "1")?;
 
     site.ok("cli volume schedule shop --off --yes")?;
     site.on(0, &format!("! grep -rs {PASSWORD} /etc/weft && ! systemctl cat {UNIT}.timer"))?;
-    expect_health(site, 0, "has no scheduled backup")
+    expect_health(site, 0, "has no scheduled backup")?;
+
+    // A bucket's expiry rule deletes the oldest file first.
+    site.ok("rm repositories/weft/config")?;
+    site.expect(&format!("{schedule} --yes"), 3, "has had backups of shop")?;
+    site.ok("test ! -e repositories/weft/config").map(drop)
 }

@@ -22,7 +22,6 @@ use cli_protocol::cluster::{
     ports, settings,
     wire::{Address, Facts, Firewall, Installed, Tunnel},
 };
-use cli_protocol::projects::backups::restic;
 use nix::sys::statvfs::statvfs;
 use overlay::exports::{
     host::{EndpointFlags, KindState, Netlink, choose},
@@ -127,7 +126,7 @@ pub(super) async fn facts() -> Result<Facts> {
         conflicting_services: active(&CONFLICTING_SERVICES).await,
         docker: docker::inspect().await,
         lacks_compose: !weft.files.contains_key(files::HOSTS) && !projects::has_compose().await,
-        lacks_restic: restic::require_installed().is_err(),
+        lacks_restic: cli_restic::require_installed().is_err(),
         has_other_runtime: has_program("containerd") || has_program("podman") && !dns.has_netavark,
         has_cni_plugins: CNI_PLUGINS.iter().any(|dir| Path::new(dir).join("bridge").exists()),
         addresses,

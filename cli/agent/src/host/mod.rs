@@ -42,8 +42,9 @@ use cli_protocol::{
         wire::{BACKUP_TIMEOUT, LOCK, LOCKED, OptionalLine, READY, Response, VerifiedFeatures},
     },
     decode,
-    projects::backups::{files::read_assignment, restic::Restic},
+    projects::backups::files::read_assignment,
 };
+use cli_restic::Restic;
 use nix::{
     errno::Errno,
     fcntl::{Flock, FlockArg},

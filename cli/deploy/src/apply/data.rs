@@ -10,21 +10,20 @@ use super::{
     transfer::{Meter, Sender},
 };
 use crate::{
-    cluster::{Host, all},
+    cluster::{Agents, Host, all},
     planning::{Plan, World, item::Item, volumes},
     session::Session,
 };
 
-pub(crate) fn parcels_on(host: &Host, items: &[Item]) -> Vec<Parcel> {
-    items.iter().filter(|item| item.host == host.name()).map(Item::parcel).collect()
+pub(crate) fn parcels_on(host: &str, items: &[Item]) -> Vec<Parcel> {
+    items.iter().filter(|item| item.host == host).map(Item::parcel).collect()
 }
 
-pub(crate) async fn measure(session: &Session<'_>, items: &mut [Item]) -> Result<()> {
-    session.screen.progress("measuring the data");
+pub(crate) async fn measure(agents: &impl Agents, items: &mut [Item]) -> Result<()> {
+    agents.screen().progress("measuring the data");
     let measured = items.iter_mut().map(async |item| {
-        let mut found = session
-            .cluster
-            .host(&item.host)?
+        let mut found = agents
+            .agent(&item.host)?
             .request(requests::Measure { names: [item.name.clone()].into() })
             .await?;
         item.measurement =
@@ -35,8 +34,9 @@ pub(crate) async fn measure(session: &Session<'_>, items: &mut [Item]) -> Result
 }
 
 pub(crate) async fn check_room(session: &Session<'_>, items: &[Item]) -> Result<()> {
-    let check =
-        async |host: &Host| host.request(requests::CheckRoom { parcels: parcels_on(host, items) }).await;
+    let check = async |host: &Host| {
+        host.request(requests::CheckRoom { parcels: parcels_on(host.name(), items) }).await
+    };
     all(session.cluster.docker_hosts().map(check)).await.map(drop)
 }
 
@@ -57,8 +57,8 @@ pub(crate) async fn commit(session: &Session<'_>, keeps_previous: bool) -> Resul
 
 /// Deletes incomplete and replaced data. A host that does not respond does that when its connection ends, or
 /// at the next lock.
-pub(crate) async fn discard(session: &Session<'_>) {
-    join_all(session.cluster.docker_hosts().map(|host| host.request(requests::DiscardData))).await;
+pub(crate) async fn discard(agents: &impl Agents) {
+    join_all(agents.agents().map(|agent| agent.request(requests::DiscardData))).await;
 }
 
 /// Copies the data of a plan's moves, and returns its former users, which are still suspended.
@@ -89,7 +89,7 @@ pub(crate) async fn copy_moved(session: &mut Session<'_>, plan: &Plan, world: &W
         writers.check_others(session, &sources, true).await?;
         commit(session, true).await
     };
-    if let Err(error) = with_heartbeats(&session.cluster, copied).await {
+    if let Err(error) = with_heartbeats(session, copied).await {
         if let Err(error) = writers.resume(session).await {
             session.screen.fail(&with_causes(&error));
         }

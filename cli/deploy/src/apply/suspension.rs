@@ -16,9 +16,8 @@ use tokio::{
 };
 
 use crate::{
-    cluster::{Cluster, Host, all},
+    cluster::{Agent, Agents, all},
     planning::{World, item::Item},
-    session::Session,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -37,12 +36,12 @@ pub(crate) fn is_active(container: &Container) -> bool {
 }
 
 /// Runs `work`, and keeps the hosts that have no part in it from ending their suspensions.
-pub(crate) async fn with_heartbeats<T>(cluster: &Cluster, work: impl Future<Output = T>) -> T {
+pub(crate) async fn with_heartbeats<T>(agents: &impl Agents, work: impl Future<Output = T>) -> T {
     let (running, ended) = watch::channel(());
-    let heartbeats = cluster.docker_hosts().map(async |host| {
+    let heartbeats = agents.agents().map(async |agent| {
         while timeout(SILENCE_TIMEOUT / 9, ended.clone().changed()).await.is_err() {
             // The work notices a lost connection itself.
-            let _ = host.request(requests::Heartbeat).await;
+            let _ = agent.request(requests::Heartbeat).await;
         }
     });
     let work = async {
@@ -55,15 +54,15 @@ pub(crate) async fn with_heartbeats<T>(cluster: &Cluster, work: impl Future<Outp
 
 /// Calls `request` for all hosts of a layer at once, each with the IDs of its containers.
 async fn on_hosts<T>(
-    session: &Session<'_>,
+    agents: &impl Agents,
     layer: &[(String, Container)],
-    request: impl AsyncFn(&Host, Vec<String>) -> Result<T>,
+    request: impl AsyncFn(&Agent, Vec<String>) -> Result<T>,
 ) -> Result<Vec<T>> {
     let mut ids: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for (host, container) in layer {
         ids.entry(host).or_default().push(container.id.clone());
     }
-    all(ids.into_iter().map(async |(host, ids)| request(session.cluster.host(host)?, ids).await)).await
+    all(ids.into_iter().map(async |(host, ids)| request(agents.agent(host)?, ids).await)).await
 }
 
 impl Users {
@@ -103,38 +102,38 @@ impl Users {
     /// Fails if any other container uses the items, or if a suspended one has run.
     pub(crate) async fn check_others(
         &self,
-        session: &Session<'_>,
+        agents: &impl Agents,
         items: &[Item],
         allows_readers: bool,
     ) -> Result<()> {
         let except: Vec<String> =
             self.layers.iter().flatten().map(|(_, container)| container.id.clone()).collect();
-        let checks = session.cluster.docker_hosts().map(|host| {
+        let checks = agents.agents().map(|agent| {
             let names =
-                items.iter().filter(|item| item.host == host.name()).map(|item| item.name.clone()).collect();
-            host.request(requests::CheckUnused { names, allows_readers, except: except.clone() })
+                items.iter().filter(|item| item.host == agent.host()).map(|item| item.name.clone()).collect();
+            agent.request(requests::CheckUnused { names, allows_readers, except: except.clone() })
         });
         all(checks).await.map(drop)
     }
 
-    pub(crate) async fn suspend(&self, session: &Session<'_>, is_held: bool) -> Result<()> {
+    pub(crate) async fn suspend(&self, agents: &impl Agents, is_held: bool) -> Result<()> {
         for layer in self.layers.iter().rev() {
-            on_hosts(session, layer, async |host, containers| {
-                host.request(requests::Suspend { containers, is_held }).await
+            on_hosts(agents, layer, async |agent, containers| {
+                agent.request(requests::Suspend { containers, is_held }).await
             })
             .await?;
         }
 
         if !is_held && !self.services().is_empty() {
-            session.screen.step(&format!("stopped {}", english_list(self.services())));
+            agents.screen().step(&format!("stopped {}", english_list(self.services())));
         }
         Ok(())
     }
 
-    pub(crate) async fn halt(&self, session: &Session<'_>) -> Result<()> {
+    pub(crate) async fn halt(&self, agents: &impl Agents) -> Result<()> {
         for layer in self.layers.iter().rev() {
-            on_hosts(session, layer, async |host, containers| {
-                host.request(requests::Halt { containers }).await
+            on_hosts(agents, layer, async |agent, containers| {
+                agent.request(requests::Halt { containers }).await
             })
             .await?;
         }
@@ -142,26 +141,26 @@ impl Users {
     }
 
     /// Starts those that are suspended, and returns them. A failure does not keep the others from starting.
-    pub(crate) async fn resume(&self, session: &Session<'_>) -> Result<Self> {
+    pub(crate) async fn resume(&self, agents: &impl Agents) -> Result<Self> {
         let mut results = Vec::new();
         for layer in &self.layers {
             results.push(
-                on_hosts(session, layer, async |host, containers| {
-                    host.request(requests::Resume { containers }).await
+                on_hosts(agents, layer, async |agent, containers| {
+                    agent.request(requests::Resume { containers }).await
                 })
                 .await,
             );
             for (host, container) in layer.iter().filter(|(_, container)| self.is_awaited(&container.service))
             {
                 // `verify` reports the outcome.
-                let _ = settled(session, host, container).await;
+                let _ = settled(agents, host, container).await;
             }
         }
 
         let ids = results.into_iter().collect::<Result<Vec<_>>>()?.concat().concat();
         let resumed = self.only(|_, container| ids.contains(&container.id));
         if !ids.is_empty() {
-            session.screen.step(&format!("started {} again", english_list(resumed.services())));
+            agents.screen().step(&format!("started {} again", english_list(resumed.services())));
         }
         Ok(resumed)
     }
@@ -174,30 +173,30 @@ impl Users {
 
     /// Works like [`Self::verify`], but waits, and starts again those that exit. A service that they need may
     /// still be stopped for the backup of another host.
-    pub(crate) async fn recover(&self, session: &Session<'_>) -> Result<()> {
+    pub(crate) async fn recover(&self, agents: &impl Agents) -> Result<()> {
         for _ in 0..RECOVERY_ATTEMPTS {
             // A program may need a moment to find that its database is down.
             sleep(RECOVERY_INTERVAL).await;
-            if self.verify(session).await.is_ok() {
+            if self.verify(agents).await.is_ok() {
                 return Ok(());
             }
 
             let mut ids = BTreeSet::new();
             for (host, container) in self.layers.iter().flatten() {
-                let now = settled(session, host, container).await?;
+                let now = settled(agents, host, container).await?;
                 ids.extend(now.filter(|now| now.state == State::Exited).map(|now| now.id));
             }
             let exited = self.only(|_, container| ids.contains(&container.id));
-            exited.suspend(session, false).await?;
-            exited.resume(session).await?;
+            exited.suspend(agents, false).await?;
+            exited.resume(agents).await?;
         }
-        self.verify(session).await
+        self.verify(agents).await
     }
 
     /// Fails unless all containers run, and pass their health checks.
-    pub(crate) async fn verify(&self, session: &Session<'_>) -> Result<()> {
+    pub(crate) async fn verify(&self, agents: &impl Agents) -> Result<()> {
         for (host, container) in self.layers.iter().flatten() {
-            if !settled(session, host, container).await?.is_some_and(|now| now.is_ready()) {
+            if !settled(agents, host, container).await?.is_some_and(|now| now.is_ready()) {
                 bail!(
                     "{host}: {} does not work after its restart: see `cli logs {}.{}`",
                     container.name,
@@ -211,18 +210,14 @@ impl Users {
 }
 
 /// Waits for the first verdict of a container's health check.
-async fn settled(session: &Session<'_>, host: &str, container: &Container) -> Result<Option<Container>> {
+async fn settled(agents: &impl Agents, host: &str, container: &Container) -> Result<Option<Container>> {
     loop {
-        let now = session
-            .cluster
-            .host(host)?
-            .request(requests::Inspect { container: container.id.clone() })
-            .await?;
+        let now = agents.agent(host)?.request(requests::Inspect { container: container.id.clone() }).await?;
         if now.as_ref().is_none_or(|now| !now.is_running() || now.health != Health::Starting) {
             return Ok(now);
         }
 
-        session.screen.progress(&format!("{host}: {}: waiting for its health check", container.name));
+        agents.screen().progress(&format!("{host}: {}: waiting for its health check", container.name));
         sleep(POLL_INTERVAL).await;
     }
 }

@@ -43,8 +43,19 @@ Exit codes: 0 success; 1 the schedule is set, but its first backup has failed; 2
 changed")]
     Schedule(ScheduleArgs),
     /// List the snapshots of a project's scheduled backups
-    #[command(after_help = "Exit codes: 0 success; 1 the repository cannot be read; 2 usage")]
+    #[command(after_help = "Exit codes: 0 success; 1 the repository or a snapshot cannot be read; 2 usage")]
     Snapshots(SnapshotsArgs),
+    /// Read a whole backup, and verify that it can be restored
+    #[command(after_help = "\
+Examples:
+  cli volume verify shop                              the newest scheduled backup
+  cli volume verify shop --snapshot 4f2a9c1e
+  cli volume verify shop shop.tar.gz
+
+No service stops, and nothing is written. A file needs no cluster.
+
+Exit codes: 0 the backup is intact; 1 it is damaged, incomplete or cannot be read; 2 usage")]
+    Verify(VerifyArgs),
     /// Replace a project's data with that of a backup
     #[command(after_help = "\
 Examples:
@@ -162,6 +173,24 @@ pub struct SnapshotsArgs {
     /// Output format
     #[arg(long, short, value_enum, default_value = "text", value_name = "FORMAT")]
     pub(crate) output: TextOrJson,
+    #[command(flatten)]
+    pub(crate) cluster: ClusterArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct VerifyArgs {
+    /// The project's name
+    pub(crate) project: Name,
+    /// The archive, which gzip or zstd may have compressed, or - for standard input [default: the newest
+    /// scheduled backup]
+    #[arg(conflicts_with_all = ["snapshot", "restic_env"])]
+    pub(crate) file: Option<PathBuf>,
+    /// Verify the backup that this snapshot belongs to, instead of the newest one
+    #[arg(long, value_name = "ID")]
+    pub(crate) snapshot: Option<String>,
+    /// The file with the repository's settings [default: those of the project's schedule]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) restic_env: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) cluster: ClusterArgs,
 }

@@ -10,12 +10,9 @@ use cli_common::hosts::{self, Fingerprints};
 use cli_protocol::projects::{AGENT, requests};
 use cli_ssh::ssh::{LoginError, Ssh};
 use futures_util::{StreamExt as _, stream};
-use tokio::{
-    sync::{Mutex, watch},
-    time::sleep,
-};
+use tokio::{sync::watch, time::sleep};
 
-use super::{Cluster, Host};
+use super::{Agent, Cluster, Host};
 
 /// The maximum number of concurrent logins. A jump host's sshd begins to refuse them at 10.
 const MAX_CONCURRENT_LOGINS: usize = 8;
@@ -123,5 +120,6 @@ async fn connect(ssh: &Ssh, listed: &hosts::Host, fingerprints: &Fingerprints) -
         let why = "it does not belong to this cluster: `cli cluster up` explains what to do";
         return Err(LoginError::Host(why.to_owned()));
     }
-    Ok(Host { listed: listed.clone(), facts, uses_sudo: login.uses_sudo, login: Mutex::new(login) })
+    let agent = Agent::new(&listed.name, login.connection);
+    Ok(Host { listed: listed.clone(), facts, uses_sudo: login.uses_sudo, agent })
 }

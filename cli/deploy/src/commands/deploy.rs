@@ -232,7 +232,7 @@ pub(super) async fn deploy(
     }
 
     let Planned { world, plan, merges } = planned;
-    with_heartbeats(&session.cluster, prepare::seed_data(session, project, &plan, &world)).await?;
+    with_heartbeats(session, prepare::seed_data(session, project, &plan, &world)).await?;
 
     session.history.is_unfinished = true;
     let exit = roll_out(session, plan, &merges, &world, &settings).await?;

@@ -68,6 +68,9 @@ async fn run_async(command: &Command) -> Result<ExitCode> {
         Command::Volume(VolumeCommand::Snapshots(args)) => {
             volume::repository::list(ssh, args).await.map(ExitCode::from)
         }
+        Command::Volume(VolumeCommand::Verify(args)) => {
+            volume::verify::run(ssh, args).await.map(ExitCode::from)
+        }
         Command::Volume(VolumeCommand::RunSchedule(args)) => {
             volume::scheduled::run(args).await.map(ExitCode::from)
         }

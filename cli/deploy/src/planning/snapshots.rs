@@ -103,7 +103,7 @@ mod tests {
 
     fn snapshot(host: &str, time_s: i64, ledger: u64) -> Snapshot {
         let order = Order { schedule: 1, ledger };
-        Snapshot { id: format!("{host}@{time_s}."), host: host.to_owned(), time_s, order }
+        Snapshot { id: format!("{host}@{time_s}."), host: host.to_owned(), time_s, order, contents: None }
     }
 
     fn items(host: &str, keys: &[&str]) -> Vec<Item> {

@@ -8,7 +8,7 @@ use std::{
 
 use cli_common::section::{count, english_list};
 use overlay_api::{
-    containers::Name,
+    containers::{Label, Name},
     services::backups::{self, Part, Project, Status, format_age},
 };
 use serde::Serialize;
@@ -29,6 +29,9 @@ struct Row {
     is_scheduled: Option<bool>,
     /// The age of the newest snapshot of each host with data, if one is known.
     ages_s: BTreeMap<String, Option<i64>>,
+    /// The lock for which a host's backup is waiting.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    waiting: BTreeMap<String, Label>,
     #[serde(skip)]
     text: String,
 }
@@ -67,8 +70,13 @@ fn cause(project: &Name, part: Part<'_>) -> String {
 
 fn row(project: &Project<'_>, now_s: i64) -> Row {
     let mut ages_s = BTreeMap::new();
+    let mut waiting = BTreeMap::new();
     let mut parts = Vec::new();
     for (host, part) in &project.parts {
+        if let Part::Scheduled(Status { waiting: Some(why), .. }) = part {
+            waiting.insert((*host).to_owned(), why.clone());
+        }
+
         let age_s = match part {
             Part::Scheduled(status) => status.saved_s.map(|saved_s| now_s.saturating_sub(saved_s).max(0)),
             Part::Unknown | Part::Unscheduled => None,
@@ -89,7 +97,7 @@ fn row(project: &Project<'_>, now_s: i64) -> Row {
         Some(false) => format!("{name}: its data on {hosts} has no scheduled backup: see `cli help volumes`"),
         None => format!("{name}: no host reports a backup of its data on {hosts}"),
     };
-    Row { project: name.clone(), is_scheduled: project.is_scheduled, ages_s, text }
+    Row { project: name.clone(), is_scheduled: project.is_scheduled, ages_s, waiting, text }
 }
 
 impl VolumeBackups {
@@ -98,6 +106,12 @@ impl VolumeBackups {
         let all = count(self.projects.len(), "project");
         self.problems
             .print_section(out, &format!("backups of volumes: scheduled for {scheduled} of {all}"))?;
-        self.projects.iter().try_for_each(|row| writeln!(out, "  {}", row.text))
+        for row in &self.projects {
+            writeln!(out, "  {}", row.text)?;
+            for (host, why) in &row.waiting {
+                writeln!(out, "  {}: {host} is waiting, because {}", row.project, why.as_str())?;
+            }
+        }
+        Ok(())
     }
 }

@@ -10,7 +10,7 @@
 //! | [`data_names`] | Names the data as the operator knows it | Yes |
 //! | [`listing`] | Merges the operator's changes into files that containers can write to | Yes |
 //! | [`image`] | Identifies and exports images | |
-//! | [`backups`] | Describes schedules and snapshots, and runs restic | |
+//! | [`backups`] | Describes schedules and snapshots | |
 //! | [`section`] | Frames and verifies a volume in an archive | Yes |
 //! | [`stream`], [`blocks`] | Compress transfers, and leave out what a host has | |
 //! | [`tree`], [`ignore`], [`hash`], [`paths`] | List, hash and archive files | |
@@ -98,6 +98,9 @@ pub struct Facts {
     /// Whether the agent knows the requests about schedules, snapshots and old copies, unlike release 0.6.0.
     #[serde(default)]
     pub can_schedule: bool,
+    /// The agent's [`backups::REVISION`].
+    #[serde(default)]
+    pub backup_revision: u32,
     /// The reason why the host cannot run restic, with its fix.
     #[serde(default)]
     pub restic_problem: Option<String>,

@@ -60,11 +60,21 @@ requests! {
     ReadSchedule { project: Name } -> (Option<Assignment>, Option<Status>);
     /// Lists a project's snapshots. With `is_for_writing`, the repository must be outside this host.
     ListSnapshots { project: Name, repository: Repository, is_for_writing: bool } -> backups::Listing;
+    /// Creates a repository, unless there may be one.
     CreateRepository { project: Name, repository: Repository } -> ();
     /// Returns the manifest of a snapshot, as JSON.
     ReadManifest { project: Name, repository: Repository, snapshot: String } -> String;
     /// Starts the service of a project's timer, and waits for the outcome. The caller must not hold the lock.
-    BackUpNow { project: Name } -> Status;
+    BackUpNow {
+        project: Name,
+        /// Whether to answer as soon as the backup waits for a lock. Only such an answer has `waiting`.
+        #[serde(default)]
+        reports_wait: bool,
+    } -> Status;
+    /// Waits for the outcome of a backup, which follows this number of `attempts`.
+    AwaitBackup { project: Name, attempts: u64 } -> Status;
+    /// Reads a whole snapshot, whose manifest has this number of `items`, and verifies its checksums.
+    VerifySnapshot { project: Name, repository: Repository, snapshot: String, items: usize } -> ();
     /// Shows that the operator is still there. See [`super::SILENCE_TIMEOUT`].
     Heartbeat -> ();
     /// Removes the container of this name and its anonymous volumes when the connection ends.
@@ -248,7 +258,9 @@ requests! {
 impl Protocol for Request {
     fn timeout(&self) -> Duration {
         let minutes = match self {
-            Self::BackUpNow(_) | Self::ImportSnapshot(_) => 24 * 60,
+            Self::BackUpNow(_) | Self::AwaitBackup(_) | Self::VerifySnapshot(_) | Self::ImportSnapshot(_) => {
+                24 * 60
+            }
             Self::Measure(_)
             | Self::KeptCopies(_)
             | Self::DeleteKept(_)

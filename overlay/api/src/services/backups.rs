@@ -27,6 +27,13 @@ pub struct Status {
     pub failure: Option<Label>,
     /// The number of attempts that have ended.
     pub attempts: u64,
+    /// The lock for which the running backup is waiting. Hosts that share a repository do that every day.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waiting: Option<Label>,
+    /// The part of the repository's data that the next check reads. It advances only when a check passes.
+    pub next_part: u8,
+    /// Whether the next backup deletes old snapshots first, because the repository may be full.
+    pub prunes_first: bool,
 }
 
 /// The backups of a project that has data.

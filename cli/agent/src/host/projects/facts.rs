@@ -6,7 +6,7 @@ use anyhow::Result;
 use cli_common::{hosts, output::with_causes};
 use cli_protocol::{
     cluster::files,
-    projects::{DockerFacts, Facts, PROTOCOL, backups::restic, ingress},
+    projects::{DockerFacts, Facts, PROTOCOL, backups, ingress},
 };
 use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
 use overlay_api::containers::{NETWORK, UNIT, engine::ApiVersion};
@@ -35,7 +35,8 @@ pub(super) async fn describe(docker: &Result<Docker<'_>>, compose: &Result<Compo
         protocol: PROTOCOL,
         can_probe: true,
         can_schedule: true,
-        restic_problem: restic::require_installed().err().as_ref().map(with_causes),
+        backup_revision: backups::REVISION,
+        restic_problem: cli_restic::require_installed().err().as_ref().map(with_causes),
         ingress_revision: ingress::REVISION,
         program: std::env::current_exe().unwrap_or_default().to_string_lossy().into_owned(),
         hostname: hostname(),

@@ -72,10 +72,9 @@ use cli_protocol::{
     cluster::wire::Response,
     decode,
     projects::{
-        backups::{self, restic::Restic},
+        backups,
         image::export,
         requests::{Define, Request},
-        section,
         stream::Chunks,
     },
 };
@@ -246,14 +245,13 @@ impl Agent {
                 call.respond((assignment, backups::files::read_status(&call.project)))
             }
             Request::ListSnapshots(call) => call.respond(snapshots::list(&call)?),
-            Request::CreateRepository(call) => {
-                call.respond(Restic::for_writing(&call.repository, &call.project)?.init()?)
+            Request::CreateRepository(call) => call.respond(snapshots::create_repository(&call)?),
+            Request::ReadManifest(call) => call.respond(snapshots::read_manifest(&call)?),
+            Request::VerifySnapshot(call) => call.respond(snapshots::verify(&call)?),
+            Request::BackUpNow(call) => call.respond(schedules::back_up_now(&call).await?),
+            Request::AwaitBackup(call) => {
+                call.respond(schedules::await_backup(&call.project, call.attempts, false).await?)
             }
-            Request::ReadManifest(call) => {
-                let restic = Restic::new(&call.repository, &call.project)?;
-                call.respond(restic.read(&call.snapshot, section::read_manifest)?)
-            }
-            Request::BackUpNow(call) => call.respond(schedules::back_up_now(&call.project).await?),
             Request::Heartbeat(call) => call.respond(()),
             Request::RemoveAtEnd(call) => {
                 self.one_off = Some(call.name.clone());

@@ -8,12 +8,16 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use cli_common::{output::with_causes, replace::write_durably};
 use cli_protocol::{
     cluster::files::CLI,
-    projects::backups::{Assignment, Listing, RUN_COMMAND, Schedule, TimeOfDay, files, restic::Restic},
+    projects::{
+        backups::{Assignment, RUN_COMMAND, Schedule, TimeOfDay, files},
+        requests::BackUpNow,
+    },
 };
+use cli_restic::Restic;
 use overlay_api::{containers::Name, services::backups::Status};
 use time::OffsetDateTime;
 use tokio::time::sleep;
@@ -106,8 +110,8 @@ pub(super) async fn assign(project: &Name, wanted: Option<&Assignment>) -> Resul
 /// Fails unless the host can run restic and, with `opens_repository`, read the repository.
 fn check_access(project: &Name, schedule: &Schedule, opens_repository: bool) -> Result<()> {
     let restic = Restic::for_writing(&schedule.repository, project)?;
-    if opens_repository && let Listing::Missing(why) = restic.list()? {
-        bail!(why);
+    if opens_repository {
+        restic.list()?.complete()?;
     }
     Ok(())
 }
@@ -119,10 +123,15 @@ fn next_status(project: &Name, old: Option<&Schedule>, new: Option<&Schedule>) -
     let Some(new) = new else { return blank };
 
     let due_s = Some(new.due_after(OffsetDateTime::now_utc().unix_timestamp()));
-    match old.filter(|old| old.repository.shown() == new.repository.shown()) {
-        Some(old) if old.times == new.times => Status { due_s: known.due_s.or(due_s), ..known },
-        Some(_) => Status { due_s, ..known },
-        None => Status { due_s, ..blank },
+    let Some(old) = old.filter(|old| old.repository.shown() == new.repository.shown()) else {
+        return Status { due_s, ..blank };
+    };
+
+    Status {
+        due_s: if old.times == new.times { known.due_s.or(due_s) } else { due_s },
+        // The operator may have shortened the retention because the next backup does not fit.
+        prunes_first: known.prunes_first || old.retention != new.retention,
+        ..known
     }
 }
 
@@ -171,25 +180,36 @@ pub(in crate::host) async fn remove_backup_timers() -> Result<()> {
     Ok(())
 }
 
+fn require_status(project: &Name) -> Result<Status> {
+    files::read_status(project).context("the schedule has been removed")
+}
+
 /// Makes a backup in the same way as the timer does, and returns the state afterwards.
-pub(super) async fn back_up_now(project: &Name) -> Result<Status> {
-    let service = unit_name(project, "service");
-    let read = || files::read_status(project).context("the schedule has been removed");
+pub(super) async fn back_up_now(call: &BackUpNow) -> Result<Status> {
+    let service = unit_name(&call.project, "service");
 
     // A backup that is running has older data, and may go to the previous repository.
     systemctl(&["stop", &service]).await?;
-    let before = read()?.attempts;
+    let before = require_status(&call.project)?.attempts;
     systemctl(&["start", &service]).await?;
+    await_backup(&call.project, before, call.reports_wait).await
+}
 
+/// Waits until more than `attempts` have ended or, with `reports_wait`, until the backup waits for a lock.
+pub(super) async fn await_backup(project: &Name, attempts: u64, reports_wait: bool) -> Result<Status> {
+    let service = unit_name(project, "service");
     loop {
         sleep(POLL_INTERVAL).await;
 
         // The service keeps running after a failed attempt, in order to repeat it.
         let is_running = !system::active(&[&service]).await.is_empty();
-        let status = read()?;
-        if status.attempts != before {
-            return Ok(status);
+        let status = require_status(project)?;
+        if status.attempts != attempts {
+            return Ok(Status { waiting: None, ..status });
         }
         ensure!(is_running, "the backup has ended without a result: see `journalctl -u {service}` there");
+        if reports_wait && status.waiting.is_some() {
+            return Ok(status);
+        }
     }
 }

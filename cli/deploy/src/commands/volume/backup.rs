@@ -17,12 +17,12 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{exit::Exit, output::with_causes, section::english_list};
 use cli_protocol::projects::{
     format_size,
-    release::{Data, Release},
+    release::{Data, History, Release},
     requests, section,
     stream::Consumer,
 };
 use cli_ssh::{screen::Screen, ssh::Ssh};
-use overlay_api::services::deployment::is_within;
+use overlay_api::{containers::Name, services::deployment::is_within};
 use tempfile::TempPath;
 use time::OffsetDateTime;
 use tokio::time::timeout;
@@ -35,10 +35,10 @@ use crate::{
         transfer::Meter,
     },
     args::BackupArgs,
-    cluster::{Host, all},
+    cluster::{Agent, Agents, all},
     commands::access,
-    planning::{World, needs, volumes},
-    session::{Refusal, Session},
+    planning::{World, item::Item, needs, volumes},
+    session::{Refusal, Session, knowledge::require_complete_restore},
 };
 
 struct Output {
@@ -92,7 +92,7 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &BackupArgs) -> Result
         access::lock(ssh, cluster, screen, &args.project, &BTreeSet::new(), needed).await?;
     let session = &session;
 
-    let mut manifest = describe(session, &world)?;
+    let mut manifest = describe(&session.project, &session.history, &world)?;
     manifest.items = manifest.without(&args.exclude)?;
     inspect(session, &mut manifest, &world).await?;
     let writers = Users::new(volumes::users(&manifest.items, &world, false), &world).active();
@@ -115,7 +115,7 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &BackupArgs) -> Result
         return Ok(Exit::Unchanged);
     }
 
-    let (saved, resumed) = with_heartbeats(&session.cluster, async {
+    let (saved, resumed) = with_heartbeats(session, async {
         let saved = save(session, &manifest, &writers, &output.file).await;
         data::discard(session).await;
         (saved, writers.resume(session).await)
@@ -134,22 +134,23 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &BackupArgs) -> Result
 }
 
 /// Returns the manifest of all of the project's data, without the details that [`inspect`] adds.
-pub(super) fn describe(session: &Session<'_>, world: &World) -> Result<Manifest> {
-    session.require_complete_restore()?;
+pub(super) fn describe(project: &Name, history: &History, world: &World) -> Result<Manifest> {
+    require_complete_restore(history)?;
     volumes::require_adopted(world)?;
     Ok(Manifest {
         format: FORMAT,
-        project: session.project.clone(),
+        project: project.clone(),
         time: String::new(),
         items: volumes::items(&world.ledger),
         ledger: world.ledger.clone(),
-        release: world.current.clone().filter(|_| !session.history.is_unfinished),
+        release: world.current.clone().filter(|_| !history.is_unfinished),
         excluded: Vec::new(),
+        policy: None,
     })
 }
 
 /// Completes the manifest, unless the backup could lack something.
-pub(super) async fn inspect(session: &Session<'_>, manifest: &mut Manifest, world: &World) -> Result<()> {
+pub(super) async fn inspect(agents: &impl Agents, manifest: &mut Manifest, world: &World) -> Result<()> {
     for item in &manifest.items {
         if let Some(doubt) = volumes::doubt(item, world) {
             let shown = manifest.shown(item);
@@ -162,12 +163,11 @@ pub(super) async fn inspect(session: &Session<'_>, manifest: &mut Manifest, worl
 
     for path in world.current.iter().flat_map(Release::followed).map(|followed| &followed.target.path) {
         for item in manifest.items.iter_mut().filter(|item| is_within(path, &item.name)) {
-            let base =
-                session.cluster.host(&item.host)?.request(requests::Base { path: path.clone() }).await?;
+            let base = agents.agent(&item.host)?.request(requests::Base { path: path.clone() }).await?;
             item.received.insert(path.clone(), base);
         }
     }
-    data::measure(session, &mut manifest.items).await?;
+    data::measure(agents, &mut manifest.items).await?;
     manifest.time = format_time(OffsetDateTime::now_utc().unix_timestamp());
     Ok(())
 }
@@ -183,76 +183,100 @@ pub(super) fn omissions(world: &World) -> Vec<String> {
     notes
 }
 
-async fn save(session: &Session<'_>, manifest: &Manifest, writers: &Users, file: &File) -> Result<()> {
-    let is_spooled = pause(session, manifest, writers, file).await?;
+async fn save(session: &Session<'_>, manifest: &Manifest, writers: &Users, mut file: &File) -> Result<()> {
+    file.write_all(&manifest.to_section()?)?;
+    let is_spooled = pause(session, &manifest.items, writers).await?;
     export(session, manifest, file, Duration::MAX).await?;
     if is_spooled { Ok(()) } else { writers.check_others(session, &manifest.items, true).await }
 }
 
-/// Begins the archive, and stops the writers. Returns whether they run again, because the hosts have made
-/// temporary copies.
-pub(super) async fn pause(
-    session: &Session<'_>,
-    manifest: &Manifest,
-    writers: &Users,
-    mut file: &File,
-) -> Result<bool> {
-    let items = &manifest.items;
-    manifest.write(&mut file)?;
-    writers.suspend(session, false).await?;
-
-    let mut is_spooled = false;
-    if !writers.services().is_empty() {
-        session.screen.progress("copying the data on its hosts");
-        let hosts =
-            session.cluster.docker_hosts().filter(|host| items.iter().any(|item| item.host == host.name()));
-        let spool = async |host: &Host| {
-            host.request(requests::Spool { parcels: data::parcels_on(host, items) }).await
-        };
-        is_spooled = !all(hosts.map(spool)).await?.contains(&false);
-
-        if is_spooled {
-            writers.check_others(session, items, true).await?;
-            writers.resume(session).await?;
-        } else {
-            session.print_notes(&[
-                "a host has no room for a temporary copy, so the services stay stopped during the transfer"
-                    .to_owned(),
-            ]);
-        }
+/// Stops the writers. Returns whether they run again, because the hosts have made temporary copies.
+pub(super) async fn pause(agents: &impl Agents, items: &[Item], writers: &Users) -> Result<bool> {
+    if writers.services().is_empty() {
+        return Ok(false);
     }
-    Ok(is_spooled)
+    writers.suspend(agents, false).await?;
+
+    agents.screen().progress("copying the data on its hosts");
+    let holders = agents.agents().filter(|agent| items.iter().any(|item| item.host == agent.host()));
+    let spool = async |agent: &Agent| {
+        agent.request(requests::Spool { parcels: data::parcels_on(agent.host(), items) }).await
+    };
+    if all(holders.map(spool)).await?.contains(&false) {
+        agents.screen().print(
+            "Note: a host has no room for a temporary copy, so the services stay stopped during the \
+             transfer.",
+        );
+        return Ok(false);
+    }
+
+    writers.check_others(agents, items, true).await?;
+    writers.resume(agents).await?;
+    Ok(true)
 }
 
 /// Appends the sections of all items to the archive. Fails if the file accepts no data for `stall`.
 pub(super) async fn export(
-    session: &Session<'_>,
+    agents: &impl Agents,
     manifest: &Manifest,
     file: &File,
     stall: Duration,
 ) -> Result<()> {
-    let stalled = |_| anyhow!("the backup's destination has accepted no data for {} s", stall.as_secs());
     for item in &manifest.items {
-        let host = session.cluster.host(&item.host)?;
-        host.request(requests::ExportData(item.parcel())).await?;
+        let agent = agents.agent(&item.host)?;
+        agent.request(requests::ExportData(item.parcel())).await?;
 
-        let mut out = BufWriter::with_capacity(BUFFER_BYTES, file.try_clone()?);
-        let mut writer = Consumer::spawn(move |input| {
-            section::read(input, &mut out, |_| Ok(()))?;
-            Ok(out.flush()?)
-        });
         let shown = manifest.shown(item);
-        let mut meter = Meter::new(session.screen, &shown, Some(item.measurement.bytes));
-        while let Some(chunk) = host.read_chunk().await? {
-            meter.add(&chunk);
-            timeout(stall, writer.write(chunk)).await.map_err(stalled)??;
-        }
-        timeout(stall, writer.finish()).await.map_err(stalled)??;
+        let mut meter = Meter::new(agents.screen(), &shown, Some(item.measurement.bytes));
+        let next_chunk = async || Ok(agent.read_chunk().await?.inspect(|chunk| meter.add(chunk)));
+        append_section(next_chunk, file, stall).await?;
     }
     Ok(())
+}
+
+/// Verifies the section in a stream of chunks, and appends it to the file.
+async fn append_section(
+    mut next_chunk: impl AsyncFnMut() -> Result<Option<Vec<u8>>>,
+    file: &File,
+    stall: Duration,
+) -> Result<()> {
+    let mut out = BufWriter::with_capacity(BUFFER_BYTES, file.try_clone()?);
+    let mut writer = Consumer::spawn(move |input| {
+        section::read(input, &mut out, |_| Ok(()))?;
+        Ok(out.flush()?)
+    });
+
+    let stalled = |_| anyhow!("the backup's destination has accepted no data for {} s", stall.as_secs());
+    while let Some(chunk) = next_chunk().await? {
+        timeout(stall, writer.write(chunk)).await.map_err(stalled)??;
+    }
+    timeout(stall, writer.finish()).await.map_err(stalled)?
 }
 
 /// Marks the archive as complete.
 pub(super) fn end(mut file: &File) -> Result<()> {
     Ok(file.write_all(&section::END)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::OwnedFd;
+
+    use cli_protocol::projects::stream::Chunks;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn destination_that_stalls_ends_the_backup() -> Result<()> {
+        // The first stall shows only at the end of the stream, and the second one in its middle.
+        for bytes in [1 << 20, 20 << 20] {
+            let (_unread, pipe) = io::pipe()?;
+            let mut chunks = Chunks::spawn(move |out| section::write_file(out, "table", &vec![0; bytes]));
+
+            let file = OwnedFd::from(pipe).into();
+            let appended = append_section(async || chunks.next().await, &file, Duration::from_secs(1)).await;
+            assert!(appended.is_err_and(|error| error.to_string().contains("has accepted no data")));
+        }
+        Ok(())
+    }
 }

@@ -6,16 +6,24 @@
 pub(super) mod backup;
 pub(super) mod list;
 pub(super) mod prune;
+mod remainder;
 pub(super) mod repository;
 pub(super) mod restore;
 pub(super) mod schedule;
 pub(super) mod scheduled;
 mod source;
+pub(super) mod verify;
 
-use std::io::Write;
+use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
-use cli_protocol::projects::{project_dir, release::Release, section};
+use cli_common::output::shell_word;
+use cli_protocol::projects::{
+    backups::{Contents, Retention, Schedule, TimeOfDay},
+    project_dir,
+    release::Release,
+    section,
+};
 use overlay_api::{
     containers::Name,
     services::deployment::{DataKey, Ledger},
@@ -44,6 +52,35 @@ struct Manifest {
     /// The data that the schedule leaves out on every host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     excluded: Vec<String>,
+    /// The schedule that has made the backup. Release 0.7.0 has not recorded it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    policy: Option<Policy>,
+}
+
+/// The settings of a schedule that a new cluster takes over from its backups.
+#[derive(Clone, Serialize, Deserialize)]
+struct Policy {
+    times: BTreeSet<TimeOfDay>,
+    retention: Option<Retention>,
+}
+
+impl Policy {
+    fn of(schedule: &Schedule) -> Self {
+        Self { times: schedule.times.clone(), retention: schedule.retention }
+    }
+
+    /// Returns the options of `cli volume schedule` that have this effect.
+    fn options(&self, excluded: &[String]) -> String {
+        let mut options: Vec<String> = self.times.iter().map(|time| format!("--at {time}")).collect();
+        options.push(match self.retention {
+            Some(Retention { daily, weekly, monthly }) => {
+                format!("--keep-daily {daily} --keep-weekly {weekly} --keep-monthly {monthly}")
+            }
+            None => "--keep-all".to_owned(),
+        });
+        options.extend(excluded.iter().map(|name| format!("--exclude {}", shell_word(name))));
+        options.join(" ")
+    }
 }
 
 fn format_time(seconds: i64) -> String {
@@ -52,8 +89,21 @@ fn format_time(seconds: i64) -> String {
 }
 
 impl Manifest {
-    fn write(&self, out: &mut dyn Write) -> Result<()> {
-        section::write_file(out, section::MANIFEST, &serde_json::to_vec_pretty(self)?)
+    /// Returns the first section of the archive.
+    fn to_section(&self) -> Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        section::write_file(&mut bytes, section::MANIFEST, &serde_json::to_vec_pretty(self)?)?;
+        Ok(bytes)
+    }
+
+    fn contents(&self) -> Contents {
+        let services = self.release.iter().flat_map(|release| release.services.values());
+        Contents {
+            bytes: self.items.iter().map(|item| item.measurement.bytes).sum(),
+            deployed_s: self.release.as_ref().and_then(|release| release.deployed_at),
+            images: services.map(|service| service.image.name.clone()).collect(),
+            data: self.items.iter().map(|item| self.shown(item)).collect(),
+        }
     }
 
     /// Parses the manifest of a backup of `project`.

@@ -3,19 +3,21 @@
 
 use std::{collections::BTreeSet, fs, io::Write as _, path::Path};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::{
     exit::Exit,
     highlight,
-    output::{TextOrJson, print_json, text_table, to_line},
+    output::{TextOrJson, print_json, print_stderr, text_table, to_line},
+    section::english_list,
 };
 use cli_protocol::projects::{
-    backups::{Listing, Repository, Snapshot},
-    requests,
+    backups::{self, Listing, Repository, Snapshot},
+    format_size, requests,
 };
 use cli_ssh::ssh::Ssh;
 use overlay_api::containers::Name;
-use serde_json::json;
+use serde_json::{Value, json};
+use weft_common::text;
 
 use super::{Manifest, format_time};
 use crate::{
@@ -28,12 +30,29 @@ use crate::{
 pub(super) struct Reader<'a> {
     pub(super) repository: Repository,
     project: &'a Name,
-    host: &'a Host,
+    pub(super) host: &'a Host,
+    /// Whether the host has the credentials already, or is a store host, which gets them with any schedule.
+    pub(super) is_entitled: bool,
 }
 
 pub(super) fn read_file(path: &Path) -> Result<Repository> {
-    let read = || fs::read_to_string(path)?.parse();
-    read().with_context(|| path.display().to_string())
+    let shown = path.display();
+    let read = || Repository::parse(&text::decode(&fs::read(path)?)?);
+    let (repository, ignored) = read().with_context(|| shown.to_string())?;
+
+    if !ignored.is_empty() {
+        print_stderr(format_args!(
+            "Note: {shown}: ignoring {}. restic gets only the settings of its storage.",
+            english_list(ignored)
+        ));
+    }
+    Ok(repository)
+}
+
+/// Fails if the host's agent is from release 0.7.0. See [`backups::REVISION`].
+pub(super) fn require_current(host: &Host) -> Result<()> {
+    ensure!(host.facts.backup_revision >= backups::REVISION, schedules::too_old(host));
+    Ok(())
 }
 
 /// Fails unless a host can run restic.
@@ -67,30 +86,46 @@ impl<'a> Reader<'a> {
         };
 
         // A host that makes backups is known to reach the repository. The others need not get its password.
+        let makes_backups =
+            |host: &Host| copies.statuses.get(host.name()).is_some_and(|status| status.due_s.is_some());
+        let is_entitled = |host: &Host| makes_backups(host) || host.listed.is_store;
         let rank = |host: &&Host| {
             let status = copies.statuses.get(host.name());
-            let makes_backups = status.is_some_and(|status| status.due_s.is_some());
             let has_never_worked =
                 status.is_some_and(|status| status.failure.is_some() && status.saved_s.is_none());
             let is_target = targets.contains(&host.listed.name);
-            let is_trusted = makes_backups || is_target || host.listed.is_store;
-            (!is_trusted, require_restic(host).is_err(), has_never_worked, !makes_backups, !is_target)
+            let is_trusted = is_entitled(host) || is_target;
+            (!is_trusted, require_restic(host).is_err(), has_never_worked, !makes_backups(host), !is_target)
         };
         let host = cluster.docker_hosts().min_by_key(rank).context("no host with Docker responds")?;
         require_restic(host)?;
-        Ok(Self { repository, project, host })
+        Ok(Self { repository, project, host, is_entitled: is_entitled(host) })
     }
 
-    pub(super) async fn list(&self) -> Result<Vec<Snapshot>> {
+    /// Reads through a host that has the project's data.
+    pub(super) fn through(host: &'a Host, project: &'a Name, repository: Repository) -> Self {
+        Self { repository, project, host, is_entitled: true }
+    }
+
+    /// Returns the snapshots that can be read, and the problem if there may be others.
+    pub(super) async fn list(&self) -> Result<(Vec<Snapshot>, Option<String>)> {
         let (project, repository) = (self.project.clone(), self.repository.clone());
-        match self
-            .host
-            .request(requests::ListSnapshots { project, repository, is_for_writing: false })
-            .await?
-        {
-            Listing::Snapshots(snapshots) => Ok(snapshots),
+        let request = requests::ListSnapshots { project, repository, is_for_writing: false };
+        match self.host.request(request).await? {
+            Listing::Snapshots(snapshots) => Ok((snapshots, None)),
+            Listing::Incomplete { snapshots, why } => {
+                Ok((snapshots, Some(format!("{} cannot read all snapshots ({why})", self.host.name()))))
+            }
             Listing::Missing(why) => bail!("{}: {why}", self.host.name()),
         }
+    }
+
+    /// Reads all of a snapshot, which has this number of `items`.
+    pub(super) async fn verify(&self, snapshot: &Snapshot, items: usize) -> Result<()> {
+        require_current(self.host)?;
+        let (project, repository) = (self.project.clone(), self.repository.clone());
+        let request = requests::VerifySnapshot { project, repository, snapshot: snapshot.id.clone(), items };
+        self.host.request(request).await.with_context(|| format!("the snapshot {}", snapshot.short_id()))
     }
 
     pub(super) async fn manifest(&self, snapshot: &Snapshot) -> Result<Manifest> {
@@ -104,20 +139,39 @@ impl<'a> Reader<'a> {
 pub(crate) async fn list(ssh: &Ssh, args: &SnapshotsArgs) -> Result<Exit> {
     let cluster = Cluster::connect_briefly(ssh, &args.cluster, &[]).await?;
     let reader = Reader::open(&cluster, &args.project, args.restic_env.as_deref(), &BTreeSet::new()).await?;
-    let snapshots = reader.list().await?;
+    let (snapshots, problem) = reader.list().await?;
 
     let mut out = highlight::stdout();
     if args.output == TextOrJson::Json {
-        let row = |own: &Snapshot| json!({"id": own.id, "host": own.host, "time_s": own.time_s});
-        print_json(&mut out, &json!({"snapshots": snapshots.iter().map(row).collect::<Vec<_>>()}))?;
-    } else if snapshots.is_empty() {
-        writeln!(out, "{} has no snapshot of {}", to_line(&reader.repository.shown()), args.project)?;
-    } else {
-        let mut table = vec![["SNAPSHOT", "TIME", "HOST"].map(str::to_owned)];
-        for snapshot in &snapshots {
-            table.push([to_line(snapshot.short_id()), format_time(snapshot.time_s), to_line(&snapshot.host)]);
-        }
+        print_json(&mut out, &json!({"snapshots": snapshots.iter().map(json_row).collect::<Vec<_>>()}))?;
+    } else if !snapshots.is_empty() {
+        let mut table = vec![["SNAPSHOT", "TIME", "HOST", "SIZE", "DATA", "RELEASE"].map(str::to_owned)];
+        table.extend(snapshots.iter().map(text_row));
         text_table(&table).iter().try_for_each(|line| writeln!(out, "{line}"))?;
+    } else if problem.is_none() {
+        writeln!(out, "{} has no snapshot of {}", to_line(&reader.repository.shown()), args.project)?;
     }
-    Ok(Exit::Success)
+
+    out.flush()?;
+    problem.map_or(Ok(Exit::Success), |problem| bail!(problem))
+}
+
+fn json_row(snapshot: &Snapshot) -> Value {
+    let Snapshot { id, host, time_s, contents, .. } = snapshot;
+    json!({"id": id, "host": host, "time_s": time_s, "contents": contents})
+}
+
+fn text_row(snapshot: &Snapshot) -> [String; 6] {
+    let joined = |names: &BTreeSet<String>| names.iter().cloned().collect::<Vec<_>>().join(",");
+    let [size, data, release] = match &snapshot.contents {
+        None => Default::default(),
+        Some(contents) => {
+            let deployed = contents.deployed_s.map(|time_s| format_time(time_s) + " ").unwrap_or_default();
+            [format_size(contents.bytes), joined(&contents.data), deployed + &joined(&contents.images)]
+        }
+    };
+
+    let id = snapshot.short_id().to_owned();
+    [id, format_time(snapshot.time_s), snapshot.host.clone(), size, data, release]
+        .map(|cell| if cell.is_empty() { "-".to_owned() } else { to_line(&cell) })
 }

@@ -14,7 +14,12 @@ use cli_common::{exit::Exit, output::with_causes, section::english_list};
 use cli_protocol::projects::{format_size, requests};
 use cli_ssh::{screen::Screen, ssh::Ssh};
 
-use super::{Manifest, repository::Reader, source::Source};
+use super::{
+    Manifest,
+    remainder::{self, Present},
+    repository::Reader,
+    source::Source,
+};
 use crate::{
     apply::{
         data,
@@ -68,7 +73,10 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Resul
         screen.progress("reading the repository");
         let file = args.restic_env.as_deref();
         let reader = Reader::open(&cluster, &args.project, file, &targets.values().collect()).await?;
-        Source::from_snapshots(reader, args.snapshot.as_deref()).await?
+        if !may_send_credentials(&reader, screen, args)? {
+            return Ok(Exit::Unchanged);
+        }
+        Source::from_snapshots(&reader, args.snapshot.as_deref()).await?
     };
 
     let saved = source.manifest.without(&args.exclude)?;
@@ -85,7 +93,7 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Resul
         return Ok(Exit::Unchanged);
     }
 
-    if let Err(error) = with_heartbeats(&session.cluster, restore.stage(&session)).await {
+    if let Err(error) = with_heartbeats(&session, restore.stage(&session)).await {
         data::discard(&session).await;
         if let Err(error) = restore.early.resume(&session).await {
             screen.fail(&with_causes(&error));
@@ -108,6 +116,25 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Resul
     });
     schedules::follow(&session, None).await;
     Ok(exit)
+}
+
+/// Asks before a new host gets the credentials, because it must read the backup for the plan.
+fn may_send_credentials(reader: &Reader<'_>, screen: &Screen, args: &RestoreArgs) -> Result<bool> {
+    if reader.is_entitled || args.change.yes {
+        return Ok(true);
+    }
+
+    let host = reader.host.name();
+    screen.print(&format!(
+        "To make the plan, {host} needs the repository's credentials, which open all backups."
+    ));
+    let answer = screen.confirm()?;
+    match answer {
+        Some(true) => {}
+        Some(false) => screen.print("Nothing was changed."),
+        None => screen.print("Nothing was changed: cannot prompt for confirmation. Add --yes to continue."),
+    }
+    Ok(answer == Some(true))
 }
 
 fn targets(cluster: &Cluster, args: &RestoreArgs) -> Result<Targets> {
@@ -172,7 +199,9 @@ impl Restore {
             ));
         }
 
-        notes.extend(source.notes.iter().cloned().chain(data_notes(&source.manifest, &items, world)));
+        notes.extend(source.notes.iter().chain(&source.gaps).cloned());
+        notes.extend(data_notes(&source.manifest, &items, world));
+        notes.extend(remainder::notes(&source.manifest, &find_present(session).await?));
         Ok(Self { source, saved, items, sequel, users, early, notes })
     }
 
@@ -211,7 +240,7 @@ impl Restore {
 
     async fn swap(&self, session: &mut Session<'_>, world: &World) -> Result<()> {
         let running = self.users.active();
-        with_heartbeats(&session.cluster, running.suspend(session, false)).await?;
+        with_heartbeats(session, running.suspend(session, false)).await?;
 
         session.history.is_restoring = true;
         session.save_history().await?;
@@ -234,7 +263,7 @@ impl Restore {
             });
             merges.apply(session).await
         };
-        with_heartbeats(&session.cluster, swapped).await?;
+        with_heartbeats(session, swapped).await?;
 
         // The release changes together with the data. If it then fails to start, nothing returns to the
         // images that would convert that data.
@@ -252,7 +281,7 @@ impl Restore {
     async fn start(&self, session: &mut Session<'_>, timing: Timing) -> Result<Exit> {
         if self.sequel == Sequel::Restart {
             let started = async { self.users.resume(session).await?.verify(session).await };
-            return with_heartbeats(&session.cluster, started).await.map(|()| Exit::Success);
+            return with_heartbeats(session, started).await.map(|()| Exit::Success);
         }
 
         // The rollout starts or replaces each of them.
@@ -272,6 +301,15 @@ impl Restore {
             .await
             .map_err(|Refusal(problems)| refused(problems))
     }
+}
+
+async fn find_present<'a>(session: &'a Session<'_>) -> Result<Present<'a>> {
+    Ok(Present {
+        is_deployed: session.history.current.is_some(),
+        is_scheduled: schedules::read(&session.cluster, &session.project).await?.newest.schedule.is_some(),
+        has_ingress: session.registry.entry_hosts().next().is_some(),
+        hosts: session.cluster.listed.iter().map(|host| &host.name).collect(),
+    })
 }
 
 /// Returns the items that are or contain a mount point.

@@ -9,7 +9,7 @@ use cli_common::{
     section::{count, english_list},
 };
 use cli_protocol::projects::{
-    backups::{Listing, Retention, Schedule, TimeOfDay, Versioned},
+    backups::{self, Listing, Repository, Retention, Schedule, Snapshot, TimeOfDay, Versioned},
     requests,
 };
 use cli_ssh::{screen::Screen, ssh::Ssh};
@@ -19,7 +19,7 @@ use time::OffsetDateTime;
 
 use super::{
     backup,
-    repository::{read_file, require_restic},
+    repository::{Reader, read_file, require_current, require_restic},
 };
 use crate::{
     apply::schedules::{self, Copies},
@@ -38,18 +38,16 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &ScheduleArgs) -> Resu
 
     let Copies { newest: present, statuses } = schedules::read(&session.cluster, &args.project).await?;
     let now_s = OffsetDateTime::now_utc().unix_timestamp();
-    // The time outranks the copy of a host that does not respond now, which may be newer than any other.
-    let version = (present.version + 1).max(now_s.unsigned_abs());
     if args.off {
-        return turn_off(&session, args, !statuses.is_empty(), version).await;
+        return turn_off(&session, args, !statuses.is_empty(), &present.successor(None, now_s)).await;
     }
 
-    let schedule = merge(args, present.schedule, now_s)?;
+    let repository = choose_repository(args, &present)?;
     let data_hosts = schedules::data_hosts(&session, None);
     let hosts: Vec<&Host> =
         session.cluster.docker_hosts().filter(|host| data_hosts.contains(host.name())).collect();
-    let manifest = backup::describe(&session, &world)?;
-    let items = manifest.without(if args.exclude.is_empty() { &[] } else { &schedule.excluded })?;
+    let manifest = backup::describe(&session.project, &session.history, &world)?;
+    let items = manifest.without(&excluded(args))?;
 
     let problems: Vec<String> =
         hosts.iter().filter_map(|host| Some(with_causes(&require_restic(host).err()?))).collect();
@@ -58,7 +56,17 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &ScheduleArgs) -> Resu
     }
     screen.progress("opening the repository");
     let first = *hosts.first().context("no host with the project's data responds")?;
-    let is_new = matches!(open(first, &args.project, &schedule).await?, Listing::Missing(_));
+    let snapshots = find_snapshots(&session, first, &repository).await?;
+    let is_new = snapshots.is_none();
+
+    let mut notes = notes(&hosts, &data_hosts, &world);
+    let mut schedule = if let Some(schedule) = present.schedule.clone() {
+        Schedule { repository, ..schedule }
+    } else {
+        let reader = Reader::through(first, &args.project, repository);
+        first_schedule(&reader, &snapshots.unwrap_or_default(), args, now_s, &mut notes).await?
+    };
+    apply_options(args, &mut schedule);
 
     let mut text = String::new();
     if is_new {
@@ -68,7 +76,7 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &ScheduleArgs) -> Resu
         writeln!(text, "  save {} from {}", manifest.shown(item), item.host)?;
     }
     text += &describe(&schedule, &world)?;
-    if !session.confirm(&args.change, &text, &notes(&hosts, &data_hosts, &world))? {
+    if !session.confirm(&args.change, &text, &notes)? {
         return Ok(Exit::Unchanged);
     }
 
@@ -76,54 +84,120 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &ScheduleArgs) -> Resu
         let (project, repository) = (args.project.clone(), schedule.repository.clone());
         first.request(requests::CreateRepository { project, repository }).await?;
     }
-    all(hosts.iter().map(|host| require_access(host, &args.project, &schedule))).await?;
+    all(hosts.iter().map(|host| require_access(host, &args.project, &schedule.repository))).await?;
 
     let names: Vec<String> = hosts.iter().map(|host| host.name().to_owned()).collect();
-    schedules::distribute(&session, &Versioned { version, schedule: Some(schedule) }, &data_hosts).await?;
+    let host_files = schedule.repository.host_files();
+    schedules::distribute(&session, &present.successor(Some(schedule), now_s), &data_hosts).await?;
     screen.step(&format!("the backups of {} are scheduled on {}", args.project, english_list(&names)));
 
     // The backup takes the lock itself.
     back_up_now(&session.unlock().await?, screen, &args.project, &names).await;
     if let Some(file) = &args.restic_env {
+        let mut kept = vec![file.display().to_string(), "the project's files with its .env".to_owned()];
+        kept.extend(host_files);
         screen.print(&format!(
-            "Keep a copy of {} and of the project's files outside the cluster. Nobody can read the backups \
-             without that password.",
-            file.display()
+            "Keep a copy of {} outside the cluster. Nobody can read the backups without that password.",
+            english_list(kept)
         ));
     }
     Ok(Exit::Success)
 }
 
-/// Returns the present schedule with the operator's changes.
-fn merge(args: &ScheduleArgs, present: Option<Schedule>, now_s: i64) -> Result<Schedule> {
-    let repository = args.restic_env.as_deref().map(read_file).transpose()?;
-    let mut schedule = match (present, repository) {
-        (Some(present), None) => present,
-        (Some(present), Some(repository)) => Schedule { repository, ..present },
-        (None, Some(repository)) => Schedule {
-            created_s: now_s,
-            times: [TimeOfDay::DEFAULT].into(),
-            retention: Some(Retention::default()),
-            excluded: Vec::new(),
-            repository,
-        },
+fn choose_repository(args: &ScheduleArgs, present: &Versioned) -> Result<Repository> {
+    match (&args.restic_env, &present.schedule) {
+        (Some(path), _) => read_file(path),
+        (None, Some(schedule)) => Ok(schedule.repository.clone()),
         (None, None) => bail!(
             "{} has no schedule yet. Write RESTIC_REPOSITORY=... and RESTIC_PASSWORD=... to a file, and name \
              that file with --restic-env. `cli help volumes` has an example",
             args.project
         ),
-    };
+    }
+}
 
+/// Returns the project's snapshots, or `None` if there is no repository, and one may be created.
+async fn find_snapshots(
+    session: &Session<'_>,
+    host: &Host,
+    repository: &Repository,
+) -> Result<Option<Vec<Snapshot>>> {
+    let why = match open(host, &session.project, repository).await? {
+        Listing::Missing(why) => why,
+        listing => return listing.complete().map(Some).with_context(|| host.name().to_owned()),
+    };
+    require_current(host).context(why.clone())?;
+
+    // restic sees only that one file is missing. A bucket's expiry rule deletes that one first.
+    let projects: BTreeSet<&Name> = session.registry.deployments.keys().chain([&session.project]).collect();
+    for project in projects {
+        let places = schedules::read(&session.cluster, project).await?.newest.places();
+        ensure!(
+            !places.contains(&repository.place()),
+            "{} has had backups of {project}, but {} finds no repository there ({why}). A new one could make \
+             them unreadable. Bring the repository back, or choose another location. If you have emptied \
+             this one on purpose, run `restic init` yourself",
+            repository.shown(),
+            host.name()
+        );
+    }
+    repository.check_new_password().map(|()| None)
+}
+
+/// Returns the schedule of a project that has none. It continues that of the newest backup, because the
+/// default retention would delete what a longer one has kept.
+async fn first_schedule(
+    reader: &Reader<'_>,
+    snapshots: &[Snapshot],
+    args: &ScheduleArgs,
+    now_s: i64,
+    notes: &mut Vec<String>,
+) -> Result<Schedule> {
+    let default = Schedule {
+        created_s: now_s,
+        times: [TimeOfDay::DEFAULT].into(),
+        retention: Some(Retention::default()),
+        excluded: Vec::new(),
+        repository: reader.repository.clone(),
+    };
+    let Some(newest) = backups::newest(snapshots) else { return Ok(default) };
+
+    let manifest = reader.manifest(newest).await?;
+    if let Some(policy) = manifest.policy {
+        let options = policy.options(&manifest.excluded);
+        notes.push(format!("the options that you have left out are those of the newest backup: {options}"));
+        let (times, retention) = (policy.times, policy.retention);
+        return Ok(Schedule { times, retention, excluded: manifest.excluded, ..default });
+    }
+
+    if !args.keep_all && !sets_retention(args) {
+        notes.push(
+            "the earlier backups do not say how long they are kept, so all stay until you pass --keep-daily"
+                .to_owned(),
+        );
+    }
+    Ok(Schedule { retention: None, ..default })
+}
+
+fn sets_retention(args: &ScheduleArgs) -> bool {
+    args.keep_daily.or(args.keep_weekly).or(args.keep_monthly).is_some()
+}
+
+fn excluded(args: &ScheduleArgs) -> Vec<String> {
+    args.exclude.iter().filter(|name| !name.is_empty()).cloned().collect()
+}
+
+fn apply_options(args: &ScheduleArgs, schedule: &mut Schedule) {
     if !args.at.is_empty() {
         schedule.times = args.at.iter().copied().collect();
     }
     if !args.exclude.is_empty() {
-        schedule.excluded = args.exclude.iter().filter(|name| !name.is_empty()).cloned().collect();
+        schedule.excluded = excluded(args);
     }
 
     if args.keep_all {
         schedule.retention = None;
-    } else if args.keep_daily.or(args.keep_weekly).or(args.keep_monthly).is_some() {
+    } else if sets_retention(args) {
         let known = schedule.retention.unwrap_or_default();
         schedule.retention = Some(Retention {
             daily: args.keep_daily.unwrap_or(known.daily),
@@ -131,7 +205,6 @@ fn merge(args: &ScheduleArgs, present: Option<Schedule>, now_s: i64) -> Result<S
             monthly: args.keep_monthly.unwrap_or(known.monthly),
         });
     }
-    Ok(schedule)
 }
 
 fn describe(schedule: &Schedule, world: &World) -> Result<String> {
@@ -182,22 +255,26 @@ fn notes(hosts: &[&Host], data_hosts: &BTreeSet<String>, world: &World) -> Vec<S
     notes
 }
 
-async fn open(host: &Host, project: &Name, schedule: &Schedule) -> Result<Listing> {
-    let (project, repository) = (project.clone(), schedule.repository.clone());
+async fn open(host: &Host, project: &Name, repository: &Repository) -> Result<Listing> {
+    let (project, repository) = (project.clone(), repository.clone());
     host.request(requests::ListSnapshots { project, repository, is_for_writing: true }).await
 }
 
-async fn require_access(host: &Host, project: &Name, schedule: &Schedule) -> Result<()> {
-    match open(host, project, schedule).await? {
-        Listing::Snapshots(_) => Ok(()),
-        Listing::Missing(why) => bail!("{}: {why}", host.name()),
-    }
+async fn require_access(host: &Host, project: &Name, repository: &Repository) -> Result<()> {
+    open(host, project, repository).await?.complete().map(drop).with_context(|| host.name().to_owned())
 }
 
 async fn back_up_now(cluster: &Cluster, screen: &Screen, project: &Name, hosts: &[String]) {
     screen.progress("making a backup, which goes on even if you interrupt this command");
     let back_up = async |name: &String| {
-        let status = cluster.host(name)?.request(requests::BackUpNow { project: project.clone() }).await?;
+        let (host, project) = (cluster.host(name)?, project.clone());
+        let mut status =
+            host.request(requests::BackUpNow { project: project.clone(), reports_wait: true }).await?;
+        if let Some(why) = &status.waiting {
+            screen.step(&format!("{name} is waiting, because {}", to_line(why.as_str())));
+            status = host.request(requests::AwaitBackup { project, attempts: status.attempts }).await?;
+        }
+
         let why = status.failure.as_ref().map(|why| to_line(why.as_str()));
         ensure!(why.is_none(), "{name}: {}", why.unwrap_or_default());
         Ok(())
@@ -218,7 +295,7 @@ async fn turn_off(
     session: &Session<'_>,
     args: &ScheduleArgs,
     is_on: bool,
-    version: u64,
+    ended: &Versioned,
 ) -> Result<Exit, Refusal> {
     if !is_on {
         session.screen.print(&format!("nothing to do: {} has no schedule", args.project));
@@ -234,8 +311,7 @@ async fn turn_off(
         return Ok(Exit::Unchanged);
     }
 
-    let ended = Versioned { version, schedule: None };
-    schedules::distribute(session, &ended, &schedules::data_hosts(session, None)).await?;
+    schedules::distribute(session, ended, &schedules::data_hosts(session, None)).await?;
     session.screen.step(&format!("{} is no longer backed up", args.project));
     Ok(Exit::Success)
 }

@@ -9,13 +9,14 @@ use std::{
     sync::Arc,
 };
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use cli_protocol::projects::{
     Parcel,
     backups::{Repository, Snapshot},
     requests, section,
     stream::Chunks,
 };
+use cli_ssh::screen::Screen;
 use flate2::bufread::MultiGzDecoder;
 use overlay_api::{containers::Name, services::backups::format_age};
 use tokio::sync::Mutex;
@@ -45,6 +46,8 @@ pub(super) struct Source {
     /// For snapshots, this describes the parts as if they were one archive.
     pub(super) manifest: Manifest,
     pub(super) notes: Vec<String>,
+    /// The notes about data that the backup should have, but lacks.
+    pub(super) gaps: Vec<String>,
     contents: Contents,
 }
 
@@ -96,12 +99,25 @@ impl Source {
 
         let mut input = decompressed(file)?;
         let manifest = Manifest::parse(&section::read_manifest(&mut input)?, project)?;
-        Ok(Self { manifest, notes: Vec::new(), contents: Contents::Archive(Arc::new(Mutex::new(input))) })
+        let contents = Contents::Archive(Arc::new(Mutex::new(input)));
+        Ok(Self { manifest, notes: Vec::new(), gaps: Vec::new(), contents })
     }
 
     /// Finds the snapshot `id` or the newest one, and the other hosts' parts of the same backup.
-    pub(super) async fn from_snapshots(reader: Reader<'_>, id: Option<&str>) -> Result<Self> {
-        let all = reader.list().await?;
+    pub(super) async fn from_snapshots(reader: &Reader<'_>, id: Option<&str>) -> Result<Self> {
+        let (all, problem) = reader.list().await?;
+        if let Some(problem) = &problem {
+            if all.is_empty() {
+                bail!("{problem}");
+            }
+            if id.is_none_or(|id| id == "latest") {
+                bail!(
+                    "{problem}, so the newest backup is unknown. `cli volume snapshots` lists the others, \
+                     and --snapshot chooses one of them"
+                );
+            }
+        }
+
         let selected = snapshots::select(&all, id).with_context(|| reader.repository.shown())?;
         let first = reader.manifest(selected).await?;
 
@@ -131,10 +147,33 @@ impl Source {
         }
 
         let mut notes = Vec::from_iter(spread_note(&parts));
-        for (host, key) in wanted.remaining() {
-            notes.push(format!("no snapshot has {}, which was on {host}", manifest.shown_key(key)));
+        notes.extend(problem);
+        let gap = |(host, key): &(String, _)| {
+            format!("no snapshot has {}, which was on {host}", manifest.shown_key(key))
+        };
+        let gaps = wanted.remaining().iter().map(gap).collect();
+        Ok(Self { manifest, notes, gaps, contents: Contents::Snapshots(reader.repository.clone(), parts) })
+    }
+
+    /// Reads the rest of the backup, and verifies its checksums. Snapshots need their `reader`.
+    pub(super) async fn verify(&self, reader: Option<&Reader<'_>>, screen: &Screen) -> Result<()> {
+        match &self.contents {
+            Contents::Archive(input) => {
+                screen.progress("reading the archive");
+                let input = &mut *input.lock().await;
+                self.manifest.items.iter().try_for_each(|_| section::skip(input))?;
+                section::read_end(input)
+            }
+            Contents::Snapshots(_, parts) => {
+                let reader = reader.context("no host reads the repository")?;
+                for Part { snapshot, manifest } in parts {
+                    let host = reader.host.name();
+                    screen.progress(&format!("{host} is reading the snapshot {}", snapshot.short_id()));
+                    reader.verify(snapshot, manifest.items.len()).await?;
+                }
+                Ok(())
+            }
         }
-        Ok(Self { manifest, notes, contents: Contents::Snapshots(reader.repository, parts) })
     }
 
     /// Names the time at which an item was saved, and its snapshot.

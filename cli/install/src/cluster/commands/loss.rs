@@ -90,6 +90,11 @@ impl<R: Remote> Reader<'_, R> {
             }
         }
 
+        // The operator has not confirmed the plan yet, so no host may learn the credentials from this.
+        let has_credentials = |copy: &&(&Target, Versioned)| copy.1.schedule.is_some();
+        let holders: Vec<&Target> =
+            copies.iter().filter(has_credentials).map(|(target, _)| *target).collect();
+
         let newest = copies.into_iter().max_by_key(|(holder, copy)| (copy.version, holder.host.is_store));
         let Some((holder, Versioned { schedule, .. })) = newest else {
             return failure.map_or(Backups::Unscheduled, Backups::Unknown);
@@ -98,7 +103,7 @@ impl<R: Remote> Reader<'_, R> {
 
         // The settings are the environment of a program that runs as root, so those of a worker host must not
         // reach another host.
-        let others = if holder.host.is_store { hosts } else { &[] };
+        let others = if holder.host.is_store { &holders[..] } else { &[] };
         let mut candidates = [holder].into_iter().chain(others.iter().copied());
         let snapshots = if let Some(target) = candidates.find(|target| !target.machine.facts.lacks_restic) {
             self.list(target, project, &schedule.repository).await
@@ -119,9 +124,9 @@ impl<R: Remote> Reader<'_, R> {
             return Err(why.clone());
         }
 
-        let why = match self.remote.list_snapshots(&through.machine, project, repository).await {
-            Ok(Listing::Snapshots(snapshots)) => return Ok(snapshots),
-            Ok(Listing::Missing(why)) => blame(through, &why),
+        let listing = self.remote.list_snapshots(&through.machine, project, repository).await;
+        let why = match listing.and_then(Listing::complete) {
+            Ok(snapshots) => return Ok(snapshots),
             Err(error) => blame(through, &with_causes(&error)),
         };
         self.failures.push((repository.clone(), why.clone()));

@@ -4,17 +4,18 @@
 //! | Module | Responsibility | Free of I/O |
 //! |---|---|---|
 //! | `repository` | Holds the location and the credentials of a repository | Yes |
+//! | `settings` | Parses the file that has them | Yes |
 //! | `schedule` | Says when the backups run, and how long they are kept | Yes |
-//! | [`restic`] | Runs restic | |
 //! | [`files`] | Keeps a host's schedules and their states | |
 
 pub mod files;
 mod repository;
-pub mod restic;
 mod schedule;
+mod settings;
 
 use std::collections::BTreeSet;
 
+use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
@@ -25,6 +26,10 @@ pub use self::{
 /// The subcommand of `cli volume` that a host's timer runs.
 pub const RUN_COMMAND: &str = "run-schedule";
 
+/// The revision of the requests about backups. It is 0 in release 0.7.0, whose agent takes any error for a
+/// missing repository, and cannot verify a snapshot.
+pub const REVISION: u32 = 1;
+
 /// One host's part of a backup. It is an ordinary archive of `cli volume backup`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
@@ -33,6 +38,22 @@ pub struct Snapshot {
     /// The time in seconds since 1970.
     pub time_s: i64,
     pub order: Order,
+    /// Release 0.7.0 has not recorded this.
+    #[serde(default)]
+    pub contents: Option<Contents>,
+}
+
+/// A summary of a snapshot's manifest.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Contents {
+    /// The disk space that the data has taken on its host.
+    pub bytes: u64,
+    /// The time at which the release was deployed, in seconds since 1970.
+    pub deployed_s: Option<i64>,
+    /// The images of that release.
+    pub images: BTreeSet<String>,
+    /// The data, as `cli volume list` names it.
+    pub data: BTreeSet<String>,
 }
 
 /// Says how recent a host's knowledge of the data's place was. A host that has been replaced cannot read the
@@ -50,9 +71,21 @@ pub struct Order {
 pub enum Listing {
     /// The project's snapshots, beginning with the oldest.
     Snapshots(Vec<Snapshot>),
-    /// restic has found no repository, for this reason. Releases before 0.17 also say that of an unreachable
-    /// one.
+    /// restic has skipped a snapshot, or the whole list, for this reason. That may be the newest one.
+    Incomplete { snapshots: Vec<Snapshot>, why: String },
+    /// The storage has answered that there is no repository, in these words. See also [`REVISION`].
     Missing(String),
+}
+
+impl Listing {
+    /// Returns the snapshots, unless there may be others.
+    pub fn complete(self) -> Result<Vec<Snapshot>> {
+        match self {
+            Self::Snapshots(snapshots) => Ok(snapshots),
+            Self::Incomplete { why, .. } => bail!("not all snapshots can be read: {why}"),
+            Self::Missing(why) => bail!(why),
+        }
+    }
 }
 
 impl Snapshot {
@@ -65,33 +98,4 @@ impl Snapshot {
 /// Returns the snapshot with the most recent data.
 pub fn newest<'a>(snapshots: impl IntoIterator<Item = &'a Snapshot>) -> Option<&'a Snapshot> {
     snapshots.into_iter().max_by_key(|snapshot| (snapshot.order, snapshot.time_s))
-}
-
-/// Returns the orders of a host's snapshots that are followed by one with more outdated data.
-fn overtaken_orders(snapshots: &[Snapshot], host: &str) -> BTreeSet<Order> {
-    let own = || snapshots.iter().filter(|snapshot| snapshot.host == host);
-    let is_overtaken = |snapshot: &&Snapshot| {
-        own().any(|later| later.time_s >= snapshot.time_s && later.order < snapshot.order)
-    };
-    own().filter(is_overtaken).map(|snapshot| snapshot.order).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_later_snapshot_of_the_same_name_with_older_data_overtakes() {
-        let overtaken = |history: &[(&str, u64)]| {
-            let mut snapshots = Vec::new();
-            for (time_s, &(host, ledger)) in (0..).zip(history) {
-                let order = Order { schedule: 1, ledger };
-                snapshots.push(Snapshot { id: String::new(), host: host.to_owned(), time_s, order });
-            }
-            overtaken_orders(&snapshots, "web1").iter().map(|order| order.ledger).collect::<Vec<_>>()
-        };
-
-        assert!(overtaken(&[("web1", 1), ("web1", 2), ("web1", 2), ("web2", 1)]).is_empty());
-        assert_eq!(overtaken(&[("web1", 1), ("web1", 2), ("web1", 3), ("web1", 1), ("web1", 4)]), [2, 3]);
-    }
 }

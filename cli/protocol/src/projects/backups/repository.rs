@@ -1,17 +1,19 @@
 //! The environment variables with which restic opens a repository. They are secrets. This module performs no
 //! I/O.
 
-use std::{collections::BTreeMap, str::FromStr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    str::FromStr,
+};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 
+use super::settings::{self, Settings};
 use crate::projects::Secret;
 
 const LOCATION: &str = "RESTIC_REPOSITORY";
 const PASSWORD: &str = "RESTIC_PASSWORD";
-/// The variables that restic would prefer to those above. They name files and programs of one machine.
-const INDIRECT: [&str; 3] = ["RESTIC_REPOSITORY_FILE", "RESTIC_PASSWORD_FILE", "RESTIC_PASSWORD_COMMAND"];
 const HIDDEN: &str = "***";
 /// A shorter value, such as `1`, is an option. Hiding it would garble every message.
 const MIN_SECRET_BYTES: usize = 4;
@@ -22,62 +24,75 @@ pub struct Repository(BTreeMap<String, Secret>);
 impl FromStr for Repository {
     type Err = anyhow::Error;
 
-    /// Parses lines of `NAME=VALUE`. It accepts only what a shell reads in the same way, because the operator
-    /// must get the same password when they run restic by hand.
     fn from_str(text: &str) -> Result<Self> {
-        let mut variables = BTreeMap::new();
-        for (index, line) in text.split('\n').enumerate() {
-            let line = line.trim_matches([' ', '\t']);
-            if line.is_empty() || line.starts_with('#') {
-                continue;
-            }
-
-            let (name, value) = parse_line(line).with_context(|| format!("line {}", index + 1))?;
-            variables.insert(name.to_owned(), Secret(value.to_owned()));
-        }
-
-        if let Some(name) = INDIRECT.iter().find(|name| variables.contains_key(**name)) {
-            bail!("the hosts cannot use {name}: write the values as {LOCATION} and {PASSWORD}");
-        }
-        for name in [LOCATION, PASSWORD] {
-            ensure!(variables.get(name).is_some_and(|value| !value.0.is_empty()), "it does not set {name}");
-        }
-
-        // restic passes the location to rclone as an argument, which every user of the host can read.
-        let location = &variables[LOCATION].0;
-        ensure!(
-            !location.starts_with("rclone:") || !location.contains('='),
-            "{LOCATION} has settings of rclone, which may be secrets: write them as RCLONE_CONFIG_ variables"
-        );
-        Ok(Self(variables))
+        Ok(Self::parse(text)?.0)
     }
-}
-
-/// No error quotes the line, because it may be a secret.
-fn parse_line(line: &str) -> Result<(&str, &str)> {
-    ensure!(!line.contains(['\r', '\0']), "it has a control character: save the file with Unix line endings");
-
-    let assignment = line.strip_prefix("export ").unwrap_or(line).trim_start();
-    let (name, value) = assignment.split_once('=').context("write NAME=VALUE")?;
-    let is_name = name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_');
-    ensure!(is_name && !name.is_empty(), "write NAME=VALUE, without spaces");
-
-    let between = |quote: char| value.strip_prefix(quote)?.strip_suffix(quote);
-    if let Some(inner) = between('\'').filter(|inner| !inner.contains('\'')) {
-        return Ok((name, inner));
-    }
-    if let Some(inner) = between('"').filter(|inner| !inner.contains(['"', '$', '`', '\\'])) {
-        return Ok((name, inner));
-    }
-
-    let is_plain = value.chars().all(|letter| letter.is_alphanumeric() || "_-+=/:.,@%".contains(letter));
-    ensure!(is_plain, "a shell could misread the value of {name}: put it between single quotes");
-    Ok((name, value))
 }
 
 impl Repository {
-    pub(super) fn variables(&self) -> impl Iterator<Item = (&String, &String)> {
-        self.0.iter().map(|(name, value)| (name, &value.0))
+    /// Parses lines of `NAME=VALUE`. Also returns the names of the variables that restic does not get.
+    pub fn parse(text: &str) -> Result<(Self, BTreeSet<String>)> {
+        let Settings { passed, ignored } = settings::parse(text)?;
+        for name in [LOCATION, PASSWORD] {
+            ensure!(passed.get(name).is_some_and(|value| !value.is_empty()), "it does not set {name}");
+        }
+        let repository = Self(passed.into_iter().map(|(name, value)| (name, Secret(value))).collect());
+
+        // restic passes the location to rclone as an argument, which every user of the host can read.
+        ensure!(
+            !repository.uses_rclone() || !repository.location().contains('='),
+            "{LOCATION} has settings of rclone, which may be secrets: write them as RCLONE_CONFIG_ variables"
+        );
+        Ok((repository, ignored))
+    }
+
+    /// Returns restic's environment. A schedule of release 0.7.0 may have stored other variables too.
+    pub fn variables(&self) -> impl Iterator<Item = (&String, &String)> {
+        let passed = self.0.iter().filter(|(name, _)| settings::is_passed(name, self.location()));
+        passed.map(|(name, value)| (name, &value.0))
+    }
+
+    /// Fails if the password is unfit for a new repository. An existing one may have any password.
+    pub fn check_new_password(&self) -> Result<()> {
+        ensure!(
+            !self.0.get(PASSWORD).is_some_and(|password| settings::is_substitution(&password.0)),
+            "{PASSWORD} looks like a command or a variable, but no command is run, and nothing is expanded: \
+             write the password itself"
+        );
+        Ok(())
+    }
+
+    /// Names what opens the repository beside these settings, and is therefore lost with the hosts.
+    pub fn host_files(&self) -> Vec<String> {
+        let is_file = |(name, value): &(&String, &String)| {
+            let is_scratch = ["TMPDIR", "XDG_CACHE_HOME", "RESTIC_CACHE_DIR"].contains(&name.as_str());
+            let is_secret = ["PASS", "SECRET", "ACCOUNT_KEY"].iter().any(|word| name.contains(word));
+            value.starts_with('/') && *name != LOCATION && !is_scratch && !is_secret
+        };
+        let mut files: Vec<String> =
+            self.variables().filter(is_file).map(|(name, _)| format!("the file of {name}")).collect();
+
+        let has_remote = self.variables().any(|(name, _)| name.starts_with("RCLONE_"));
+        if self.uses_rclone() && !has_remote {
+            files.push("root's rclone.conf".to_owned());
+        }
+        if self.location().starts_with("sftp:") {
+            files.push("an SSH key for the repository's server".to_owned());
+        }
+        files
+    }
+
+    pub fn uses_rclone(&self) -> bool {
+        self.location().starts_with("rclone:")
+    }
+
+    /// Returns the location without its login, so that it stays the same when the credentials change.
+    pub fn place(&self) -> String {
+        let location = self.local_path().unwrap_or(self.location()).trim_end_matches('/');
+        match location.split_once("://") {
+            Some((scheme, rest)) => format!("{scheme}://{}", rest.rsplit('@').next().unwrap_or(rest)),
+            None => location.to_owned(),
+        }
     }
 
     fn location(&self) -> &str {
@@ -85,7 +100,7 @@ impl Repository {
     }
 
     /// Returns the path of a repository that is a directory of the host.
-    pub(super) fn local_path(&self) -> Option<&str> {
+    pub fn local_path(&self) -> Option<&str> {
         let location = self.location();
         if let Some(path) = location.strip_prefix("local:") {
             return Some(path);
@@ -109,7 +124,7 @@ impl Repository {
     }
 
     /// Removes the secrets from a message, which is going to be published in the store.
-    pub(super) fn redact(&self, message: &str) -> String {
+    pub fn redact(&self, message: &str) -> String {
         let values = self.variables().filter(|(name, _)| *name != LOCATION).map(|(_, value)| value.as_str());
         let mut secrets: Vec<&str> = values.filter(|value| value.len() >= MIN_SECRET_BYTES).collect();
         secrets.extend(self.url_password());
@@ -123,34 +138,10 @@ impl Repository {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use std::process::Command;
-
     use super::*;
 
     fn with_password(value: &str) -> String {
         format!("# backups\n\nexport {LOCATION}=rest:http://ops:t0ken@nas:8000/\n{PASSWORD}={value}\n")
-    }
-
-    #[test]
-    fn every_accepted_password_is_the_one_that_a_shell_reads() {
-        let alphabet = ["a", "é", "'", "\"", "$", "\\", " ", "#", "~", "=", ";", "\r", ""];
-        let mut accepted = Vec::new();
-        for first in alphabet {
-            for second in alphabet {
-                for third in alphabet {
-                    let text = with_password(&format!("{first}{second}{third}"));
-                    accepted.extend(text.parse::<Repository>().ok().map(|repository| (text, repository)));
-                }
-            }
-        }
-        assert!(accepted.len() > 50, "{}", accepted.len());
-
-        let print = format!("printf '%s\\n' \"${PASSWORD}\"\n");
-        let script: String = accepted.iter().flat_map(|(text, _)| [text.as_str(), &print]).collect();
-        let output = Command::new("sh").args(["-c", &script]).output().unwrap();
-
-        let ours: Vec<&str> = accepted.iter().map(|(_, repository)| &*repository.0[PASSWORD].0).collect();
-        assert_eq!(String::from_utf8(output.stdout).unwrap().lines().collect::<Vec<_>>(), ours);
     }
 
     #[test]
@@ -159,11 +150,22 @@ mod tests {
         assert_eq!(repository.shown(), "rest:http://ops:***@nas:8000/");
         assert_eq!(repository.redact("open sesame, or t0ken, at nas"), "***, or ***, at nas");
         assert!(!format!("{repository:?}").contains("sesame"));
+        assert_eq!(repository.place(), "rest:http://nas:8000");
+    }
 
-        for value in ["open sesame", "'open sesame", "x\nopen sesame"] {
-            let error = with_password(value).parse::<Repository>().unwrap_err();
-            assert!(!format!("{error:#}").contains("sesame"), "{error:#}");
+    #[test]
+    fn text_of_a_command_opens_a_repository_but_creates_none() {
+        for (value, is_fit) in [("'$(cat key)'", false), ("'$SECRET'", false), ("'$ecret(1)'", true)] {
+            let repository: Repository = with_password(value).parse().unwrap();
+            assert_eq!(repository.check_new_password().is_ok(), is_fit, "{value}");
         }
+    }
+
+    #[test]
+    fn files_that_the_settings_need_are_named() {
+        let text = with_password("/a\nRESTIC_REPOSITORY=sftp:nas:/b\nRESTIC_CACERT=/c\nTMPDIR=/d");
+        let files = text.parse::<Repository>().unwrap().host_files();
+        assert_eq!(files, ["the file of RESTIC_CACERT", "an SSH key for the repository's server"]);
     }
 
     #[test]

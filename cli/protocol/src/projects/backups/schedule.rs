@@ -16,6 +16,10 @@ const GRACE_S: i64 = 6 * 3600;
 pub struct Versioned {
     pub version: u64,
     pub schedule: Option<Schedule>,
+    /// The [places](Repository::place) of the project's earlier schedules. They have had backups, so no new
+    /// repository is created there.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub former_places: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +56,26 @@ pub struct Assignment {
 /// A minute of the day. It is in UTC, so that hosts in different time zones begin together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TimeOfDay(u16);
+
+impl Versioned {
+    /// Returns the places of the present repository and of the former ones.
+    pub fn places(&self) -> BTreeSet<String> {
+        let present = self.schedule.iter().map(|schedule| schedule.repository.place());
+        present.chain(self.former_places.iter().cloned()).collect()
+    }
+
+    /// Returns the version that replaces this one at the time `now_s`.
+    #[must_use]
+    pub fn successor(&self, schedule: Option<Schedule>, now_s: i64) -> Self {
+        let mut former_places = self.places();
+        if let Some(schedule) = &schedule {
+            former_places.remove(&schedule.repository.place());
+        }
+
+        // The time outranks the copy of a host that does not respond now, which may be newer than any other.
+        Self { version: (self.version + 1).max(now_s.unsigned_abs()), schedule, former_places }
+    }
+}
 
 impl Default for Retention {
     fn default() -> Self {
@@ -116,6 +140,25 @@ mod tests {
         {
             assert_eq!(schedule.due_after(9 * DAY_S + now_s), 9 * DAY_S + next_s + GRACE_S, "{now_s}");
         }
+    }
+
+    #[test]
+    fn schedule_of_release_0_7_0_is_understood_and_written_as_it_was() {
+        let json = include_str!("../../../../../tests/formats/0.7.0/schedule.json").trim_end();
+        let assignment: Assignment = serde_json::from_str(json).unwrap();
+        assert_eq!(serde_json::to_string(&assignment).unwrap(), json);
+
+        let schedule = assignment.versioned.schedule.as_ref().unwrap();
+        assert_eq!(schedule.times.iter().map(ToString::to_string).collect::<Vec<_>>(), ["02:30", "14:30"]);
+        assert_eq!(schedule.retention, Some(Retention { daily: 14, weekly: 4, monthly: 6 }));
+        assert_eq!(schedule.excluded, ["shop_cache"]);
+
+        // The sample also has RESTIC_HOST, which would hide the other hosts' snapshots.
+        let names: Vec<&String> = schedule.repository.variables().map(|(name, _)| name).collect();
+        assert_eq!(names, ["AWS_DEFAULT_REGION", "RESTIC_PASSWORD", "RESTIC_REPOSITORY"]);
+
+        let ended = assignment.versioned.successor(None, 0);
+        assert_eq!(ended.places(), [schedule.repository.place()].into());
     }
 
     #[test]

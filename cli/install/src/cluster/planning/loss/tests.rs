@@ -49,6 +49,7 @@ fn scheduled(excluded: &[&str], snapshots: Result<&[(&str, i64)], &str>) -> Back
         host: (*host).to_owned(),
         time_s: hour * 3600,
         order: Order::default(),
+        contents: None,
     };
     let snapshots = snapshots.map(|all| all.iter().map(snapshot).collect()).map_err(str::to_owned);
     Backups::Scheduled(schedule, snapshots)

@@ -1,0 +1,204 @@
+//! `cli volume run-schedule`: the command that a host's timer runs. It makes the same backup as
+//! `cli volume backup`, but only of this host's data, and needs neither another host nor the store.
+//!
+//! This module performs the steps that [`phases`] chooses, and records their results for `cli health`.
+
+mod phases;
+mod save;
+
+use std::{env, time::Duration};
+
+use anyhow::{Context as _, Result};
+use cli_common::{
+    exit::Exit,
+    output::{OutputFormat, with_causes},
+};
+use cli_protocol::projects::backups::{Assignment, Schedule, files};
+use cli_restic::{DATA_PARTS, Locked, Restic};
+use cli_ssh::screen::Screen;
+use overlay_api::{
+    containers::{Label, Name},
+    services::backups::Status,
+};
+use time::OffsetDateTime;
+use tokio::time::sleep;
+
+use self::phases::{Action, Outcome, Phase, Report, Times};
+use crate::args::RunScheduleArgs;
+
+/// Hosts that have begun in the same instant wait for different times.
+const MAX_JITTER_MS: u64 = 8000;
+/// The state is part of the host's record in the store, which must stay small.
+const MAX_FAILURE_CHARS: usize = 400;
+
+/// One run of the timer.
+struct Run<'a> {
+    project: &'a Name,
+    screen: &'a Screen,
+    /// The time of the new snapshot. It counts only when the repository has passed its check.
+    saved_s: Option<i64>,
+    /// The reason why a service does not work after the backup.
+    restart_error: Option<String>,
+}
+
+/// The reason why a phase is not done.
+struct Setback {
+    outcome: Outcome,
+    why: String,
+}
+
+impl From<anyhow::Error> for Setback {
+    fn from(error: anyhow::Error) -> Self {
+        let outcome = if error.is::<Locked>() { Outcome::Locked } else { Outcome::Failed };
+        Self { outcome, why: with_causes(&error) }
+    }
+}
+
+fn now_s() -> i64 {
+    OffsetDateTime::now_utc().unix_timestamp()
+}
+
+/// Returns the host's name and the schedule, unless the host no longer makes backups.
+fn read_schedule(project: &Name) -> Result<Option<(String, Schedule)>> {
+    let assignment = files::read_assignment(project)?.filter(|assignment| assignment.has_data);
+    Ok(assignment.and_then(|Assignment { host, versioned, .. }| Some((host, versioned.schedule?))))
+}
+
+/// Changes the state of the backups, unless the data has moved meanwhile.
+fn update_status(project: &Name, change: impl FnOnce(&mut Status)) -> Result<()> {
+    if read_schedule(project)?.is_none() {
+        return Ok(());
+    }
+
+    let mut status = files::read_status(project).unwrap_or_default();
+    status.due_s = status.due_s.or(Some(now_s()));
+    change(&mut status);
+    files::write_status(project, Some(&status))
+}
+
+fn to_label(why: &str) -> Label {
+    why.chars().take(MAX_FAILURE_CHARS).collect::<String>().into()
+}
+
+fn record(project: &Name, report: Report, why: Option<&str>) -> Result<()> {
+    update_status(project, |status| {
+        status.waiting = None;
+        match report {
+            Report::Nothing => {}
+            Report::Waiting => status.waiting = why.map(to_label),
+            Report::Success | Report::Failure => {
+                status.failure = why.map(to_label);
+                status.attempts += 1;
+            }
+        }
+    })
+}
+
+pub(crate) async fn run(args: &RunScheduleArgs) -> Result<Exit> {
+    let project = &args.project;
+    if args.ended {
+        return record_end(project).map(|()| Exit::Success);
+    }
+
+    // A run that has lost its power may have been waiting.
+    record(project, Report::Nothing, None)?;
+    let prunes_first = files::read_status(project).is_some_and(|status| status.prunes_first);
+    let mut phase = if prunes_first { Phase::MakingRoom } else { Phase::Saving };
+
+    let screen = &Screen::new(OutputFormat::Simple);
+    let mut run = Run { project, screen, saved_s: None, restart_error: None };
+    let began_s = now_s();
+    while let Some((host, schedule)) = read_schedule(project)? {
+        let setback = Box::pin(run.attempt(phase, &host, &schedule)).await.err();
+        let outcome = setback.as_ref().map_or(Outcome::Done, |setback| setback.outcome);
+        let why = setback.map(|setback| setback.why).inspect(|why| screen.print(why));
+
+        let times = Times { began_s, now_s: now_s(), next_backup_s: schedule.next_after(began_s) };
+        let (report, action) = phases::next(phase, outcome, times);
+        let why = if report == Report::Success { &run.restart_error } else { &why };
+        record(project, report, why.as_deref())?;
+
+        phase = match action {
+            Action::Enter(next) => next,
+            Action::Retry(next, delay_s) => {
+                let jitter = Duration::from_millis(rand::random_range(0..MAX_JITTER_MS));
+                sleep(Duration::from_secs(delay_s.unsigned_abs()) + jitter).await;
+                next
+            }
+            Action::End if report == Report::Failure || run.restart_error.is_some() => {
+                return Ok(Exit::Failure);
+            }
+            Action::End => break,
+        };
+    }
+    Ok(Exit::Success)
+}
+
+/// Records that systemd or the kernel has ended the backup, which could not do that itself.
+fn record_end(project: &Name) -> Result<()> {
+    let [result, kind, status] =
+        ["SERVICE_RESULT", "EXIT_CODE", "EXIT_STATUS"].map(|name| env::var(name).unwrap_or_default());
+    if kind == "exited" && ["0", "1"].contains(&status.as_str()) {
+        return Ok(());
+    }
+
+    let why = match (result.as_str(), kind.as_str()) {
+        ("timeout", _) => "it has not finished within 23 hours".to_owned(),
+        (_, "exited") => format!("it has exited with the code {status}"),
+        _ => format!("it was ended by the signal {status}"),
+    };
+    record(project, Report::Failure, Some(&why))
+}
+
+impl Run<'_> {
+    async fn attempt(&mut self, phase: Phase, host: &str, schedule: &Schedule) -> Result<(), Setback> {
+        let restic = Restic::for_writing(&schedule.repository, self.project)?;
+        match (phase, schedule.retention) {
+            (Phase::Saving, _) => return self.save(&restic, host, schedule).await,
+            (Phase::Checking, _) => return Ok(self.check(&restic, schedule)?),
+            (_, None) => {}
+            (Phase::MakingRoom, Some(retention)) => restic.make_room(host, retention)?,
+            (Phase::Forgetting | Phase::ForgettingLater, Some(retention)) => {
+                restic
+                    .forget(host, retention)
+                    .context("the data is saved, but old snapshots were not deleted")?;
+            }
+        }
+        Ok(update_status(self.project, |status| status.prunes_first = false)?)
+    }
+
+    async fn save(&mut self, restic: &Restic<'_>, host: &str, schedule: &Schedule) -> Result<(), Setback> {
+        let Some(attempt) = save::save(restic, self.screen, self.project, host, schedule).await? else {
+            return Ok(());
+        };
+        self.restart_error = attempt.restarted.err().as_ref().map(with_causes);
+
+        match attempt.saved_s {
+            Ok(saved_s) => {
+                self.screen.step("the snapshot is saved");
+                self.saved_s = saved_s;
+                Ok(())
+            }
+            Err(error) => {
+                // The upload has left files behind, and may have failed for lack of room. The services must
+                // not stop a second time even if this cannot be recorded.
+                let _ = update_status(self.project, |status| status.prunes_first = true);
+                let outcome =
+                    if attempt.has_stopped_services { Outcome::FailedAfterOutage } else { Outcome::Failed };
+                Err(Setback { outcome, why: with_causes(&error) })
+            }
+        }
+    }
+
+    fn check(&self, restic: &Restic<'_>, schedule: &Schedule) -> Result<()> {
+        let part = files::read_status(self.project).unwrap_or_default().next_part % DATA_PARTS;
+        restic.check(Some(part))?;
+        self.screen.step("the repository has passed its check");
+
+        update_status(self.project, |status| {
+            status.next_part = (part + 1) % DATA_PARTS;
+            status.saved_s = self.saved_s.or(status.saved_s);
+            status.due_s = Some(schedule.due_after(now_s()));
+        })
+    }
+}

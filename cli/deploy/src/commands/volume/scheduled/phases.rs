@@ -1,0 +1,176 @@
+//! Decides what a scheduled backup does after each of its steps. This module performs no I/O.
+//!
+//! | Phase | When it is done | After a failure | While the repository is locked |
+//! |---|---|---|---|
+//! | `MakingRoom` | `Saving` | `Saving` | Waits for two minutes, then `Saving` |
+//! | `Saving` | `Checking` | Is repeated for an hour, unless services were stopped | Waits for an hour |
+//! | `Checking` | `Forgetting` | Ends | Waits for 12 hours, or until the next backup |
+//! | `Forgetting` | Ends | Ends | `ForgettingLater`, and the backup counts as complete |
+//! | `ForgettingLater` | Ends | Ends | Waits for 12 hours, or until the next backup |
+
+use crate::planning::snapshots::RETRY_PERIOD_S;
+
+const RETRY_DELAY_S: i64 = 60;
+const MIN_LOCK_DELAY_S: i64 = 2;
+const MAX_LOCK_DELAY_S: i64 = 300;
+/// Another host's upload may hold a lock for hours, and the backup may well fit without more room.
+const MAX_ROOM_WAIT_S: i64 = 120;
+/// A repository that has been locked for this long is reported.
+const MAX_LOCKED_S: i64 = 12 * 3600;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// Old snapshots are deleted first, because the repository may be full.
+    MakingRoom,
+    Saving,
+    Checking,
+    Forgetting,
+    /// The backup has been reported, and the deletion of old snapshots waits for the other hosts' uploads.
+    ForgettingLater,
+}
+
+/// The result of one attempt at a phase.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Done,
+    /// Hosts that share a repository wait for each other, which is no failure.
+    Locked,
+    Failed,
+    FailedAfterOutage,
+}
+
+/// The times of a run, in seconds since 1970.
+#[derive(Debug, Clone, Copy)]
+#[expect(clippy::struct_field_names, reason = "the suffix is the unit")]
+pub(super) struct Times {
+    pub(super) began_s: i64,
+    pub(super) now_s: i64,
+    /// While this run goes on, the timer cannot start that backup.
+    pub(super) next_backup_s: i64,
+}
+
+/// The news for `cli health`, and for a command that waits for the backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Report {
+    Nothing,
+    Waiting,
+    Success,
+    Failure,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
+    Enter(Phase),
+    /// The phase begins after at least this number of seconds.
+    Retry(Phase, i64),
+    End,
+}
+
+pub(super) fn next(phase: Phase, outcome: Outcome, times: Times) -> (Report, Action) {
+    use self::{
+        Action::{End, Enter, Retry},
+        Outcome::{Done, Failed, FailedAfterOutage, Locked},
+        Phase::{Checking, Forgetting, ForgettingLater, MakingRoom, Saving},
+        Report::{Failure, Nothing, Success, Waiting},
+    };
+
+    let elapsed_s = times.now_s - times.began_s;
+    let may_repeat = elapsed_s < RETRY_PERIOD_S;
+    let has_time = times.now_s + 2 * MAX_LOCK_DELAY_S < times.next_backup_s;
+    let may_wait = has_time && elapsed_s < MAX_LOCKED_S;
+    let backoff_s = (elapsed_s / 4).clamp(MIN_LOCK_DELAY_S, MAX_LOCK_DELAY_S);
+
+    match (phase, outcome) {
+        (MakingRoom, Locked) if elapsed_s < MAX_ROOM_WAIT_S => (Waiting, Retry(MakingRoom, MIN_LOCK_DELAY_S)),
+        (MakingRoom, _) => (Nothing, Enter(Saving)),
+
+        (Saving, Done) => (Nothing, Enter(Checking)),
+        (Saving, Locked) if may_repeat => (Waiting, Retry(Saving, MIN_LOCK_DELAY_S)),
+        (Saving, Failed) if may_repeat => (Failure, Retry(Saving, RETRY_DELAY_S)),
+
+        (Checking, Done) => (Nothing, Enter(Forgetting)),
+        (Checking | ForgettingLater, Locked) if may_wait => (Waiting, Retry(phase, backoff_s)),
+
+        (Forgetting, Done) => (Success, End),
+        (Forgetting, Locked) => (Success, Retry(ForgettingLater, MIN_LOCK_DELAY_S)),
+        (ForgettingLater, Done) => (Nothing, End),
+        // The next backup deletes those snapshots too.
+        (ForgettingLater, Locked) if !has_time => (Nothing, End),
+
+        (_, Locked | Failed | FailedAfterOutage) => (Failure, End),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+
+    use super::*;
+
+    const DAY_S: i64 = 24 * 3600;
+
+    /// Plays a run, and returns its steps, each with its time.
+    fn play(first: Phase, mut attempt: impl FnMut(Phase) -> Outcome) -> Vec<(i64, Phase, Outcome, Report)> {
+        let (mut phase, mut now_s, mut steps) = (first, 0, Vec::new());
+        loop {
+            let outcome = attempt(phase);
+            let (report, action) = next(phase, outcome, Times { began_s: 0, now_s, next_backup_s: DAY_S });
+            steps.push((now_s, phase, outcome, report));
+
+            assert!(now_s < DAY_S, "the run keeps the next backup from starting");
+            match action {
+                Action::Enter(then) => phase = then,
+                Action::Retry(then, delay_s) => (phase, now_s) = (then, now_s + delay_s),
+                Action::End => return steps,
+            }
+        }
+    }
+
+    #[test]
+    fn every_run_stops_services_at_most_once_and_succeeds_only_after_a_check() {
+        for seed in 0..2000 {
+            let mut rng = StdRng::seed_from_u64(seed);
+            let first = if rng.random() { Phase::MakingRoom } else { Phase::Saving };
+            let steps = play(first, |phase| match rng.random_range(0..8) {
+                0 if phase == Phase::Saving => Outcome::FailedAfterOutage,
+                0 | 1 => Outcome::Failed,
+                2..5 => Outcome::Locked,
+                _ => Outcome::Done,
+            });
+
+            let (mut outages, mut is_checked, mut last_report) = (0, false, None);
+            for &(_, phase, outcome, report) in &steps {
+                if phase == Phase::Saving && matches!(outcome, Outcome::Done | Outcome::FailedAfterOutage) {
+                    outages += 1;
+                }
+                is_checked |= (phase, outcome) == (Phase::Checking, Outcome::Done);
+                assert!(report != Report::Success || is_checked, "{steps:?}");
+                if matches!(report, Report::Success | Report::Failure) {
+                    last_report = Some(report);
+                }
+            }
+            assert!(outages <= 1, "{steps:?}");
+
+            let has_ended_well = steps.last().is_some_and(|step| step.2 == Outcome::Done);
+            assert_eq!(last_report, Some(if has_ended_well { Report::Success } else { Report::Failure }));
+        }
+    }
+
+    #[test]
+    fn lock_that_stays_is_reported_at_once_and_ends_as_a_failure() {
+        for (locked, limit_s) in [
+            (&[Phase::MakingRoom, Phase::Saving][..], RETRY_PERIOD_S),
+            (&[Phase::Checking], MAX_LOCKED_S),
+            (&[Phase::Forgetting, Phase::ForgettingLater], MAX_LOCKED_S),
+        ] {
+            let attempt = |phase| if locked.contains(&phase) { Outcome::Locked } else { Outcome::Done };
+            let steps = play(Phase::MakingRoom, attempt);
+            let time_of = |report| steps.iter().find(|step| step.3 == report).map(|step| step.0);
+
+            assert!(time_of(Report::Waiting).is_some_and(|time_s| time_s <= MIN_LOCK_DELAY_S), "{locked:?}");
+            let expected = limit_s..=limit_s + MAX_LOCK_DELAY_S;
+            assert!(time_of(Report::Failure).is_some_and(|time_s| expected.contains(&time_s)), "{locked:?}");
+            assert_eq!(time_of(Report::Success).is_some(), locked[0] == Phase::Forgetting);
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! `cli volume verify`: reads a whole backup as a restore would, and changes nothing.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, Result};
+use cli_common::{exit::Exit, output::OutputFormat};
+use cli_ssh::{screen::Screen, ssh::Ssh};
+
+use super::{repository::Reader, source::Source};
+use crate::{args::VerifyArgs, cluster::Cluster};
+
+pub(crate) async fn run(ssh: &Ssh, args: &VerifyArgs) -> Result<Exit> {
+    let screen = &Screen::new(OutputFormat::Simple);
+    let source = if let Some(path) = &args.file {
+        let source = Source::from_archive(path, &args.project).with_context(|| path.display().to_string())?;
+        source.verify(None, screen).await.with_context(|| path.display().to_string())?;
+        source
+    } else {
+        let cluster = Cluster::connect_briefly(ssh, &args.cluster, &[]).await?;
+        let reader =
+            Reader::open(&cluster, &args.project, args.restic_env.as_deref(), &BTreeSet::new()).await?;
+        let source = Source::from_snapshots(&reader, args.snapshot.as_deref()).await?;
+        source.verify(Some(&reader), screen).await?;
+        source
+    };
+
+    for item in &source.manifest.items {
+        let shown = source.manifest.shown(item);
+        screen.print(&format!("  {shown} from {} is intact: {}", item.host, source.origin(item)));
+    }
+    for note in source.notes.iter().chain(&source.gaps) {
+        screen.print(&format!("Note: {note}."));
+    }
+
+    if source.gaps.is_empty() {
+        screen.step(&format!("the backup of {} can be restored", args.project));
+        Ok(Exit::Success)
+    } else {
+        screen.step(&format!("the backup of {} is incomplete", args.project));
+        Ok(Exit::Failure)
+    }
+}

@@ -1,0 +1,132 @@
+//! Checks the repository, and deletes old snapshots.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, bail, ensure};
+use cli_protocol::projects::backups::{Order, Retention, Snapshot};
+
+use crate::{Restic, messages::Ended, tags};
+
+/// The number of parts in which the checks read the repository's data.
+pub const DATA_PARTS: u8 = 30;
+/// The snapshots of this period before the newest one always stay. A backup right after an accident would
+/// otherwise replace that day's good snapshot.
+const KEEP_WITHIN: &str = "2d";
+
+impl Restic<'_> {
+    /// Checks that the repository has every file that its snapshots need, and reads one of the
+    /// [`DATA_PARTS`], counted from 0. restic does not upload what its index lists, so a new snapshot may
+    /// depend on a file that is long lost.
+    pub fn check(&self, part: Option<u8>) -> Result<()> {
+        let subset = part.map(|part| format!("--read-data-subset={}/{DATA_PARTS}", part % DATA_PARTS + 1));
+        let mut arguments = vec!["check", "--quiet", "--no-cache"];
+        arguments.extend(subset.as_deref());
+
+        // A lock would keep all other hosts from beginning their backups. Without one, the files that
+        // another host is pruning look lost, so only a failure is repeated with the lock.
+        if self.run(&[&arguments[..], &["--no-lock"]].concat())?.status.success() {
+            return Ok(());
+        }
+        self.remove_stale_locks()?;
+        let ended = self.run(&arguments)?;
+
+        if ended.has_found_damage() {
+            bail!(
+                "the repository is damaged, so its backups may not be restorable. Schedule them to a new \
+                 one, or repair it as `cli help volumes` describes. {}",
+                self.shown(&ended.warning().unwrap_or_else(|| ended.cause()))
+            );
+        }
+        self.require_success(&ended)
+    }
+
+    /// Deletes the host's snapshots that the retention does not keep, and the data that only they have used.
+    pub fn forget(&self, host: &str, retention: Retention) -> Result<()> {
+        self.forget_snapshots(host, retention)?;
+        self.delete(&["prune", "--quiet"])
+    }
+
+    /// Works like [`Self::forget`] in a repository that may be full, and that no check has just passed.
+    pub fn make_room(&self, host: &str, retention: Retention) -> Result<()> {
+        self.prepare()?;
+        self.check(None)?;
+        self.forget_snapshots(host, retention)?;
+
+        // Repacking needs room, which the deletion of entirely unused files provides.
+        self.delete(&["prune", "--quiet", "--max-repack-size=0"])?;
+        self.delete(&["prune", "--quiet"])
+    }
+
+    /// `forget --prune` is avoided, because restic 0.18 then deletes the data even of a snapshot that it has
+    /// failed to delete.
+    fn forget_snapshots(&self, host: &str, retention: Retention) -> Result<()> {
+        self.remove_stale_locks()?;
+
+        // The lock keeps another host from deleting a snapshot while it is being listed.
+        let snapshots = self.list_with(&[])?.complete()?;
+
+        let Retention { daily, weekly, monthly } = retention;
+        let mut policy = vec![
+            format!("--host={host}"),
+            self.tag(),
+            format!("--keep-within={KEEP_WITHIN}"),
+            format!("--keep-daily={daily}"),
+            format!("--keep-weekly={weekly}"),
+            format!("--keep-monthly={monthly}"),
+        ];
+
+        // restic keeps a day's last snapshot, even if a replaced host of the same name has made that one.
+        let protected = overtaken_orders(&snapshots, host).into_iter().map(tags::of_order);
+        policy.extend(protected.map(|tag| format!("--keep-tag={tag}")));
+
+        let mut arguments = vec!["forget", "--quiet"];
+        arguments.extend(policy.iter().map(String::as_str));
+        let ended = self.run(&arguments)?;
+        self.require_deletion(&ended)?;
+        ended.warning().map_or(Ok(()), |why| bail!(self.shown(&why)))
+    }
+
+    fn delete(&self, arguments: &[&str]) -> Result<()> {
+        self.require_deletion(&self.run(arguments)?)
+    }
+
+    fn require_deletion(&self, ended: &Ended) -> Result<()> {
+        ensure!(
+            !ended.has_failed_to_delete(),
+            "the repository refuses to delete files. If it is append-only, run `cli volume schedule {} \
+             --keep-all`. {}",
+            self.project,
+            self.shown(&ended.first_message())
+        );
+        self.require_success(ended)
+    }
+}
+
+/// Returns the orders of a host's snapshots that are followed by one with more outdated data.
+fn overtaken_orders(snapshots: &[Snapshot], host: &str) -> BTreeSet<Order> {
+    let own = || snapshots.iter().filter(|snapshot| snapshot.host == host);
+    let is_overtaken = |snapshot: &&Snapshot| {
+        own().any(|later| later.time_s >= snapshot.time_s && later.order < snapshot.order)
+    };
+    own().filter(is_overtaken).map(|snapshot| snapshot.order).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_later_snapshot_of_the_same_name_with_older_data_overtakes() {
+        let overtaken = |history: &[(&str, u64)]| {
+            let mut snapshots = Vec::new();
+            for (time_s, &(host, ledger)) in (0..).zip(history) {
+                let (host, order) = (host.to_owned(), Order { schedule: 1, ledger });
+                snapshots.push(Snapshot { id: String::new(), host, time_s, order, contents: None });
+            }
+            overtaken_orders(&snapshots, "web1").iter().map(|order| order.ledger).collect::<Vec<_>>()
+        };
+
+        assert!(overtaken(&[("web1", 1), ("web1", 2), ("web1", 2), ("web2", 1)]).is_empty());
+        assert_eq!(overtaken(&[("web1", 1), ("web1", 2), ("web1", 3), ("web1", 1), ("web1", 4)]), [2, 3]);
+    }
+}
