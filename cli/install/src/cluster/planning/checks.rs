@@ -54,26 +54,10 @@ pub(crate) fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
         let facts = &inspected.facts;
         findings.extend(system(host, inspected));
 
+        findings.extend(other_installations(host, facts));
+
         let mut problem = |check, text: String| findings.push(Finding::problem(check, &host.name, text));
         let is_managed = facts.weft.files.contains_key(files::HOSTS);
-        if !is_managed && (facts.weft.has_data || facts.weft.files.contains_key(files::CA)) {
-            problem(
-                "taken",
-                "a cluster was set up there manually, and this command does not manage it. See `cli help \
-                 manual-install`"
-                    .to_owned(),
-            );
-        }
-        for service in &facts.conflicting_services {
-            problem(
-                "taken",
-                format!(
-                    "{service} runs there, and is left alone. See `cli help migration` for how to replace \
-                     etcd and flannel"
-                ),
-            );
-        }
-
         let is_needed =
             |port| CLUSTER_PORTS[..2].contains(port) || inspected.tunnel_ports.ports.contains(port);
         if !is_managed && facts.conflicting_services.is_empty() {
@@ -143,6 +127,31 @@ pub(crate) fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     }
 
     findings.extend(clocks(hosts));
+    findings
+}
+
+/// Reports a cluster that was installed by hand, and services that do part of Weft's job.
+fn other_installations(host: &Host, facts: &Facts) -> Vec<Finding> {
+    let is_managed = facts.weft.files.contains_key(files::HOSTS);
+    let mut findings = Vec::new();
+
+    // `--ignore` cannot override this: the command would replace the CA, and mix two clusters' files.
+    if !is_managed && (facts.weft.has_data || facts.weft.files.contains_key(files::CA)) {
+        let text = "a cluster was set up there manually, and this command does not manage it: run `cli \
+            cluster adopt` with all of its hosts. If that cluster is gone, move /etc/weft and \
+            /var/lib/weft away";
+        findings.push(Finding::fatal("taken", &host.name, text));
+    }
+
+    for service in &facts.conflicting_services {
+        let text = format!(
+            "{service} runs there, and is left alone. If its binary is Weft's, run `cli cluster adopt`. \
+             Otherwise `cli help migration` says how to replace etcd and flannel"
+        );
+        // A new overlayd would take over flanneld's device and `subnet.env`.
+        let is_fatal = !is_managed && service == "flanneld";
+        findings.push(Finding { is_fatal, ..Finding::problem("taken", &host.name, text) });
+    }
     findings
 }
 
@@ -518,6 +527,22 @@ mod tests {
         }
         assert_eq!(findings.iter().filter(|finding| finding.check == "taken").count(), 2);
         assert_eq!(findings.last().map(|finding| (finding.check, finding.is_problem)), Some(("clock", true)));
+    }
+
+    #[test]
+    fn manual_installation_cannot_be_ignored() {
+        let changes: [fn(&mut Facts); 3] = [
+            |facts| facts.weft.has_data = true,
+            |facts| drop(facts.weft.files.insert(files::CA.to_owned(), String::new())),
+            |facts| facts.conflicting_services.push("flanneld".to_owned()),
+        ];
+        for change in changes {
+            let mut machine = inspected("web1", &[]);
+            change(&mut machine.facts);
+            let findings = hosts(&[(&host("web1", 1), &machine)]);
+            assert!(findings[0].is_fatal, "{findings:?}");
+            assert!(findings[0].text.contains("`cli cluster adopt`"), "{findings:?}");
+        }
     }
 
     #[test]
