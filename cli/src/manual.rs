@@ -19,7 +19,8 @@ macro_rules! pages {
 }
 
 /// The topics and their pages.
-const PAGES: [(&str, &str); 27] = [
+const PAGES: [(&str, &str); 28] = [
+    ("adoption", pages!("install/adoption.md")),
     ("application", pages!("start/application.md")),
     ("authentication", pages!("guides/authentication.md", "reference/access-control.md")),
     ("changelog", pages!("../CHANGELOG.md")),

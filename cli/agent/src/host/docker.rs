@@ -10,11 +10,11 @@ use std::{collections::BTreeMap, fs, io, net::Ipv4Addr, os::unix::fs::symlink, p
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::{
     output::last_line,
-    replace::replace,
-    run::{stdout, try_stdout},
+    replace::{replace, write_durably},
+    run::stdout,
 };
 use cli_protocol::cluster::{
-    dockerd,
+    adoption, dockerd,
     dockerd::{COMMAND_DROP_IN, DROP_IN, Setup},
     files, settings,
     wire::{Docker, DockerOption, PartialFailures},
@@ -22,7 +22,7 @@ use cli_protocol::cluster::{
 use overlay::exports::host::Netlink;
 use overlay_api::{
     runtimes::slices::NAMED_BRIDGE,
-    wire::env::{SubnetFile, variables},
+    wire::env::{Previous, SubnetFile, variables},
 };
 use overlay_types::{Family, Subnet};
 use serde_json::Value;
@@ -32,6 +32,7 @@ use super::{
     dns::{self, set_settings},
     prefix,
     system::{self, remove},
+    unit::Unit,
 };
 use crate::{network, runtime_api};
 
@@ -40,6 +41,8 @@ const DAEMON_JSON: &str = "/etc/docker/daemon.json";
 /// Docker's database of networks, below its data root. It remembers docker0's address until Docker is given
 /// another.
 const NETWORK_DB: &str = "network/files/local-kv.db";
+/// The environment file that [`DROP_IN`] writes.
+const SUBNET_VARIABLES: &str = "/run/docker-subnet.env";
 const SNAP: &str = "snap.docker.dockerd";
 /// The timeout for starting or stopping Docker or its containers.
 const START_STOP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -48,25 +51,7 @@ fn read_or_empty(path: impl AsRef<Path>) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
-/// The output of `systemctl show` for a unit.
-struct Unit(String);
-
 impl Unit {
-    async fn loaded(name: &str) -> Option<Self> {
-        let properties = "--property=LoadState,ActiveState,SubState,ExecStart,FragmentPath,DropInPaths,\
-            Environment,EnvironmentFiles";
-        let unit = Self(try_stdout(&["systemctl", "show", properties, name]).await?);
-        (unit.get("LoadState") == "loaded").then_some(unit)
-    }
-
-    fn all(&self, name: &str) -> impl Iterator<Item = &str> {
-        self.0.lines().filter_map(move |line| line.strip_prefix(name)?.strip_prefix('='))
-    }
-
-    fn get(&self, name: &str) -> &str {
-        self.all(name).next().unwrap_or_default()
-    }
-
     /// Returns the unit's command line without Weft's drop-ins. Variables are not expanded.
     fn original_command(&self) -> String {
         // If `DROP_IN` is a copy instead of Weft's symlink, it belongs to the operator.
@@ -83,8 +68,9 @@ impl Unit {
         })
     }
 
-    /// Returns the unit's environment, without the variables that [`DROP_IN`] adds.
-    fn environment(&self) -> BTreeMap<String, String> {
+    /// Returns the unit's environment, without the variables that [`DROP_IN`] adds, and without those in the
+    /// `skipped` files.
+    fn environment(&self, skipped: &[String]) -> BTreeMap<String, String> {
         // systemd uses shell-style quoting: `A=1 "B=2 3"`.
         let parts = self.get("Environment").split('"').enumerate();
         let words = parts
@@ -92,12 +78,8 @@ impl Unit {
         let pairs = words.filter_map(|word| word.split_once('='));
         let mut all: BTreeMap<_, _> =
             pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        let paths = self.all("EnvironmentFiles").filter_map(|file| file.split(" (").next());
-        all.extend(
-            paths
-                .filter(|path| *path != "/run/docker-subnet.env")
-                .flat_map(|path| variables(&read_or_empty(path))),
-        );
+        let is_read = |path: &&str| *path != SUBNET_VARIABLES && !skipped.iter().any(|other| other == path);
+        all.extend(self.environment_files().filter(is_read).flat_map(|path| variables(&read_or_empty(path))));
         all
     }
 }
@@ -198,7 +180,7 @@ pub(super) async fn inspect() -> Option<Docker> {
         is_running,
         has_failed: unit.get("ActiveState") == "failed" || unit.get("SubState") == "auto-restart",
         other_unit: (name != "docker").then(|| name.to_owned()),
-        options: options(&command, &unit.environment(), |path| read_or_empty(path)),
+        options: options(&command, &unit.environment(&[]), |path| read_or_empty(path)),
         command,
         command_drop_in: read_or_empty(COMMAND_DROP_IN),
         bridge,
@@ -330,6 +312,63 @@ pub(super) async fn configure(should_restart: bool, new_settings: Option<&str>) 
     bail!("{why}. Docker is running with its previous settings again{containers}")
 }
 
+/// Returns the environment files below /run from which Docker's own unit takes the subnet, and the options
+/// that Docker has without them. overlayd or `mk-docker-opts.sh` writes such a file.
+pub(super) async fn subnet_files() -> Result<(Vec<String>, Vec<DockerOption>)> {
+    let Some(unit) = Unit::loaded("docker").await else { return Ok(Default::default()) };
+    let command = unit.original_command();
+    let has_subnet = |path: &&str| {
+        let is_generated = ["/run/", "/var/run/"].iter().any(|dir| path.starts_with(dir));
+        is_generated && *path != SUBNET_VARIABLES && Previous::parse(&read_or_empty(path)).subnet.is_some()
+    };
+    // `subnet.env` is missing after a reboot, and a command line with its variables keeps reading it.
+    let is_replaced = |path: &&str| {
+        if path.ends_with(files::SUBNET_ENV) { !command.contains("FLANNEL_SUBNET") } else { has_subnet(path) }
+    };
+    let paths: Vec<String> = unit.environment_files().filter(is_replaced).map(str::to_owned).collect();
+
+    for drop_in in unit.get("DropInPaths").split_whitespace() {
+        let is_read_later = drop_in.rsplit('/').next() > Some(adoption::DROP_IN_NAME);
+        let is_ours = drop_in == DROP_IN && is_linked();
+        ensure!(
+            paths.is_empty()
+                || !is_read_later
+                || is_ours
+                || !read_or_empty(drop_in).contains("EnvironmentFile"),
+            "{drop_in} would override the adoption's settings for Docker: give it a name that sorts \
+             before {}",
+            adoption::DROP_IN_NAME
+        );
+    }
+    let options = options(&command, &unit.environment(&paths), |path| read_or_empty(path));
+    Ok((paths, options))
+}
+
+/// Replaces Docker's own way to the subnet with Weft's drop-ins, without a restart.
+pub(super) async fn take_over() -> Result<()> {
+    let Some(unit) = Unit::loaded("docker").await else { return Ok(()) };
+    let (replaced, _) = subnet_files().await?;
+    if !replaced.is_empty() {
+        // Those files may be missing when Docker starts, and root no longer owns `subnet.env`.
+        let mut text =
+            "# `cli cluster adopt` has removed the files with the subnet, which weft.conf supplies.\n\
+            [Service]\nEnvironmentFile=\n"
+                .to_owned();
+        for (path, is_optional) in unit.optional_environment_files() {
+            if path != SUBNET_VARIABLES && !replaced.iter().any(|other| other == path) {
+                let prefix = if is_optional { "-" } else { "" };
+                text.extend(["EnvironmentFile=", prefix, path, "\n"]);
+            }
+        }
+        write_durably(Path::new(&adoption::drop_in("docker")), 0o644, text.as_bytes())?;
+        run_checked(&["systemctl", "daemon-reload"]).await?;
+    }
+
+    let setup = inspect().await.map(|docker| Setup::determine(&docker, &read_or_empty(files::SUBNET_ENV)));
+    let Some(Setup::DropIns(command_drop_in)) = setup else { return Ok(()) };
+    set_drop_ins(true, &command_drop_in).await
+}
+
 /// Removes the `weft` network and its services, and returns Docker to its default addressing. overlayd must
 /// be stopped first.
 pub(super) async fn release() -> Result<PartialFailures> {
@@ -416,7 +455,7 @@ mod tests {
         };
         let found = options(
             "/usr/bin/dockerd -H fd:// $OPTIONS $NONE --config-file /etc/other.json",
-            &unit.environment(),
+            &unit.environment(&[]),
             read,
         );
         let found: Vec<_> = found

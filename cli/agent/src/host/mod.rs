@@ -2,6 +2,7 @@
 //! JSON request per line from standard input and writes each response to standard output, until the input
 //! ends. A request that has started runs to completion even if the connection is lost.
 
+mod adoption;
 mod aside;
 mod containers;
 mod data;
@@ -17,6 +18,7 @@ mod purge;
 mod services;
 mod store;
 mod system;
+mod unit;
 mod unpack;
 
 use std::{
@@ -276,6 +278,13 @@ async fn handle_request(
             call.respond(read_assignment(&call.project)?.map(|assignment| assignment.versioned))
         }
         Request::ListSnapshots(call) => call.respond(Restic::new(&call.repository, &call.project)?.list()?),
+        Request::FindDaemons(call) => call.respond(adoption::daemons::find().await?),
+        Request::ReadExistingStore(call) => call.respond(adoption::existing_store::read(&call.member).await?),
+        Request::BackUpExistingStore(call) => {
+            call.respond(shown(Some(adoption::existing_store::back_up(&call.member).await?)))
+        }
+        Request::PrepareAdoption(call) => call.respond(adoption::undo::prepare(&call.daemons).await?),
+        Request::SwitchDaemon(call) => call.respond(Box::pin(adoption::switch::run(&call.switch)).await?),
         Request::OpenPorts(call) => call.respond(firewall::open(call.firewall, &call.openings).await?),
         Request::ClosePorts(call) => call.respond(firewall::close(|_| true).await?),
         Request::RemoveRules(call) => call.respond(firewall::close(|rule| call.rules.contains(rule)).await?),

@@ -55,6 +55,10 @@ fn client(endpoints: Vec<String>) -> Result<Client> {
 pub(super) fn client_as(identity: &str, endpoints: Vec<String>) -> Result<Client> {
     let [cert, key] = files::certificate(identity);
     let tls = TlsFiles { ca: Some(files::CA.into()), cert: Some(cert.into()), key: Some(key.into()) };
+    client_with(tls, endpoints)
+}
+
+pub(super) fn client_with(tls: TlsFiles, endpoints: Vec<String>) -> Result<Client> {
     Ok(Client::new(Config { endpoints, tls, dial_timeout: Duration::from_secs(2), ..Config::default() })?)
 }
 
@@ -90,21 +94,27 @@ pub(super) async fn wait(endpoints: Vec<String>) -> Result<()> {
 
 /// Saves a backup that stays on this host, and returns its path.
 pub(super) async fn keep_backup(endpoints: Vec<String>) -> Result<PathBuf> {
+    keep_backup_with(&client(endpoints)?).await
+}
+
+pub(super) async fn keep_backup_with(store: &Client) -> Result<PathBuf> {
     // Only Debian has this directory by default.
     std::fs::create_dir_all("/var/backups").context("/var/backups")?;
     // The name is unique: a command holds the host's lock, and takes longer than a second.
     let file = Path::new("/var/backups").join(files::backup_name(OffsetDateTime::now_utc()));
-    let store = client(endpoints)?;
-    backup_file::save(&file, &store, store.v2()).await.map(|_| file)
+    backup_file::save(&file, store, store.v2()).await.map(|_| file)
 }
 
 /// Reads the roster (the host list), the network configuration and the status of each member. Without a
 /// quorum, falls back to local reads and omits the network configuration.
 pub(super) async fn read(endpoints: Vec<String>) -> Result<StoreState> {
-    let cluster = client(endpoints)?;
-    let (has_quorum, (store, roster)) = match first_responder(&cluster, false).await {
+    read_with(&client(endpoints)?).await
+}
+
+pub(super) async fn read_with(cluster: &Client) -> Result<StoreState> {
+    let (has_quorum, (store, roster)) = match first_responder(cluster, false).await {
         Ok(answer) => (true, answer),
-        Err(_) => (false, first_responder(&cluster, true).await?),
+        Err(_) => (false, first_responder(cluster, true).await?),
     };
     let members = store.member_list(MemberListRequest { linearizable: has_quorum }).await?.members;
     let members = join_all(members.into_iter().map(|member| inspect(&store, member, has_quorum))).await;

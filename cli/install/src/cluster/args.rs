@@ -42,6 +42,21 @@ It connects with the system's ssh, as root or with sudo, and installs the binari
 Exit codes: 0 done, or nothing to do; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing was \
     changed")]
     Up(UpArgs),
+    /// Take over a running cluster that was installed by hand
+    #[command(after_help = "\
+Examples:
+  cli cluster adopt --ca ~/weft-ssl root@192.168.31.63 root@192.168.31.65 root@192.168.31.66
+
+Name all hosts that run store or overlayd. The command keeps the CA, the members, the keys, the network \
+config and the hosts' subnets, and moves the daemons to Weft's own units, one at a time. It refuses rather \
+than drop a setting. If it is interrupted, run it again. `cli help adoption` says how to return to the old \
+units.
+
+Containers keep running. `cli deploy` also needs one restart of Docker: add --restart-docker, now or to a \
+later `cli cluster up`.
+
+Exit codes: 0 done, or nothing to do; 1 incomplete; 2 usage; 3 nothing was changed")]
+    Adopt(AdoptArgs),
     /// Run the preflight checks without changing anything
     #[command(after_help = "\
 Examples:
@@ -227,6 +242,7 @@ impl ClusterCommand {
             Self::Check(args) | Self::Backup { hosts: args, .. } => Some(args),
             Self::Upgrade(args)
             | Self::Down { maintenance: args, .. }
+            | Self::Adopt(AdoptArgs { maintenance: args, .. })
             | Self::Renew(RenewArgs { maintenance: args, .. }) => Some(&args.hosts),
             Self::Pack(_) | Self::Selection(_) => None,
         }
@@ -401,6 +417,16 @@ impl NetworkArgs {
             isolate: (self.isolate || self.no_isolate).then_some(self.isolate),
         }
     }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct AdoptArgs {
+    #[command(flatten)]
+    pub(crate) maintenance: MaintenanceArgs,
+    /// Open the cluster's ports in ufw or firewalld, on hosts where they are blocked. Later commands keep
+    /// these rules current
+    #[arg(long)]
+    pub(crate) open_ports: bool,
 }
 
 #[derive(Debug, Args)]

@@ -88,12 +88,7 @@ impl CaDirs {
     /// Creates a CA in a new directory, named after the cluster's first host. An existing CA is never reused:
     /// it may be another cluster's, or its key may be stolen.
     pub(crate) fn create(&self, first_host: &Host) -> Result<Authority> {
-        let dir = self
-            .candidate_dirs(&first_host.name)?
-            .find(|dir| !dir.exists())
-            .context("cannot find an unused name for the CA's directory")?;
-        disk::create_dir(&dir)?;
-        fs::set_permissions(&dir, fs::Permissions::from_mode(0o700))?;
+        let dir = self.create_dir(first_host)?;
         // The name includes the time to the second, because CAs in the same trust bundle need different
         // names.
         let date = now().date();
@@ -109,6 +104,38 @@ impl CaDirs {
             &identity.files(&dir).into_iter().chain([first_host_file]).collect::<Vec<_>>(),
             false,
         )?;
+        Authority::read(dir)
+    }
+
+    fn create_dir(&self, first_host: &Host) -> Result<PathBuf> {
+        let dir = self
+            .candidate_dirs(&first_host.name)?
+            .find(|dir| !dir.exists())
+            .context("cannot find an unused name for the CA's directory")?;
+        disk::create_dir(&dir)?;
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o700))?;
+        Ok(dir)
+    }
+
+    /// Returns the directory of this user's CAs, if it lacks the key of this one.
+    pub(crate) fn root_without(&self, authority: &Authority) -> Option<&Path> {
+        self.0.as_deref().filter(|_| self.find_key_dir(&authority.pem, None).is_err())
+    }
+
+    /// Copies an existing CA into a new directory, unless commands already find its key without `--ca`.
+    pub(crate) fn keep(&self, authority: Authority, first_host: &Host) -> Result<Authority> {
+        if self.root_without(&authority).is_none() {
+            return Ok(authority);
+        }
+
+        let secret = String::from_utf8(disk::read(&authority.key_path())?).context("ca-key.pem")?;
+        let dir = self.create_dir(first_host)?;
+        let [certificate, key] = ca_paths(&dir);
+        let files = [
+            File { path: certificate, contents: authority.pem, access: Access::Public },
+            File { path: key, contents: secret, access: Access::Secret },
+        ];
+        disk::write_all(&files, false)?;
         Authority::read(dir)
     }
 
@@ -206,7 +233,23 @@ impl Authority {
         identity: &HostIdentity,
         request: &str,
     ) -> Result<String> {
-        self.sign_with(host, request, |spec| cluster::leaf_of_host(name, spec, identity))
+        self.sign_with_names(name, host, identity, &[], request)
+    }
+
+    /// Works like [`Self::sign`]. A server certificate also gets `server_names`, such as `DNS:etcd.example`.
+    pub(crate) fn sign_with_names(
+        &self,
+        name: &str,
+        host: &Host,
+        identity: &HostIdentity,
+        server_names: &[String],
+        request: &str,
+    ) -> Result<String> {
+        let values = server_names.iter().filter_map(|name| name.split_once(':'));
+        let server_names = values.map(|(_, value)| Name::parse(value)).collect::<Result<Vec<_>, _>>()?;
+        self.sign_with(host, request, |own| {
+            cluster::leaf_of_host(name, &spec([&own.hosts[..], &server_names].concat()), identity)
+        })
     }
 
     /// Issues a certificate without a host id, as earlier releases did.

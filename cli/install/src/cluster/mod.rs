@@ -40,7 +40,7 @@ use self::{
     args::ClusterCommand,
     authority::CaDirs,
     commands::{
-        backup, check, down, pack, purge, renew, restore, selection, selection::InventorySnapshot,
+        adopt, backup, check, down, pack, purge, renew, restore, selection, selection::InventorySnapshot,
         session::Session, up, upgrade,
     },
     planning::layout::Departure,
@@ -76,7 +76,11 @@ async fn run_async(args: &ClusterArgs) -> Result<Exit> {
     let remote = OverSsh::new(Binaries::find(&hosts.binaries)?, &screen)?;
     let mut session = Session::new(&remote, &screen, hosts, inventory, CaDirs::for_current_user());
     session.bypassed_inventory = selection::bypassed_inventory(hosts, &session.inventory);
-    let result = dispatch(&args.command, &session).await;
+    let result = if let ClusterCommand::Adopt(args) = &args.command {
+        Box::pin(adopt::run(&session, args)).await
+    } else {
+        dispatch(&args.command, &session).await
+    };
     remote.close().await;
 
     // The hosts are already changed, so a read-only home directory must not fail the command.
@@ -97,6 +101,9 @@ async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>)
         }
         ClusterCommand::Remove { change, name } => {
             up::run(session, change, None, Some(Departure { name, is_replaced: false })).await
+        }
+        ClusterCommand::Adopt(_) => {
+            unreachable!("an adoption needs more than `Remote`, and has its own branch")
         }
         ClusterCommand::Check(_) => check::run(session).await,
         ClusterCommand::Down { purge: true, maintenance, .. } if !maintenance.hosts.hosts.is_empty() => {

@@ -9,6 +9,7 @@ use cli_common::{
     run::Output,
 };
 use cli_protocol::cluster::{
+    adoption::{Daemon, ExistingStore, Installation, Switch},
     store_wire::{StoreChange, StoreState},
     wire::{AllowRule, Diagnosis, Firewall, Service},
 };
@@ -171,4 +172,21 @@ pub(crate) trait Remote {
 
     /// Returns the seconds since the command started.
     fn elapsed_s(&self) -> u64;
+}
+
+/// Access to hosts that `cli cluster` does not manage yet, whose daemons may run under any unit.
+pub(crate) trait Adopting: Remote {
+    async fn find_daemons(&self, machine: &InspectedHost) -> Result<Installation>;
+
+    /// Reads the store through a host's member, with a certificate that the host already has.
+    async fn read_existing_store(&self, through: &InspectedHost, member: &Daemon) -> Result<ExistingStore>;
+
+    /// Saves a backup of the store in a new file on the member's host, and returns its path.
+    async fn back_up_existing_store(&self, through: &InspectedHost, member: &Daemon) -> Result<String>;
+
+    /// Writes the scripts that return a host's daemons to their old units and files.
+    async fn prepare_adoption(&self, machine: &InspectedHost, daemons: &[Daemon]) -> Result<()>;
+
+    /// Moves a daemon to its packaged unit, and waits until it is ready. The host undoes a failed switch.
+    async fn switch_daemon(&self, machine: &InspectedHost, switch: &Switch) -> Result<()>;
 }

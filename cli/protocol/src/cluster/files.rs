@@ -77,7 +77,8 @@ pub const RESERVE_SUBNET: &str = "FLANNELD_RESERVE_SUBNET";
 pub const CERTIFICATES: [&str; 3] = ["server", "admin", "overlay"];
 
 /// The files that `cli cluster` reads when it inspects a host.
-pub const INSPECTED: [&str; 16] = [
+pub const INSPECTED: [&str; 17] = [
+    super::adoption::RECORD,
     settings::FILE,
     HOSTS,
     JOURNAL,

@@ -1,6 +1,7 @@
 //! The protocol between `cli cluster` on the operator's machine and its agent on a host: requests, responses
 //! and the host's files. Responses are validated during deserialization.
 
+pub mod adoption;
 mod checked;
 pub mod dockerd;
 pub mod files;

@@ -6,6 +6,7 @@ use cli_common::run::Output;
 use overlay_api::containers::Name;
 
 use super::{
+    adoption::{Daemon, ExistingStore, Installation, Switch},
     store_wire::{StoreChange, StoreState},
     wire::{
         self, AllowRule, BACKUP_TIMEOUT, Diagnosis, Facts, Firewall, OpenedBackup, OptionalLine,
@@ -102,6 +103,16 @@ requests! {
     ReadSchedule { project: Name } -> Option<Versioned>;
     /// Lists a project's snapshots with the host's restic.
     ListSnapshots { project: Name, repository: Repository } -> Listing;
+    /// Finds the running daemons and their settings, under any unit.
+    FindDaemons -> Installation;
+    /// Reads the store through this member of the host, with a certificate that the host already has.
+    ReadExistingStore { member: Daemon } -> ExistingStore;
+    /// Works like `KeepBackup`, with the same certificate as `ReadExistingStore`.
+    BackUpExistingStore { member: Daemon } -> OptionalLine;
+    /// Writes the scripts that undo the adoption of these daemons, unless they exist.
+    PrepareAdoption { daemons: Vec<Daemon> } -> ();
+    /// Moves a daemon to its packaged unit, and waits until it is ready. Undoes that if it fails.
+    SwitchDaemon { switch: Switch } -> ();
 }
 
 impl Protocol for Request {
@@ -114,10 +125,13 @@ impl Protocol for Request {
             Self::ConfigureDocker(_) | Self::StartNames(_) | Self::TearDown(_) | Self::Purge(_) => {
                 9 * STEP_TIMEOUT
             }
+            // Allow time for a daemon to stop and start twice.
+            Self::SwitchDaemon(_) => 6 * STEP_TIMEOUT,
             // Each host needs its own rules, and ufw can take a second for each.
             Self::OpenPorts(_) | Self::ClosePorts(_) | Self::RemoveRules(_) => 5 * STEP_TIMEOUT,
             Self::SaveBackup(_)
             | Self::KeepBackup(_)
+            | Self::BackUpExistingStore(_)
             | Self::OpenBackup(_)
             | Self::StageBackup(_)
             | Self::StartBackups(_) => BACKUP_TIMEOUT + STEP_TIMEOUT,

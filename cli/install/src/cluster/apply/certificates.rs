@@ -12,6 +12,7 @@ use super::steps::Cluster;
 use crate::cluster::{
     authority::Authority,
     planning::{
+        adoption::record,
         credentials::{Credentials, TrustedCas},
         plan::newest_crl,
         target::Target,
@@ -74,6 +75,7 @@ impl<R: Remote> Cluster<'_, R> {
                 target.write(remote, files::CRL, 0o644, crl).await?;
             }
             let identity = identity(target, &all);
+            let kept_names = record::kept_server_names(target);
             for name in std::mem::take(&mut target.work.certificates) {
                 let [certificate, key] = files::certificate(name);
                 if target.work.restrict {
@@ -81,7 +83,8 @@ impl<R: Remote> Cluster<'_, R> {
                     target.apply(remote, Operation::Delete { path: &key }).await?;
                 }
                 let request = remote.signing_request(&target.machine, &key).await?;
-                let signed = authority.sign(name, &target.host, &identity, &request)?;
+                let signed =
+                    authority.sign_with_names(name, &target.host, &identity, &kept_names, &request)?;
                 target.write(remote, &certificate, 0o644, &signed).await?;
             }
             target.credentials = Credentials::new(&target.machine, &trusted);

@@ -15,7 +15,7 @@ use crate::cluster::{
         cluster_checks::unhealthy_member_advice,
         credentials::{Credentials, TrustedCas},
         maintenance,
-        recognize::member_on,
+        recognize::{listens_at, member_on},
         target::Target,
     },
     remote::{Operation, Remote},
@@ -23,6 +23,7 @@ use crate::cluster::{
 
 /// How long all members may take to become healthy, in seconds.
 const START_TIMEOUT_S: u64 = 60;
+const LISTEN_CLIENT_URLS: &str = "ETCD_LISTEN_CLIENT_URLS";
 
 /// Returns the contents of `store.env` for a member that has not started yet. `cluster` is its
 /// `ETCD_INITIAL_CLUSTER`, and `is_new_cluster` is false if it joins an existing cluster.
@@ -35,6 +36,13 @@ pub(crate) fn settings(
     let existing =
         machine.file(files::STORE_ENV).unwrap_or(include_str!("../../../../../packaging/store.env"));
     let mut variables = files::store_settings(host, name, cluster, is_new_cluster);
+    // Clients may depend on the member's other URLs, such as a local one from before an adoption.
+    if let Some(urls) =
+        files::variable(existing, LISTEN_CLIENT_URLS).filter(|urls| listens_at(urls, host.address))
+    {
+        variables.retain(|(name, _)| *name != LISTEN_CLIENT_URLS);
+        variables.push((LISTEN_CLIENT_URLS, urls.to_owned()));
+    }
     if machine.file(files::CRL).is_some() {
         // Certificates that an earlier release revoked are listed only in the CRL.
         variables.extend(files::crl_settings());

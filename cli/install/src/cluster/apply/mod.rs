@@ -1,5 +1,6 @@
 //! The steps that change a cluster. Each is idempotent, and ends by verifying its effect.
 
+mod adoption;
 pub(super) mod certificates;
 mod direct_routing;
 pub(super) mod members;

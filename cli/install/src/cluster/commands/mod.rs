@@ -1,6 +1,7 @@
 //! The subcommands of `cli cluster`. All except [`pack`] run in a [`session`], and begin with a [`survey`]
 //! that inspects the hosts and the store.
 
+pub(super) mod adopt;
 pub(super) mod backup;
 pub(super) mod check;
 pub(super) mod down;

@@ -40,13 +40,22 @@ pub(crate) async fn inspect<R: Remote>(
     desired: DesiredChange<'_>,
 ) -> Result<Option<Layout>> {
     let Some(survey) = survey(session, desired.stops_store).await? else { return Ok(None) };
-    let mut layout = match Layout::new(survey, desired, &session.seed) {
+    let layout = match Layout::new(survey, desired, &session.seed) {
         Ok(layout) => layout,
         Err(why) => {
             cli_common::output::print_stderr(why);
             return Ok(None);
         }
     };
+    check(session, layout, desired).await.map(Some)
+}
+
+/// Checks the hosts against a layout, and adds the findings to it.
+pub(super) async fn check<R: Remote>(
+    session: &Session<'_, R>,
+    mut layout: Layout,
+    desired: DesiredChange<'_>,
+) -> Result<Layout> {
     // Removing the last host leaves none in the new layout.
     let hosts =
         if layout.roster.hosts.is_empty() { layout.survey.listed.clone() } else { layout.inventory() };
@@ -61,7 +70,7 @@ pub(crate) async fn inspect<R: Remote>(
         layout.findings.push(Finding::problem("store", "all hosts", text));
     }
     if session.has_problems(&mut layout.findings) {
-        return Ok(Some(layout));
+        return Ok(layout);
     }
     let options = desired.network.map(|requested| encryption::implied_options(&layout, requested));
     network::plan(&mut layout, options.as_ref());
@@ -76,7 +85,7 @@ pub(crate) async fn inspect<R: Remote>(
     layout.path_mtu = ports::path_mtu(&probes);
     let findings = [checks::hosts(&layout.machines()), ports::findings(&layout.machines(), &probes)].concat();
     layout.findings.extend(findings);
-    Ok(Some(layout))
+    Ok(layout)
 }
 
 /// Logs in to the hosts and reads the store, without any checks. If no host is known, or `weft.hosts` belongs

@@ -26,6 +26,7 @@ use crate::cluster::{
     args::{ChangeArgs, ConsentArgs, UpArgs},
     authority::Authority,
     planning::{
+        adoption::record,
         change::NetworkOptions,
         checks, cluster_checks, discovery,
         discovery::Discovery,
@@ -43,12 +44,12 @@ use crate::cluster::{
 };
 
 /// The plan that the operator confirms.
-struct Plan {
-    layout: Layout,
+pub(super) struct Plan {
+    pub(super) layout: Layout,
     /// The containers' network.
-    network: Subnet,
+    pub(super) network: Subnet,
     /// The cluster's CA, if it already exists and certificates must be signed.
-    authority: Option<Authority>,
+    pub(super) authority: Option<Authority>,
     /// The effect of a departure on the deployed projects.
     loss: Option<Loss>,
 }
@@ -108,11 +109,19 @@ pub(crate) async fn run<R: Remote>(
                 Next::Exit(exit) => return Ok(exit),
             }
         }
-        let mut plan =
-            match plan(session, layout, (args, requested), departure, may_restart, features).await? {
-                Ok(plan) => plan,
-                Err(exit) => return Ok(exit),
-            };
+        let mut plan = match plan(
+            session,
+            layout,
+            (&args.consent, requested),
+            departure,
+            may_restart,
+            features,
+        )
+        .await?
+        {
+            Ok(plan) => plan,
+            Err(exit) => return Ok(exit),
+        };
         if plan.layout.change.as_ref().is_some_and(|change| change.isolation.is_some()) {
             let impact = Cluster::new(session.remote, session.screen, &plan.layout).isolation_impact().await;
             plan.layout.change.iter_mut().for_each(|change| change.isolation = Some(impact.clone()));
@@ -163,10 +172,10 @@ fn show_prometheus_settings<R>(session: &Session<'_, R>, layout: &Layout) {
 
 /// Computes the plan and prints the findings. If a problem stops the command, the inner error is its exit
 /// code.
-async fn plan<R: Remote>(
+pub(super) async fn plan<R: Remote>(
     session: &Session<'_, R>,
     mut layout: Layout,
-    (args, requested): (&ChangeArgs, &NetworkOptions),
+    (consent, requested): (&ConsentArgs, &NetworkOptions),
     departure: Option<Departure<'_>>,
     may_restart: bool,
     features: OptionalFeatures<'_>,
@@ -186,7 +195,7 @@ async fn plan<R: Remote>(
     if features.include_existing_hosts {
         findings.extend(plan::assign_docker_restarts(
             &mut layout,
-            args.consent.restart_docker,
+            consent.restart_docker,
             requested.ipv6.is_some(),
         ));
     }
@@ -203,6 +212,7 @@ async fn plan<R: Remote>(
         findings.extend(cluster_checks::lost_data(&layout));
         findings.extend(cluster_checks::leftovers(&layout));
         findings.extend(cluster_checks::unhealthy_members(&layout));
+        findings.extend(record::unrevoked_certificates(&layout));
         let replaced =
             layout.targets.iter().filter(|target| target.may_replace_member && target.work.new_member);
         findings.extend(
@@ -275,7 +285,10 @@ async fn check_still_reachable(remote: &impl Remote, layout: &Layout) -> Result<
 }
 
 /// Ends a command whose plan is empty. It fails if a host is unreachable, or if a member stays unhealthy.
-async fn finish_without_changes<R: Remote>(session: &Session<'_, R>, layout: &Layout) -> Result<Exit> {
+pub(super) async fn finish_without_changes<R: Remote>(
+    session: &Session<'_, R>,
+    layout: &Layout,
+) -> Result<Exit> {
     let mut cluster = Cluster::new(session.remote, session.screen, layout);
     wait_for_unhealthy_members(&mut cluster, layout).await?;
     if cluster.unfinished.is_empty() {
@@ -351,7 +364,7 @@ async fn restart_store<R: Remote>(cluster: &mut Cluster<'_, R>, authority: Optio
 }
 
 /// Runs all steps in order. Returns the hosts that have left, or `None` if ports are still blocked.
-async fn apply<R: Remote>(
+pub(super) async fn apply<R: Remote>(
     session: &Session<'_, R>,
     cluster: &mut Cluster<'_, R>,
     Plan { layout, network, authority, .. }: &mut Plan,
@@ -462,7 +475,7 @@ async fn start_network<R: Remote>(
 }
 
 /// Verifies the result, and prints what remains to be done.
-async fn verify<R: Remote>(
+pub(super) async fn verify<R: Remote>(
     session: &Session<'_, R>,
     cluster: &mut Cluster<'_, R>,
     plan: &Plan,

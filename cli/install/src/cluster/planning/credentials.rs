@@ -31,7 +31,7 @@ impl TrustedCas {
     }
 
     /// Returns whether one of these CAs has signed the first certificate in `pem`.
-    fn has_signed(&self, pem: &str) -> bool {
+    pub(super) fn has_signed(&self, pem: &str) -> bool {
         let first = certificates(pem).into_iter().next();
         first.is_some_and(|first| self.certificates.iter().any(|ca| first.signed_by(ca)))
     }
@@ -91,6 +91,13 @@ impl Credentials {
     /// Returns the host id in the trusted certificates. Ids signed by another cluster's CA are ignored.
     pub(crate) fn id(&self) -> Option<HostId> {
         self.trusted().find_map(|credential| Some(credential.identity.host.as_ref()?.id))
+    }
+
+    /// Returns whether the certificate `name` is trusted, and has this host id.
+    pub(crate) fn identifies(&self, name: &str, id: HostId) -> bool {
+        let has_id =
+            |credential: &Credential| credential.identity.host.as_ref().is_some_and(|host| host.id == id);
+        self.trusted().any(|credential| credential.name == name && has_id(credential))
     }
 
     /// Returns whether a trusted certificate has no host id, which means that release 0.1.0 issued it.

@@ -3,7 +3,7 @@
 
 use cli_common::hosts::Host;
 use cli_protocol::cluster::{
-    dockerd,
+    adoption, dockerd,
     dockerd::Setup,
     files, settings,
     settings::{CONTAINER_LIST_UNIT, DNS_VARIABLES, Layout, Settings},
@@ -57,7 +57,7 @@ impl Work {
             Scope::NewHosts => inspected.file(files::HOSTS).is_some() && dns_setting(inspected).is_none(),
             Scope::WithoutStops | Scope::Everywhere => false,
         };
-        if is_left_out || is_declined(inspected) || !has_runtime(inspected) || !is_supported(inspected) {
+        if is_left_out || is_declined(inspected) || !needs_dns(inspected) || !is_supported(inspected) {
             return Self::default();
         }
         let settings =
@@ -107,8 +107,13 @@ fn is_declined(inspected: &InspectedHost) -> bool {
     dns_setting(inspected) == Some(false) && inspected.network_settings().is_none()
 }
 
-/// Returns whether the host has a container runtime. Without one, it gets no DNS server and no additional
-/// services that run as root.
+/// Returns whether the host gets DNS. Without a container runtime, a new host gets no additional services
+/// that run as root until it has one. An adopted host, such as a Kubernetes master, may never get one, and
+/// `cli health` would keep missing its list of containers.
+fn needs_dns(inspected: &InspectedHost) -> bool {
+    has_runtime(inspected) || inspected.file(adoption::RECORD).is_some()
+}
+
 fn has_runtime(inspected: &InspectedHost) -> bool {
     inspected.facts.docker.is_some() || inspected.facts.has_other_runtime || inspected.facts.dns.has_netavark
 }
@@ -129,6 +134,10 @@ fn should_serve_dns(inspected: &InspectedHost) -> bool {
 }
 
 fn desired_settings(inspected: &InspectedHost) -> Option<Settings> {
+    if !has_runtime(inspected) {
+        return None;
+    }
+
     let network = runtimes(inspected).ok()?;
     let docker = network.docker
         && inspected.facts.docker.as_ref().is_none_or(|docker| dns_conflict(inspected, docker).is_none());

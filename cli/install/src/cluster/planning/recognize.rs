@@ -86,6 +86,13 @@ pub(crate) fn has_host_address(machine: &InspectedHost, host: &Host) -> bool {
         && (host.public.is_none() || has_id || leads_to(&machine.ssh, host))
 }
 
+/// Returns whether a member with these `--listen-client-urls` serves its usual client URL at `address`.
+pub(crate) fn listens_at(urls: &str, address: Ipv4Addr) -> bool {
+    let own = hosts::client_url(address);
+    let matching = [own.as_str(), "https://0.0.0.0:2379", "https://[::]:2379", "https://:2379"];
+    urls.split(',').any(|url| matching.contains(&url))
+}
+
 /// Returns the store member that a machine runs, or would run if it were started.
 pub(crate) fn member_on<'a>(
     machine: &InspectedHost,

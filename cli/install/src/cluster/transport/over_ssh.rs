@@ -18,6 +18,7 @@ use anyhow::{Context as _, Result};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use cli_common::{hosts::Host, run::Output};
 use cli_protocol::cluster::{
+    adoption::{Daemon, ExistingStore, Installation, Switch},
     requests,
     store_wire::{StoreChange, StoreState},
     wire::{Diagnosis, OpenedBackup, OptionalLine, Port, ProbeTarget},
@@ -38,7 +39,7 @@ use weft_common::progress::Progress;
 use super::{backup_status, operations::Executor, probes};
 use crate::cluster::{
     planning::{inspected::InspectedHost, ports::ProbeResult},
-    remote::{BackupSummary, Operation, Remote},
+    remote::{Adopting, BackupSummary, Operation, Remote},
 };
 
 /// The maximum number of concurrent logins.
@@ -251,5 +252,33 @@ impl Remote for OverSsh<'_> {
 
     fn elapsed_s(&self) -> u64 {
         self.started.elapsed().as_secs()
+    }
+}
+
+impl Adopting for OverSsh<'_> {
+    async fn find_daemons(&self, machine: &InspectedHost) -> Result<Installation> {
+        self.login(&machine.ssh).await?.connection.request(requests::FindDaemons).await
+    }
+
+    async fn read_existing_store(&self, through: &InspectedHost, member: &Daemon) -> Result<ExistingStore> {
+        let request = requests::ReadExistingStore { member: member.clone() };
+        self.login(&through.ssh).await?.connection.request(request).await
+    }
+
+    async fn back_up_existing_store(&self, through: &InspectedHost, member: &Daemon) -> Result<String> {
+        let request = requests::BackUpExistingStore { member: member.clone() };
+        let saved = self.login(&through.ssh).await?.connection.request(request).await;
+        let OptionalLine(file) = saved.context("the store's keys cannot be saved")?;
+        Ok(file.unwrap_or_default())
+    }
+
+    async fn prepare_adoption(&self, machine: &InspectedHost, daemons: &[Daemon]) -> Result<()> {
+        let request = requests::PrepareAdoption { daemons: daemons.to_vec() };
+        self.login(&machine.ssh).await?.connection.request(request).await
+    }
+
+    async fn switch_daemon(&self, machine: &InspectedHost, switch: &Switch) -> Result<()> {
+        let request = requests::SwitchDaemon { switch: switch.clone() };
+        self.login(&machine.ssh).await?.connection.request(request).await
     }
 }

@@ -1,0 +1,155 @@
+//! Moves one daemon to its packaged unit and its new certificates.
+//!
+//! The request is saved before the first change, and each step can be repeated. After a power loss, when
+//! neither unit may be running, `cli cluster adopt` finds that request and sends it again.
+
+use std::{
+    fs::{self, DirBuilder, File},
+    io,
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _},
+    path::Path,
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use cli_common::{replace::write_durably, run::stdout};
+use cli_protocol::cluster::{
+    adoption::{self, Switch, flags::OVERLAYD_STATE},
+    files,
+    wire::{STEP_TIMEOUT, Service},
+};
+use overlay_api::wire::env::Previous;
+
+use super::undo;
+use crate::host::{
+    aside, docker,
+    services::{self, systemctl},
+    system::{self, read_trimmed},
+};
+
+/// The file that holds the request while it is carried out.
+pub(super) const UNFINISHED: &str = "/etc/weft/adoption/unfinished.json";
+
+pub(super) fn unfinished() -> Result<Option<Switch>> {
+    match fs::read(UNFINISHED) {
+        Ok(json) => serde_json::from_slice(&json).context(UNFINISHED),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).context(UNFINISHED),
+    }
+}
+
+/// Switches the daemon, and waits until it is ready. If that fails, the daemon returns to its old unit.
+pub(in crate::host) async fn run(switch: &Switch) -> Result<()> {
+    let script = undo::script(switch.daemon.service);
+    ensure!(Path::new(&script).exists(), "{script} is missing: run the same command again");
+    write(UNFINISHED, 0o600, &serde_json::to_string(switch)?)?;
+
+    let Err(error) = apply(switch).await else { return system::remove(UNFINISHED) };
+    match stdout(&["sh", &script], STEP_TIMEOUT).await {
+        Ok(_) => bail!("{error:#}. It runs with its old unit and settings again"),
+        Err(undo_error) => {
+            bail!("{error:#}. The return to its old unit has failed ({undo_error:#}): sh {script}")
+        }
+    }
+}
+
+async fn apply(Switch { daemon, settings, ca, certificates }: &Switch) -> Result<()> {
+    let service = daemon.service;
+    let subnet = || Previous::parse(&read_trimmed(files::SUBNET_ENV)).subnet;
+    let old_subnet = subnet();
+
+    if let Some(unit) = &daemon.own_unit {
+        write(&adoption::drop_in(&unit.name), 0o644, &retiring_drop_in(&unit.name, service))?;
+        systemctl(&["daemon-reload"]).await?;
+    }
+
+    write(files::CA, 0o644, ca)?;
+    for (name, pem) in certificates {
+        install_certificate(name, pem)?;
+    }
+    write(files::env_file(service), 0o640, settings)?;
+    if service == Service::Overlayd {
+        docker::take_over().await?;
+    }
+
+    // Docker and an API server may require the old unit, and must keep running.
+    let old_unit = daemon.own_unit.as_ref().map_or(service.name(), |unit| &unit.name);
+    if daemon.own_unit.is_some() || daemon.state_dir.is_some() {
+        systemctl(&["stop", "--job-mode=ignore-dependencies", old_unit]).await?;
+    }
+    match service {
+        Service::Store => take_data(daemon.state_dir.as_deref()).await?,
+        Service::Overlayd => copy_overlayd_state(daemon.state_dir.as_deref())?,
+    }
+
+    services::restart(service, Some(STEP_TIMEOUT)).await?;
+    ensure!(
+        service == Service::Store || old_subnet.is_none() || subnet() == old_subnet,
+        "overlayd has not kept the host's subnet"
+    );
+    Ok(())
+}
+
+fn write(path: &str, mode: u32, text: &str) -> Result<()> {
+    write_durably(Path::new(path), mode, text.as_bytes()).with_context(|| path.to_owned())
+}
+
+/// Returns the drop-in that keeps an old unit from starting. Disabling the unit would not stop another one
+/// from starting it, and masking it would fail the units that require it.
+fn retiring_drop_in(unit: &str, service: Service) -> String {
+    format!(
+        "# `cli cluster adopt` has replaced this unit with {new}.service. See `cli help adoption`.\n\
+         [Unit]\nConditionPathExists=!{path}\n\
+         # The units that wait for this one now wait for its successor.\nAfter={new}.service\n",
+        new = service.name(),
+        path = adoption::drop_in(unit)
+    )
+}
+
+fn install_certificate(name: &str, pem: &str) -> Result<()> {
+    ensure!(files::CERTIFICATES.contains(&name), "{name:?} is not a certificate of a host");
+    let [certificate, key] = files::certificate(name);
+    let staged = adoption::staged_key(name);
+
+    // An interrupted run may have moved the key already.
+    if Path::new(&staged).exists() {
+        // Another program, such as an API server, may read the key through its owner or group.
+        let mode = fs::metadata(&key).map_or(0o600, |old| old.mode() & 0o660);
+        write(&key, mode, &fs::read_to_string(&staged)?)?;
+    }
+    write(&certificate, 0o644, pem)?;
+    system::remove(&staged)
+}
+
+/// Moves the member's data from the directory `old`, if there is one, and gives it to the packaged unit's
+/// user.
+async fn take_data(old: Option<&str>) -> Result<()> {
+    let data = Path::new(files::DATA);
+    if let Some(old) = old.map(Path::new).filter(|old| old.join("member").exists()) {
+        stdout(&["install", "-d", "-m", "0755", "/var/lib/weft"], STEP_TIMEOUT).await?;
+        DirBuilder::new().recursive(true).mode(0o700).create(data).context(files::DATA)?;
+        aside::rename(&old.join("member"), &data.join("member"))?;
+        for dir in [data, old] {
+            File::open(dir)?.sync_all()?;
+        }
+    }
+
+    ensure!(aside::has_data(data), "the member's data is not in {}", files::DATA);
+    stdout(&["chown", "-RH", "weft-store:", files::DATA], STEP_TIMEOUT).await.map(drop)
+}
+
+/// Copies overlayd's files, such as its WireGuard key, from the directory `old`, if there is one. systemd
+/// gives them to the packaged unit's user.
+fn copy_overlayd_state(old: Option<&str>) -> Result<()> {
+    // A directory below /run is gone after a reboot.
+    let Some(old) = old.filter(|old| Path::new(old).exists()) else { return Ok(()) };
+    for entry in fs::read_dir(old)? {
+        let entry = entry?;
+        let metadata = entry.metadata()?;
+        if metadata.is_file() && entry.file_name().to_string_lossy().starts_with("overlayd.") {
+            let copy = Path::new(OVERLAYD_STATE).join(entry.file_name());
+            let copied = write_durably(&copy, metadata.mode() & 0o777, &fs::read(entry.path())?);
+            copied.with_context(|| copy.display().to_string())?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,325 @@
+//! Plans `cli cluster adopt`. These modules perform no I/O.
+//!
+//! An adoption first *switches* each running daemon to its packaged unit, with a certificate that identifies
+//! its host. The hosts then look like those of an interrupted `cli cluster up`, whose steps do the rest. To
+//! show both parts in one plan, this module computes the [`Layout`] that will exist between them.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`identify`] | Matches the machines to the store's members and leases |
+//! | [`obstacles`] | Finds what the adoption would break or lose |
+//! | [`settings`] | Computes the environment files of the packaged units |
+//! | [`describe`] | Formats the plan |
+//! | [`record`] | Keeps what later commands must know about the earlier certificates |
+
+mod describe;
+mod identify;
+mod obstacles;
+pub(crate) mod record;
+mod settings;
+#[cfg(test)]
+mod tests;
+
+use cli_common::hosts::{self, Entry, Host, Roster};
+use cli_protocol::cluster::{
+    adoption::{Daemon, ExistingStore, Installation, RECORD, Record},
+    dockerd::{self, Setup},
+    files,
+    wire::{Installed, Service},
+};
+use cli_ssh::finding::Finding;
+use overlay_api::wire::env::{Previous, SubnetFile};
+use overlay_types::Family;
+use pki::identity::HostId;
+
+pub(crate) use self::describe::docker_restart_reason;
+use super::{
+    checks,
+    credentials::{Credentials, TrustedCas},
+    inspected::InspectedHost,
+    layout::{Layout, Status},
+    plan::VERSION,
+    recognize::Survey,
+    target::Target,
+};
+
+/// A machine that was reached, with its running daemons.
+#[derive(Debug, Clone)]
+pub(crate) struct Candidate {
+    pub(crate) machine: InspectedHost,
+    pub(crate) installation: Installation,
+}
+
+impl Candidate {
+    fn name(&self) -> &str {
+        &self.machine.facts.name
+    }
+
+    /// Returns whether `cli cluster` manages the host already.
+    fn is_managed(&self) -> bool {
+        self.machine.file(files::HOSTS).is_some()
+    }
+
+    fn daemon(&self, service: Service) -> Option<&Daemon> {
+        self.installation.daemon(service)
+    }
+}
+
+/// A daemon that must be switched.
+#[derive(Debug, Clone)]
+pub(crate) struct PlannedSwitch {
+    pub(crate) daemon: Daemon,
+    /// The new contents of the packaged unit's environment file.
+    pub(crate) settings: String,
+    /// The names of the certificates that the host gets with this switch.
+    pub(crate) certificates: Vec<&'static str>,
+}
+
+/// A host that `cli cluster` does not manage yet.
+#[derive(Debug, Clone)]
+pub(crate) struct AdoptedHost {
+    pub(crate) id: HostId,
+    /// The host as it is now.
+    pub(crate) candidate: Candidate,
+    pub(crate) switches: Vec<PlannedSwitch>,
+    pub(crate) record: Record,
+}
+
+impl AdoptedHost {
+    pub(crate) fn switch(&self, service: Service) -> Option<&PlannedSwitch> {
+        self.switches.iter().find(|switch| switch.daemon.service == service)
+    }
+}
+
+/// The first part of an adoption.
+#[derive(Debug, Clone)]
+pub(crate) struct Adoption {
+    pub(crate) hosts: Vec<AdoptedHost>,
+}
+
+/// Returns a problem that `--ignore` cannot override, because the adoption would lose or break something.
+fn obstacle(host: &str, text: impl Into<String>) -> Finding {
+    Finding::fatal("taken", host, text)
+}
+
+/// Returns the obstacles that the hosts have reported themselves. The store cannot be read without a member.
+pub(crate) fn reported_obstacles(candidates: &[Candidate]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for candidate in candidates.iter().filter(|candidate| !candidate.is_managed()) {
+        findings.extend(candidate.installation.obstacles.iter().map(|text| obstacle(candidate.name(), text)));
+    }
+
+    if findings.is_empty() && candidates.iter().all(|candidate| candidate.daemon(Service::Store).is_none()) {
+        let text = "no store member listens on port 2380 of these hosts: start the members, and name all \
+            hosts of the cluster. `cli cluster up` creates a new cluster";
+        findings.push(obstacle("all hosts", text));
+    }
+    findings
+}
+
+/// Returns the switches, and the layout of the cluster after them. The ids of the hosts derive from `seed`.
+///
+/// # Errors
+/// Returns the obstacles.
+pub(crate) fn plan(
+    mut survey: Survey,
+    candidates: &[Candidate],
+    store: &ExistingStore,
+    seed: &[u8],
+) -> Result<(Adoption, Layout), Vec<Finding>> {
+    let ca = obstacles::common_ca(candidates).map_err(|finding| vec![finding])?;
+    survey.trusted = TrustedCas::new(ca);
+    survey.roster = identify::stored_roster(store).map_err(|finding| vec![finding])?;
+    let mut roster = survey.roster.clone().unwrap_or_default();
+
+    let mut findings = obstacles::of_store(store);
+    let mut identified = Vec::new();
+    for candidate in candidates {
+        let credentials = Credentials::new(&candidate.machine, &survey.trusted);
+        match enter(&mut roster, candidate, &credentials, store, seed) {
+            Ok(entry) => identified.push((entry, candidate, credentials)),
+            Err(text) => findings.push(obstacle(candidate.name(), text)),
+        }
+    }
+    if findings.is_empty() {
+        findings.extend(identify::unnamed_members(&roster, store));
+    }
+    for (entry, candidate, credentials) in
+        identified.iter().filter(|(_, candidate, _)| !candidate.is_managed())
+    {
+        let texts = obstacles::of_host(&entry.host, candidate, credentials, store);
+        findings.extend(texts.into_iter().map(|text| obstacle(candidate.name(), text)));
+    }
+    if !findings.is_empty() {
+        return Err(findings);
+    }
+
+    // Without this choice, `cli cluster up` would add members to a store that has fewer than three.
+    let all = roster.list();
+    let members = all.iter().filter(|host| host.is_store).count();
+    if survey.roster.is_none() && members < hosts::default_store_count(&all) {
+        roster.choices.members = Some(members);
+    }
+
+    let mut adoption = Adoption { hosts: Vec::new() };
+    let mut targets = Vec::new();
+    for (entry, candidate, credentials) in identified {
+        let mut machine = candidate.machine.clone();
+        if !candidate.is_managed() {
+            let switches = switches(&entry, candidate, &credentials, &all, store);
+            let record = record::of_host(&entry.host, candidate, candidates, &all);
+            let host = AdoptedHost { id: entry.id, candidate: candidate.clone(), switches, record };
+            machine = after_switches(&host, store);
+            adoption.hosts.push(host);
+        }
+        targets.push(Target::new(&entry, machine, credentials));
+    }
+
+    let installed = adoption.hosts.iter().filter(|host| host.candidate.machine.needs_binaries());
+    let installed =
+        installed.filter_map(|host| Some((&roster.entry(host.id)?.host, &host.candidate.machine)));
+    let mut findings = checks::replaceable(&installed.collect::<Vec<_>>());
+    findings.extend(obstacles::of_releases(candidates));
+    findings.extend(identify::unnamed_leases(&roster, candidates, store));
+    findings.extend(adoption.warnings());
+
+    let layout = Layout {
+        survey,
+        status: Status::Working,
+        store: store.state.clone(),
+        roster,
+        targets,
+        departures: Vec::new(),
+        other_members: Vec::new(),
+        departing: None,
+        findings,
+        path_mtu: None,
+        change: None,
+    };
+    Ok((adoption, layout))
+}
+
+/// Returns the candidate's entry in the roster, and adds it if necessary.
+fn enter(
+    roster: &mut Roster,
+    candidate: &Candidate,
+    credentials: &Credentials,
+    store: &ExistingStore,
+    seed: &[u8],
+) -> Result<Entry, String> {
+    if candidate.is_managed() {
+        let entry = roster.hosts.iter().find(|entry| credentials.belong_to(entry));
+        return entry.cloned().ok_or_else(|| "`cli cluster` manages it in another cluster".to_owned());
+    }
+
+    let host = identify::host(candidate, store)?;
+    // The roster may be left from an adoption that was interrupted or undone.
+    roster.hosts.retain(|entry| entry.host.reached_at() != host.reached_at());
+
+    let mut entry = Entry::new(host, seed);
+    if let Some(id) = credentials.id().filter(|id| roster.entry(*id).is_none()) {
+        entry.id = id;
+    }
+    roster.hosts.push(entry.clone());
+    Ok(entry)
+}
+
+/// Returns the switches that a host still needs, with the store's first.
+fn switches(
+    Entry { id, host, .. }: &Entry,
+    candidate: &Candidate,
+    credentials: &Credentials,
+    all: &[Host],
+    store: &ExistingStore,
+) -> Vec<PlannedSwitch> {
+    let mut planned = Vec::new();
+    for service in [Service::Store, Service::Overlayd] {
+        let Some(daemon) = candidate.daemon(service) else { continue };
+        let mut certificates = match service {
+            Service::Store if candidate.daemon(Service::Overlayd).is_none() => files::CERTIFICATES.to_vec(),
+            Service::Store => vec!["server", "admin"],
+            Service::Overlayd => vec!["overlay"],
+        };
+        certificates.retain(|name| !credentials.identifies(name, *id));
+
+        let settings = match service {
+            Service::Store => settings::of_member(host, candidate, daemon, &store.state),
+            Service::Overlayd => settings::of_overlayd(host, candidate, daemon, all, store),
+        };
+        let is_done = daemon.own_unit.is_none()
+            && certificates.is_empty()
+            && candidate.machine.file(files::env_file(service)) == Some(&settings);
+        if !is_done {
+            planned.push(PlannedSwitch { daemon: daemon.clone(), settings, certificates });
+        }
+    }
+    planned
+}
+
+/// Returns a machine as it will be inspected after the installation and the switches.
+fn after_switches(host: &AdoptedHost, store: &ExistingStore) -> InspectedHost {
+    let Candidate { machine, installation } = &host.candidate;
+    let mut after = machine.clone();
+    let facts = &mut after.facts;
+
+    if machine.needs_binaries() {
+        facts.weft = Installed {
+            version: Some(format!("cli {VERSION}")),
+            supports_dns: true,
+            supports_extra_peer_urls: true,
+            supports_discovery: true,
+            supports_reservation: true,
+            supports_sites: true,
+            backup_timer: facts.weft.backup_timer.clone().or(Some("disabled".to_owned())),
+            ..facts.weft.clone()
+        };
+    }
+    facts.weft.files.extend([files::HOSTS, RECORD].map(|path| (path.to_owned(), String::new())));
+
+    for PlannedSwitch { daemon, settings, .. } in &host.switches {
+        let service = daemon.service;
+        facts
+            .conflicting_services
+            .retain(|name| daemon.own_unit.as_ref().is_none_or(|unit| unit.name != *name));
+        facts.weft.running.push(service.name().to_owned());
+        facts.weft.has_data |= service == Service::Store;
+        facts.weft.files.insert(files::env_file(service).to_owned(), settings.clone());
+
+        let watched =
+            files::WATCHED.iter().filter(|(owner, _)| *owner == service).flat_map(|(_, names)| *names);
+        let values =
+            watched.filter_map(|name| Some(((*name).to_owned(), files::variable(settings, name)?.into())));
+        facts.weft.in_force.extend(values);
+    }
+
+    if host.switch(Service::Overlayd).is_some() {
+        let subnet_env = subnet_env_after_switch(machine);
+        if let Some(docker) = &mut facts.docker {
+            *docker = installation.released(docker);
+            if let Setup::DropIns(command_drop_in) = Setup::determine(docker, &subnet_env) {
+                docker.command_drop_in = command_drop_in;
+                facts.weft.files.insert(dockerd::DROP_IN.to_owned(), "[Service]".to_owned());
+            }
+        }
+        facts.weft.files.insert(files::SUBNET_ENV.to_owned(), subnet_env);
+        facts
+            .weft
+            .files
+            .extend(store.state.network.clone().map(|config| (files::CONFIG_IN_USE.into(), config)));
+    }
+    after
+}
+
+/// Returns the host's `subnet.env` in overlayd's own form. `mk-docker-opts.sh` may have replaced that with
+/// Docker's options.
+fn subnet_env_after_switch(machine: &InspectedHost) -> String {
+    let text = machine.facts.weft.file(files::SUBNET_ENV);
+    let has_own_form = SubnetFile::parse(text).subnet(Family::V4).value.is_some();
+    let Some(subnet) = Previous::parse(text).subnet.filter(|_| !has_own_form) else { return text.to_owned() };
+
+    let option = |name: &str| text.split([' ', '"', '\n']).find_map(|word| word.strip_prefix(name));
+    let mut lines = vec![format!("FLANNEL_SUBNET={}/{}\n", subnet.first_host(), subnet.len())];
+    lines.extend(option("--fixed-cidr-v6=").map(|subnet| format!("FLANNEL_IPV6_SUBNET={subnet}\n")));
+    lines.extend(option("--mtu=").map(|mtu| format!("FLANNEL_MTU={mtu}\n")));
+    lines.concat()
+}

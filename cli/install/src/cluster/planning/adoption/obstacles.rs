@@ -1,0 +1,193 @@
+//! Finds what an adoption would break or lose. Each text ends with the fix.
+
+use cli_common::{hosts, hosts::Host, output::quoted};
+use cli_protocol::cluster::{
+    adoption::{Daemon, ExistingStore},
+    dockerd::{self, Setup},
+    files,
+    wire::Service,
+};
+use cli_ssh::finding::Finding;
+use weft_common::flags::parse_bool;
+
+use super::{Candidate, obstacle, subnet_env_after_switch};
+use crate::cluster::planning::{
+    credentials::{Credentials, certificates},
+    plan::VERSION,
+    recognize::listens_at,
+};
+
+/// Returns the certificate of the one CA that all daemons trust.
+pub(super) fn common_ca(candidates: &[Candidate]) -> Result<&str, Finding> {
+    let mut all = candidates.iter().flat_map(|candidate| {
+        let files = candidate.installation.daemons.iter().flat_map(|daemon| &daemon.authorities);
+        files.map(move |pem| (candidate.name(), pem.as_str()))
+    });
+    let (first_host, first) = all.next().unwrap_or_default();
+
+    // `cli cluster` takes a second certificate for an unfinished change of the CA, and would remove it.
+    if certificates(first).len() != 1 {
+        return Err(obstacle(first_host, "its CA file must have exactly one certificate: remove the others"));
+    }
+    match all.find(|(_, pem)| hosts::keys_in(pem) != hosts::keys_in(first)) {
+        None => Ok(first),
+        Some((host, _)) => Err(obstacle(
+            host,
+            format!(
+                "a daemon there trusts other CAs than the first one on {first_host}: `cli cluster` needs one \
+                 CA for members and clients"
+            ),
+        )),
+    }
+}
+
+pub(super) fn of_store(store: &ExistingStore) -> Vec<Finding> {
+    let state = &store.state;
+    let text = if !state.has_quorum {
+        "the store has no quorum: start its members".to_owned()
+    } else if let Some(member) = state.members.iter().find(|member| !member.is_serving) {
+        format!(
+            "the member at {} is unhealthy, and the store may stop when another one restarts: see `cli \
+             health`",
+            quoted(&member.peer_urls.join(","))
+        )
+    } else if state.network.is_none() {
+        format!(
+            "the store has no network config: write {} as in `cli help manual-install`",
+            files::CONFIG_KEY
+        )
+    } else if store.has_authentication && !store.was_read_as_admin {
+        "the store requires users, and `cli cluster` needs the user admin: create it as in `cli help \
+         authentication`, and put its admin.pem and ca.pem into /etc/weft/ssl on a store host"
+            .to_owned()
+    } else {
+        return Vec::new();
+    };
+    vec![obstacle("all hosts", text)]
+}
+
+pub(super) fn of_host(
+    host: &Host,
+    candidate: &Candidate,
+    credentials: &Credentials,
+    store: &ExistingStore,
+) -> Vec<String> {
+    let mut texts = Vec::new();
+    if let Some(daemon) = candidate.daemon(Service::Store) {
+        texts.extend(of_member(host, daemon, store));
+    }
+    if let Some(daemon) = candidate.daemon(Service::Overlayd) {
+        texts.extend(of_overlayd(daemon, store));
+        texts.extend(of_docker(candidate, daemon));
+    }
+
+    for name in ["server", "admin"].into_iter().filter(|name| !host.is_store && credentials.has(name)) {
+        let [path, _] = files::certificate(name);
+        texts.push(format!(
+            "`cli cluster` would revoke {path} with this host, which runs no member: move it and its key to \
+             another directory"
+        ));
+    }
+    texts
+}
+
+fn is_on(daemon: &Daemon, flag: &str) -> bool {
+    daemon.flag(flag).and_then(parse_bool) == Some(true)
+}
+
+fn of_member(host: &Host, daemon: &Daemon, store: &ExistingStore) -> Vec<String> {
+    let mut texts = Vec::new();
+    let urls = daemon.flag("listen-client-urls").unwrap_or_default();
+    if !listens_at(urls, host.address) {
+        let url = hosts::client_url(host.address);
+        texts
+            .push(format!("`cli cluster` connects to its member at {url}: add that to --listen-client-urls"));
+    }
+    if daemon.own_unit.is_some() && urls.split(',').any(|url| url.starts_with("unix")) {
+        texts.push(
+            "the packaged unit cannot create the Unix socket in --listen-client-urls: remove it".into(),
+        );
+    }
+    if daemon.flag("cipher-suites").is_some_and(|suites| !suites.contains("ECDSA")) {
+        texts.push("its new certificate has an ECDSA key: add a suite for that to --cipher-suites".into());
+    }
+    if store.has_authentication && !is_on(daemon, "client-cert-auth") {
+        texts.push(
+            "the store requires users, and `cli cluster` has no password: add --client-cert-auth".into(),
+        );
+    }
+    texts
+}
+
+fn of_overlayd(daemon: &Daemon, store: &ExistingStore) -> Vec<String> {
+    let mut texts = Vec::new();
+    if daemon.network_config != store.state.network {
+        texts.push(
+            "its overlayd runs with another network config than the one in the store, which the adoption \
+             would apply: correct the stored one with `cli overlay config`, or restart overlayd"
+                .to_owned(),
+        );
+    }
+
+    let is_overlay_user = certificates(&daemon.certificate).first().is_some_and(|certificate| {
+        certificate.subject.split(", ").any(|attribute| attribute == "CN=overlay")
+    });
+    if store.has_authentication && !is_overlay_user && daemon.flag("etcd-username").is_none() {
+        texts.push(
+            "the store requires users, and its overlayd will be the user overlay: give it such a certificate \
+             first, as in `cli help authentication`"
+                .to_owned(),
+        );
+    }
+    texts
+}
+
+fn of_docker(candidate: &Candidate, overlayd: &Daemon) -> Option<String> {
+    let docker = candidate.installation.released(candidate.machine.facts.docker.as_ref()?);
+    let subnet_env = subnet_env_after_switch(&candidate.machine);
+    let subnet_files = &candidate.installation.docker_subnet_files;
+
+    match Setup::determine(&docker, &subnet_env) {
+        Setup::Impossible(why) if !subnet_files.is_empty() => Some(why),
+        Setup::ByOperator if !subnet_files.is_empty() => Some(format!(
+            "nothing will write {}, which Docker's unit reads: use Weft's docker.conf, as in `cli help \
+             manual-install`",
+            subnet_files.join(" and ")
+        )),
+        Setup::DropIns(_) if docker.is_running && !dockerd::has_subnet(&docker, &subnet_env) => Some(
+            "Docker does not use the host's subnet, which another runtime may use, and `cli cluster` would \
+             give it to Docker: connect Docker to the overlay, or uninstall it"
+                .to_owned(),
+        ),
+        Setup::DropIns(_) if !is_on(overlayd, "ip-masq") && docker.option("ip-masq").is_none() => Some(
+            "Weft's drop-in leaves masquerading to overlayd, which runs without -ip-masq: add that flag, or \
+             set \"ip-masq\" in Docker's daemon.json"
+                .to_owned(),
+        ),
+        Setup::DropIns(_) | Setup::ByOperator | Setup::Impossible(_) => None,
+    }
+}
+
+/// Checks that no daemon is downgraded, and that all hosts end with the same release.
+pub(super) fn of_releases(candidates: &[Candidate]) -> Vec<Finding> {
+    let numbers = |text: &str| text.split('.').map_while(|part| part.parse().ok()).collect::<Vec<u32>>();
+    let installs_binaries = candidates.iter().any(|candidate| candidate.machine.needs_binaries());
+
+    let mut findings = Vec::new();
+    for candidate in candidates {
+        let installed = candidate.machine.facts.weft.version.as_deref().unwrap_or_default();
+        let next =
+            if candidate.machine.needs_binaries() { VERSION } else { installed.trim_start_matches("cli ") };
+        let mut running = candidate.installation.daemons.iter().map(|daemon| &daemon.version);
+
+        let text = if let Some(newer) = running.find(|version| numbers(version) > numbers(next)) {
+            format!("it runs Weft {newer}, and would get {next}: use the binaries of its release")
+        } else if installs_binaries && numbers(next) != numbers(VERSION) {
+            format!("it would keep Weft {next}, and other hosts would get {VERSION}: upgrade it first")
+        } else {
+            continue;
+        };
+        findings.push(Finding::problem("version", candidate.name(), text));
+    }
+    findings
+}

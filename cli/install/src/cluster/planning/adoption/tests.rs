@@ -1,0 +1,298 @@
+//! Tests the planning of an adoption, on the cluster of the etcd and flannel tutorial.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use std::{collections::BTreeMap, net::Ipv4Addr};
+
+use cli_protocol::cluster::{
+    adoption::OwnUnit,
+    store_wire::{Enforcement, Member, StoreState},
+    wire::{Address, Container, Docker, DockerOption, Facts},
+};
+use pki::{
+    cluster::{self, ClusterSpec, EXPIRY},
+    key::{Curve, KeySpec},
+};
+use time::OffsetDateTime;
+
+use super::*;
+use crate::cluster::planning::{
+    dns::Scope,
+    plan::{self, OptionalFeatures},
+};
+
+const NETWORK: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
+
+/// The inputs of a plan.
+struct Site {
+    candidates: Vec<Candidate>,
+    store: ExistingStore,
+}
+
+fn address(number: u8) -> Ipv4Addr {
+    Ipv4Addr::new(10, 0, 0, number)
+}
+
+/// Returns a new CA's certificate, and a server certificate for all members.
+fn certificates() -> (String, String) {
+    let names = ["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.100", "etcd.example"];
+    let hosts = names.map(|name| pki::host::Host::parse(name).unwrap()).to_vec();
+    let spec = ClusterSpec { hosts, key: KeySpec::Ecdsa(Curve::P256), expiry: EXPIRY };
+    let now = OffsetDateTime::from_unix_timestamp(1_800_000_000).unwrap();
+    let (ca, authority) = cluster::make_ca(&spec, now).unwrap();
+    (ca.cert_pem, cluster::make_leaves(&spec, &authority, now).unwrap().remove(0).cert_pem)
+}
+
+/// Returns a master without overlayd and Docker, and two hosts with a running container each.
+fn tutorial() -> Site {
+    let (ca, server) = certificates();
+    let daemon = |service, unit: &str, flags: &[(&str, &str)]| Daemon {
+        service,
+        own_unit: Some(OwnUnit { name: unit.to_owned(), files: vec![format!("/opt/{unit}")] }),
+        version: "0.7.0".to_owned(),
+        flags: flags.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect(),
+        authorities: vec![ca.clone()],
+        certificate: server.clone(),
+        ca_key: None,
+        state_dir: Some(format!("/var/lib/{unit}")),
+        network_config: Some(NETWORK.to_owned()),
+    };
+
+    let state = StoreState { has_quorum: true, network: Some(NETWORK.to_owned()), ..StoreState::default() };
+    let mut site =
+        Site { candidates: Vec::new(), store: ExistingStore { state, ..ExistingStore::default() } };
+    for number in 1..=3 {
+        let ip = address(number);
+        let name = format!("etcd0{number}");
+        let urls = format!("https://{ip}:2379,http://127.0.0.1:2379");
+        let flags = [("name", &*name), ("listen-client-urls", &urls), ("cert-file", "/opt/server.pem")];
+        let mut installation =
+            Installation { daemons: vec![daemon(Service::Store, "etcd", &flags)], ..Installation::default() };
+        let mut facts = Facts {
+            name: format!("web{number}"),
+            addresses: vec![Address {
+                ip,
+                network: "10.0.0.0/24".parse().unwrap(),
+                interface: "eth0".into(),
+            }],
+            conflicting_services: vec!["etcd".to_owned()],
+            has_vxlan: true,
+            ..Facts::default()
+        };
+
+        if number > 1 {
+            installation.daemons.push(daemon(Service::Overlayd, "flanneld", &[("ip-masq", "true")]));
+            installation.docker_subnet_files.push(files::SUBNET_ENV.to_owned());
+            let bip = format!("172.17.{number}.1/24");
+            let options = format!("DOCKER_NETWORK_OPTIONS=\" --bip={bip} --ip-masq=false --mtu=1450\"\n");
+            facts.weft.files.insert(files::SUBNET_ENV.to_owned(), options);
+            facts.docker = Some(Docker {
+                is_running: true,
+                command: "/usr/bin/dockerd $DOCKER_NETWORK_OPTIONS".to_owned(),
+                options: vec![DockerOption { name: "bip".to_owned(), value: bip, file: None }],
+                bridge: Some([172, 17, number, 1].into()),
+                bridge_len: Some(24),
+                mtu: Some(1450),
+                containers: vec![Container { name: "shop".to_owned(), ..Container::default() }],
+                ..Docker::default()
+            });
+            site.store.leases.push((format!("172.17.{number}.0/24").parse().unwrap(), ip.into()));
+        }
+
+        site.store.state.members.push(Member {
+            id: number.into(),
+            name,
+            peer_urls: vec![files::peer_url(ip)],
+            is_serving: true,
+            enforces: Enforcement::Revocations([].into()),
+            ..Member::default()
+        });
+        let machine = InspectedHost { ssh: format!("root@{ip}"), facts, ..InspectedHost::default() };
+        site.candidates.push(Candidate { machine, installation });
+    }
+    site
+}
+
+impl Site {
+    fn plan(&self) -> Result<(Adoption, Layout), Vec<Finding>> {
+        plan(Survey::default(), &self.candidates, &self.store, b"seed")
+    }
+
+    /// Returns a daemon of web2.
+    fn daemon(&mut self, service: Service) -> &mut Daemon {
+        let daemons = &mut self.candidates[1].installation.daemons;
+        daemons.iter_mut().find(|daemon| daemon.service == service).unwrap()
+    }
+
+    fn flags(&mut self, service: Service) -> &mut BTreeMap<String, String> {
+        &mut self.daemon(service).flags
+    }
+
+    /// Returns a variable in the new settings of web2.
+    fn setting(&self, service: Service, name: &str) -> Option<String> {
+        let (adoption, _) = self.plan().unwrap();
+        files::variable(&adoption.hosts[1].switch(service)?.settings, name).map(str::to_owned)
+    }
+}
+
+fn with_work(mut layout: Layout, scope: Scope) -> Layout {
+    let features = OptionalFeatures {
+        backups: true,
+        metrics: None,
+        discovery: None,
+        restrict_workers: true,
+        scope,
+        include_existing_hosts: true,
+    };
+    plan::assign_work(&mut layout, features);
+    assert_eq!(plan::assign_docker_restarts(&mut layout, false, false), []);
+    layout
+}
+
+#[test]
+fn members_and_containers_are_kept() {
+    let (adoption, layout) = tutorial().plan().unwrap();
+    let layout = with_work(layout, Scope::WithoutStops);
+
+    for Target { host, work, machine, .. } in &layout.targets {
+        assert!(host.is_store);
+        assert!(!work.new_member);
+        assert!(!work.docker.restart);
+        assert!(work.dns.serve);
+        assert_eq!(work.dns.settings, None);
+        assert_eq!(work.start_overlayd, host.name == "web1");
+        assert_eq!(machine.facts.conflicting_services, [""; 0]);
+    }
+
+    let text = adoption.describe(&layout);
+    for line in [
+        "web2: replace etcd.service (/opt/etcd) with store.service\n",
+        "web2: carry over --listen-client-urls, --name to /etc/weft/store.env\n",
+        "web2: move the member's data from /var/lib/etcd to /var/lib/weft/store\n",
+        "web2: replace flanneld.service (/opt/flanneld) with overlayd.service\n",
+        "web1: its own keys and certificates in /etc/weft/ssl: server, admin, overlay\n",
+        "It stops reading /run/flannel/subnet.env\n",
+    ] {
+        assert!(text.contains(line), "no {line} in {text}");
+    }
+}
+
+#[test]
+fn restart_of_docker_has_a_reason() {
+    let layout = with_work(tutorial().plan().unwrap().1, Scope::Everywhere);
+    assert!(plan::stops_containers(&layout));
+    assert!(docker_restart_reason(&layout).starts_with("  web2: Docker restarts because `cli deploy` needs"));
+}
+
+#[test]
+fn settings_keep_their_effect_under_the_packaged_units() {
+    let mut site = tutorial();
+    site.flags(Service::Overlayd).insert("iface-regex".to_owned(), r"eth\d".to_owned());
+    site.flags(Service::Store).insert("client-cert-auth".to_owned(), "false".to_owned());
+    site.store.state.members[1].enforces = Enforcement::Nothing;
+
+    for (service, name, expected) in [
+        (Service::Store, "ETCD_NAME", Some("etcd02")),
+        (Service::Store, "ETCD_LISTEN_CLIENT_URLS", Some("https://10.0.0.2:2379,http://127.0.0.1:2379")),
+        (Service::Store, "ETCD_INITIAL_CLUSTER_STATE", Some("existing")),
+        (Service::Store, "ETCD_CLIENT_CERT_AUTH", Some("false")),
+        (Service::Store, "ETCD_CERT_FILE", None),
+        (Service::Overlayd, "FLANNELD_IFACE_REGEX", Some(r"eth\d")),
+    ] {
+        assert_eq!(site.setting(service, name).as_deref(), expected, "{name}");
+    }
+
+    site.candidates[1].machine.facts.docker = None;
+    site.flags(Service::Overlayd).clear();
+    assert_eq!(site.setting(Service::Overlayd, "FLANNELD_IP_MASQ").unwrap(), "false");
+    assert_eq!(site.setting(Service::Overlayd, "FLANNELD_CNI_CONF").unwrap(), "");
+}
+
+#[test]
+fn tunnel_keeps_an_address_other_than_the_members() {
+    let mut site = tutorial();
+    let ip = Ipv4Addr::new(10, 9, 0, 2);
+    let second = Address { ip, network: "10.9.0.0/24".parse().unwrap(), interface: "eth1".into() };
+    site.candidates[1].machine.facts.addresses.push(second);
+    site.store.leases[0].1 = ip.into();
+    assert_eq!(site.setting(Service::Overlayd, "FLANNELD_IFACE").unwrap(), "10.9.0.2");
+}
+
+#[test]
+fn single_member_stays_alone() {
+    let mut site = tutorial();
+    site.store.state.members.truncate(1);
+    for candidate in &mut site.candidates[1..] {
+        candidate.installation.daemons.remove(0);
+    }
+
+    let (_, layout) = site.plan().unwrap();
+    assert_eq!(layout.roster.choices.members, Some(1));
+    assert_eq!(
+        layout.roster.list().iter().map(|host| host.is_store).collect::<Vec<_>>(),
+        [true, false, false]
+    );
+}
+
+#[test]
+fn anything_that_would_break_is_refused() {
+    type Change = fn(&mut Site);
+    let cases: [(Change, &str); 13] = [
+        (|site| drop(site.candidates.pop()), "name its host too"),
+        (|site| site.store.state.members[2].is_serving = false, "is unhealthy"),
+        (|site| site.store.state.members[1].peer_urls = vec!["https://web2:2380".into()], "member update"),
+        (|site| site.store.has_authentication = true, "needs the user admin"),
+        (|site| drop(site.store.leases.remove(0)), "has no lease of this host"),
+        (|site| drop(site.candidates[1].installation.daemons.pop()), "overlayd does not run"),
+        (|site| site.daemon(Service::Overlayd).authorities = vec![certificates().0], "trusts other CAs"),
+        (
+            |site| site.candidates[0].installation.daemons[0].authorities[0] += &certificates().0,
+            "exactly one",
+        ),
+        (|site| site.daemon(Service::Overlayd).network_config = None, "another network config"),
+        (|site| site.flags(Service::Overlayd).clear(), "without -ip-masq"),
+        (|site| drop(site.flags(Service::Store).remove("listen-client-urls")), "https://10.0.0.2:2379"),
+        (|site| drop(site.flags(Service::Store).insert("cipher-suites".into(), "RSA".into())), "ECDSA"),
+        (|site| site.candidates[1].machine.facts.docker.as_mut().unwrap().bridge = None, "another runtime"),
+    ];
+    for (change, expected) in cases {
+        let mut site = tutorial();
+        change(&mut site);
+        let findings = site.plan().err().unwrap_or_default();
+        let is_refused = findings.iter().any(|finding| finding.is_fatal && finding.text.contains(expected));
+        assert!(is_refused, "no {expected} in {findings:?}");
+    }
+}
+
+#[test]
+fn unnamed_hosts_and_downgrades_stop_the_command() {
+    let mut site = tutorial();
+    site.store.leases.push(("172.17.9.0/24".parse().unwrap(), address(9).into()));
+    site.daemon(Service::Store).version = "99.0.0".to_owned();
+
+    let (_, layout) = site.plan().unwrap();
+    let problems = layout.findings.iter().filter(|finding| finding.is_problem);
+    let problems: Vec<_> = problems.map(|finding| (finding.check, finding.host.as_str())).collect();
+    assert_eq!(problems, [("version", "web2"), ("login", "10.0.0.9")]);
+}
+
+#[test]
+fn only_names_that_the_ca_has_signed_are_kept() {
+    let site = tutorial();
+    let (adoption, mut layout) = site.plan().unwrap();
+    let mut record = adoption.hosts[0].record.clone();
+    assert_eq!(record.server_names, ["IP:10.0.0.100", "DNS:etcd.example"]);
+
+    record.server_names.push("DNS:bank.example".to_owned());
+    let server = site.candidates[0].installation.daemons[0].certificate.clone();
+    let files = &mut layout.targets[0].machine.facts.weft.files;
+    files.insert(RECORD.to_owned(), serde_json::to_string(&record).unwrap());
+    files.insert("/etc/weft/ssl/server.pem".to_owned(), server);
+    layout.targets[0].credentials = Credentials::new(&layout.targets[0].machine, layout.trusted());
+    assert_eq!(record::kept_server_names(&layout.targets[0]), ["IP:10.0.0.100", "DNS:etcd.example"]);
+
+    // The warning about the earlier certificates ends with their CA.
+    layout.departing = layout.roster.hosts.last().cloned();
+    assert!(record::unrevoked_certificates(&layout).is_some());
+    layout.survey.trusted = TrustedCas::new(&certificates().0);
+    assert_eq!(record::unrevoked_certificates(&layout), None);
+}

@@ -1,0 +1,303 @@
+//! Reads a running daemon's settings from its arguments and environment. The tables list the flags that an
+//! adoption can handle, and a test compares them with the daemons' own.
+
+use std::collections::BTreeMap;
+
+use weft_common::flags::{self, Alias, Flag, Kind};
+
+use crate::cluster::{files, service::Service};
+
+/// What an adoption does with a flag.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Treatment {
+    /// The value is carried over.
+    Kept,
+    /// The value is carried over if it is one of these. Another one would not work with the packaged unit.
+    Only(&'static [&'static str]),
+    /// `cli cluster` chooses the value. The text is the one that the packaged unit sets, if it sets one.
+    Managed(Option<&'static str>),
+}
+
+use Kind::{Bool, List, Value};
+use Treatment::{Kept, Managed, Only};
+
+type Row = (&'static str, Kind, Treatment);
+
+const SERVER: Treatment = Managed(Some("/etc/weft/ssl/server.pem"));
+const SERVER_KEY: Treatment = Managed(Some("/etc/weft/ssl/server-key.pem"));
+const CA: Treatment = Managed(Some(files::CA));
+const LOG_STREAMS: Treatment = Only(&["default", "stderr", "stdout"]);
+
+/// The directory in which the packaged unit of overlayd keeps its state.
+pub const OVERLAYD_STATE: &str = "/var/lib/weft/overlay/";
+
+const STORE: &[Row] = &[
+    ("data-dir", Value, Managed(Some(files::DATA))),
+    ("cert-file", Value, SERVER),
+    ("key-file", Value, SERVER_KEY),
+    ("trusted-ca-file", Value, CA),
+    ("client-cert-auth", Bool, Managed(None)),
+    ("peer-cert-file", Value, SERVER),
+    ("peer-key-file", Value, SERVER_KEY),
+    ("peer-trusted-ca-file", Value, CA),
+    ("peer-client-cert-auth", Bool, Managed(Some("true"))),
+    ("initial-advertise-peer-urls", Value, Managed(None)),
+    ("initial-cluster", Value, Managed(None)),
+    ("initial-cluster-state", Value, Managed(None)),
+    ("auth-token", Value, Only(&["simple"])),
+    ("client-crl-file", Value, Only(&[files::CRL])),
+    ("peer-crl-file", Value, Only(&[files::CRL])),
+    ("log-output", Value, LOG_STREAMS),
+    ("log-outputs", Value, LOG_STREAMS),
+    ("proxy", Value, Only(&["off"])),
+    ("advertise-client-urls", Value, Kept),
+    ("auth-token-ttl", Value, Kept),
+    ("auto-compaction-mode", Value, Kept),
+    ("auto-compaction-retention", Value, Kept),
+    ("bcrypt-cost", Value, Kept),
+    ("cipher-suites", Value, Kept),
+    ("cors", Value, Kept),
+    ("debug", Bool, Kept),
+    ("election-timeout", Value, Kept),
+    ("enable-grpc-gateway", Bool, Kept),
+    ("enable-pprof", Bool, Kept),
+    ("enable-v2", Bool, Kept),
+    ("experimental-corrupt-check-time", Value, Kept),
+    ("experimental-enable-lease-checkpoint", Bool, Kept),
+    ("experimental-max-learners", Value, Kept),
+    ("experimental-watch-progress-notify-interval", Value, Kept),
+    ("feature-gates", Value, Kept),
+    ("heartbeat-interval", Value, Kept),
+    ("host-whitelist", Value, Kept),
+    ("initial-cluster-token", Value, Kept),
+    ("listen-client-http-urls", Value, Kept),
+    ("listen-client-urls", Value, Kept),
+    ("listen-metrics-urls", Value, Kept),
+    ("listen-peer-urls", Value, Kept),
+    ("log-format", Value, Kept),
+    ("log-level", Value, Kept),
+    ("log-package-levels", Value, Kept),
+    ("logger", Value, Kept),
+    ("max-concurrent-streams", Value, Kept),
+    ("max-request-bytes", Value, Kept),
+    ("max-snapshots", Value, Kept),
+    ("max-txn-ops", Value, Kept),
+    ("max-wals", Value, Kept),
+    ("metrics", Value, Kept),
+    ("mirror-overlay", Value, Kept),
+    ("name", Value, Kept),
+    ("pre-vote", Bool, Kept),
+    ("quota-backend-bytes", Value, Kept),
+    ("reported-version", Value, Kept),
+    ("snapshot-count", Value, Kept),
+    ("stalled-client-timeout", Value, Kept),
+    ("strict-reconfig-check", Bool, Kept),
+    ("tls-max-version", Value, Kept),
+    ("tls-min-version", Value, Kept),
+    ("v2-deprecation", Value, Kept),
+];
+
+const OVERLAYD: &[Row] = &[
+    ("etcd-endpoints", Value, Managed(None)),
+    ("etcd-cafile", Value, CA),
+    ("etcd-certfile", Value, Managed(Some("/etc/weft/ssl/overlay.pem"))),
+    ("etcd-keyfile", Value, Managed(Some("/etc/weft/ssl/overlay-key.pem"))),
+    ("saved-subnet-file", Value, Managed(Some(OVERLAYD_STATE))),
+    ("cni-conf", Value, Only(&[files::CNI_CONF[1]])),
+    ("cni-state-dir", Value, Only(&["/var/lib/weft/cni"])),
+    ("etcd-prefix", Value, Only(&["/coreos.com/network"])),
+    ("subnet-file", Value, Only(&[files::SUBNET_ENV])),
+    ("datapath", Value, Kept),
+    ("datapath-cpus", Value, Kept),
+    ("datapath-fast-path", Bool, Kept),
+    ("datapath-fast-path-external", Bool, Kept),
+    ("datapath-flows", Value, Kept),
+    ("datapath-queues", Value, Kept),
+    ("datapath-source-check", Bool, Kept),
+    ("datapath-spin-us", Value, Kept),
+    ("discovery", Value, Kept),
+    ("dns", Bool, Kept),
+    ("dns-resolv-conf", Value, Kept),
+    ("dns-upstream", List, Kept),
+    ("docker-forward-rules", Bool, Kept),
+    ("etcd-api", Value, Kept),
+    ("etcd-password", Value, Kept),
+    ("etcd-username", Value, Kept),
+    ("healthz-ip", Value, Kept),
+    ("healthz-port", Value, Kept),
+    ("iface", List, Kept),
+    ("iface-can-reach", Value, Kept),
+    ("iface-regex", List, Kept),
+    ("ip-blackhole-route", Bool, Kept),
+    ("ip-masq", Bool, Kept),
+    ("ip-masq-fully-random-disable", Bool, Kept),
+    ("iptables-forward-rules", Bool, Kept),
+    ("iptables-resync", Value, Kept),
+    ("isolation-table-owner", Bool, Kept),
+    ("log-format", Value, Kept),
+    ("log-level", Value, Kept),
+    ("monitor-paths", Bool, Kept),
+    ("public-ip", Value, Kept),
+    ("public-ipv6", Value, Kept),
+    ("reserve-subnet", Bool, Kept),
+    ("subnet-lease-renew-margin", Value, Kept),
+    ("v", Value, Kept),
+    ("wireguard-implementation", Value, Kept),
+];
+
+const OVERLAYD_ALIASES: &[Alias] = &[
+    Alias { name: "names", flag: "dns" },
+    Alias { name: "names-upstream", flag: "dns-upstream" },
+    Alias { name: "names-resolv-conf", flag: "dns-resolv-conf" },
+    Alias { name: "datapath-shortcut", flag: "datapath-fast-path" },
+    Alias { name: "datapath-shortcut-outside", flag: "datapath-fast-path-external" },
+];
+
+/// A daemon's flags, their aliases, and the prefix of their variables.
+fn table(service: Service) -> (&'static [Row], &'static [Alias], &'static str) {
+    match service {
+        Service::Store => (STORE, &[], "ETCD"),
+        Service::Overlayd => (OVERLAYD, OVERLAYD_ALIASES, "FLANNELD"),
+    }
+}
+
+fn treatment(service: Service, flag: &str) -> Option<Treatment> {
+    let (rows, ..) = table(service);
+    rows.iter().find(|(name, ..)| *name == flag).map(|(.., treatment)| *treatment)
+}
+
+/// Returns the environment variable that sets a flag.
+pub fn variable(service: Service, flag: &str) -> String {
+    let (.., prefix) = table(service);
+    format!("{prefix}_{}", flag.to_uppercase().replace('-', "_"))
+}
+
+/// Returns whether an adoption carries this flag's value over.
+pub fn is_kept(service: Service, flag: &str) -> bool {
+    matches!(treatment(service, flag), Some(Kept | Only(_)))
+}
+
+/// Returns the value that the packaged unit gives a flag which `cli cluster` manages.
+pub fn packaged_value(service: Service, flag: &str) -> Option<&'static str> {
+    if let Some(Managed(value)) = treatment(service, flag) { value } else { None }
+}
+
+/// Returns the values of the flags that are set. `may_ignore` decides about each variable that sets no flag
+/// of the tables.
+///
+/// # Errors
+/// Returns each setting that cannot be carried over, without its value, which may be a secret.
+pub fn read(
+    service: Service,
+    args: &[String],
+    environment: &BTreeMap<String, String>,
+    may_ignore: impl Fn(&str) -> bool,
+) -> Result<BTreeMap<String, String>, Vec<String>> {
+    let (rows, aliases, prefix) = table(service);
+    let known: Vec<Flag> =
+        rows.iter().map(|&(name, kind, _)| Flag { name, kind, default: "", help: "" }).collect();
+
+    let is_known = |name: &&str| {
+        known.iter().any(|flag| flag.name == *name) || aliases.iter().any(|alias| alias.name == *name)
+    };
+    let given =
+        args.iter().filter_map(|arg| arg.strip_prefix('-')?.trim_start_matches('-').split('=').next());
+    let mut refused: Vec<String> =
+        given.filter(|name| !is_known(name)).map(|name| format!("--{name}")).collect();
+
+    let variables: Vec<String> = known.iter().flat_map(|flag| flag.variables(prefix, aliases)).collect();
+    for (name, value) in environment {
+        if !value.is_empty() && !variables.contains(name) && !may_ignore(name) {
+            refused.push(name.clone());
+        }
+    }
+    if !refused.is_empty() {
+        return Err(refused);
+    }
+
+    let parsed =
+        flags::parse_with_aliases(&known, aliases, prefix, args, &|name| environment.get(name).cloned());
+    let Some(parsed) = parsed.ok().filter(|parsed| parsed.rest().is_empty()) else {
+        return Err(vec!["its command line".to_owned()]);
+    };
+
+    let mut values = BTreeMap::new();
+    for &(name, _, treatment) in rows {
+        match (&parsed.values(name)[..], treatment) {
+            ([], _) => {}
+            ([value], Only(allowed)) if !allowed.contains(value) => {
+                refused.push(format!("--{name} with a value other than {}", allowed.join(" or ")));
+            }
+            ([value], _) if value.contains(|letter: char| letter == '\'' || letter.is_control()) => {
+                refused.push(format!("--{name} with a quotation mark or a control character"));
+            }
+            ([value], _) => drop(values.insert(name.to_owned(), (*value).to_owned())),
+            // A variable holds only one value.
+            (_, _) => refused.push(format!("a repeated --{name}")),
+        }
+    }
+    if refused.is_empty() { Ok(values) } else { Err(refused) }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    fn read_overlayd(args: &str, environment: &[(&str, &str)]) -> Result<Vec<String>, Vec<String>> {
+        let args: Vec<String> = args.split(' ').map(str::to_owned).collect();
+        let environment = environment.iter().map(|&(name, value)| (name.into(), value.into())).collect();
+        let values = read(Service::Overlayd, &args, &environment, |name| name == "PATH")?;
+        Ok(values.iter().map(|(name, value)| format!("{name}={value}")).collect())
+    }
+
+    #[test]
+    fn flags_override_variables_and_aliases_are_resolved() {
+        let environment = [("FLANNELD_IFACE", "eth1"), ("FLANNELD_NAMES", "true"), ("PATH", "/bin")];
+        let values = read_overlayd("--ip-masq -iface eth0", &environment).unwrap();
+        assert_eq!(values, ["dns=true", "iface=eth0", "ip-masq=true"]);
+    }
+
+    #[test]
+    fn every_other_setting_is_named_without_its_value() {
+        let environment = [("WIREGUARD_KEY_FILE", "/key"), ("FLANNELD_SITE", "home"), ("EMPTY", "")];
+        assert_eq!(
+            read_overlayd("-kube-subnet-mgr --new=secret", &environment).unwrap_err(),
+            ["--kube-subnet-mgr", "--new", "FLANNELD_SITE", "WIREGUARD_KEY_FILE"]
+        );
+        assert_eq!(
+            read_overlayd("-iface a -iface b -etcd-prefix /blue", &[]).unwrap_err(),
+            ["--etcd-prefix with a value other than /coreos.com/network", "a repeated --iface"]
+        );
+    }
+
+    /// The reference is generated from the daemons' flag tables.
+    #[test]
+    fn tables_agree_with_the_daemons_and_the_packaged_units() {
+        for service in [Service::Store, Service::Overlayd] {
+            let path = format!("../../docs/reference/generated/{}.md", service.name());
+            let reference = std::fs::read_to_string(path).unwrap();
+            let (_, without_effect) = reference.split_once("Accepted without effect:").unwrap();
+            let without_effect: Vec<&str> = without_effect.split([',', ' ', '\n']).collect();
+            let (rows, aliases, _) = table(service);
+
+            for &(name, kind, _) in rows {
+                let line = format!("\n  --{name}{}\n", if kind == Bool { "" } else { " VALUE" });
+                assert!(reference.contains(&line) || without_effect.contains(&name), "{name}");
+            }
+            for Alias { name, flag } in aliases {
+                assert!(reference.contains(&format!("--{name}\n        same as --{flag}\n")), "{name}");
+            }
+
+            for systemd in [219, files::MIN_SYSTEMD_VERSION] {
+                let path = format!("/usr/lib/systemd/system/{}.service", service.name());
+                let (_, unit) =
+                    files::package_files(systemd).into_iter().find(|file| file.0 == path).unwrap();
+                for (name, ..) in rows {
+                    let Some(value) = packaged_value(service, name) else { continue };
+                    assert!(unit.contains(&format!("{}={value}", variable(service, name))), "{name}");
+                }
+            }
+        }
+    }
+}

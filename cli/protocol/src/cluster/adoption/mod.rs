@@ -1,0 +1,140 @@
+//! The messages and files of `cli cluster adopt`, which moves the daemons of a manually installed cluster to
+//! the packaged units. These modules perform no I/O.
+//!
+//! [`flags`] and [`units`] list the settings that an adoption keeps or replaces. Any other setting is an
+//! obstacle.
+
+pub mod flags;
+pub mod units;
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use overlay_types::Subnet;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    checked,
+    service::Service,
+    store_wire::StoreState,
+    wire::{Docker, DockerOption},
+};
+
+/// The directory with the scripts that undo an adoption, and with copies of the files that it has replaced.
+pub const DIR: &str = "/etc/weft/adoption";
+/// The file with the host's [`Record`].
+pub const RECORD: &str = "/etc/weft/adoption/record.json";
+/// The name of the drop-ins that an adoption adds to the old units and to Docker's. It sorts before
+/// `weft.conf`.
+pub const DROP_IN_NAME: &str = "weft-adopted.conf";
+
+/// Returns the path of the adoption's drop-in for a service unit.
+pub fn drop_in(unit: &str) -> String {
+    format!("/etc/systemd/system/{unit}.service.d/{DROP_IN_NAME}")
+}
+
+/// Returns the path of the private key for the certificate `name`, until a [`Switch`] installs both.
+pub fn staged_key(name: &str) -> String {
+    format!("{DIR}/{name}-key.pem")
+}
+
+/// The daemons that run on a host, and what their adoption would affect.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Installation {
+    pub daemons: Vec<Daemon>,
+    /// The reasons why the host cannot be adopted, each with its fix.
+    #[serde(deserialize_with = "checked::lines")]
+    pub obstacles: Vec<String>,
+    /// The environment files from which Docker's own unit reads the subnet.
+    #[serde(deserialize_with = "checked::lines")]
+    pub docker_subnet_files: Vec<String>,
+    /// The options that Docker has without those files.
+    pub docker_options: Vec<DockerOption>,
+    /// A switch that has begun and not ended, as after a power loss.
+    pub unfinished: Option<Switch>,
+}
+
+impl Installation {
+    pub fn daemon(&self, service: Service) -> Option<&Daemon> {
+        self.daemons.iter().find(|daemon| daemon.service == service)
+    }
+
+    /// Returns the state of Docker once it no longer reads [`Self::docker_subnet_files`].
+    pub fn released(&self, docker: &Docker) -> Docker {
+        Docker { options: self.docker_options.clone(), ..docker.clone() }
+    }
+}
+
+/// A running store member or overlayd.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Daemon {
+    pub service: Service,
+    /// The operator's own unit, or `None` if the packaged unit runs the daemon.
+    pub own_unit: Option<OwnUnit>,
+    #[serde(deserialize_with = "checked::word")]
+    pub version: String,
+    /// The values of the flags that are set, on the command line or in the environment.
+    pub flags: BTreeMap<String, String>,
+    /// For each of the daemon's CA flags, the contents of its file.
+    pub authorities: Vec<String>,
+    /// The certificate with which a member serves clients, or with which overlayd connects.
+    pub certificate: String,
+    /// The path of a `ca-key.pem` beside the CA's certificate.
+    #[serde(deserialize_with = "checked::optional_line")]
+    pub ca_key: Option<String>,
+    /// The directory with the daemon's state, unless the packaged unit uses the same one.
+    #[serde(deserialize_with = "checked::optional_line")]
+    pub state_dir: Option<String>,
+    /// The network config with which overlayd has started.
+    pub network_config: Option<String>,
+}
+
+impl Daemon {
+    pub fn flag(&self, name: &str) -> Option<&str> {
+        self.flags.get(name).map(String::as_str)
+    }
+}
+
+/// A systemd service that the operator has written.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnUnit {
+    /// The name without `.service`.
+    #[serde(deserialize_with = "checked::word")]
+    pub name: String,
+    /// The paths of the unit, its drop-ins and its environment files.
+    #[serde(deserialize_with = "checked::lines")]
+    pub files: Vec<String>,
+}
+
+/// The store, as read with a certificate from before the adoption.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExistingStore {
+    pub state: StoreState,
+    /// The subnet and the public address of each lease.
+    pub leases: Vec<(Subnet, IpAddr)>,
+    /// Whether either API requires users.
+    pub has_authentication: bool,
+    /// Whether the certificate was the host's `admin.pem`.
+    pub was_read_as_admin: bool,
+}
+
+/// The move of one daemon to its packaged unit and to new certificates.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Switch {
+    pub daemon: Daemon,
+    /// The new contents of the packaged unit's environment file.
+    pub settings: String,
+    /// The CA's certificate.
+    pub ca: String,
+    /// The new certificates by name. Each is for its [`staged_key`].
+    pub certificates: BTreeMap<String, String>,
+}
+
+/// The facts about a host's past that later commands need.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Record {
+    /// The names in the member's earlier certificate that clients may still use, such as `DNS:etcd.example`.
+    pub server_names: Vec<String>,
+    /// The certificates that the cluster's daemons used before. They identify no host.
+    pub certificates: Vec<String>,
+}
