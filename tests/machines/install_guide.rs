@@ -1,6 +1,8 @@
 //! Runs the documented commands for manual installation, maintenance and migration from etcd on three booted
 //! Debian machines. The commands are extracted from the manual's pages.
 
+mod adoption;
+
 use std::fmt::Display;
 use std::fs;
 use std::os::unix::fs::symlink;
