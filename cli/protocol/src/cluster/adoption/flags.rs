@@ -51,6 +51,7 @@ const STORE: &[Row] = &[
     ("log-outputs", Value, LOG_STREAMS),
     ("proxy", Value, Only(&["off"])),
     ("advertise-client-urls", Value, Kept),
+    ("allow-clients-without-cert", Bool, Kept),
     ("auth-token-ttl", Value, Kept),
     ("auto-compaction-mode", Value, Kept),
     ("auto-compaction-retention", Value, Kept),
