@@ -1,10 +1,11 @@
-//! Tests who answers DNS queries and owns the isolation tables when systemd restarts or stops overlayd.
+//! Tests who answers DNS queries, owns the isolation tables and encrypts packets when systemd restarts or
+//! stops overlayd.
 
 use std::fs;
-use std::net::UdpSocket;
+use std::net::{Ipv4Addr, UdpSocket};
 
 use anyhow::{Context as _, Result, ensure};
-use weft_tests::fabric::{Fabric, HOSTS};
+use weft_tests::fabric::{Fabric, HOSTS, ping, ping_with_long_timeout};
 use weft_tests::machine::Root;
 use weft_tests::programs;
 use weft_tests::wait::{ONE_TRY, TIMEOUT, wait_for};
@@ -28,13 +29,14 @@ const KILL: &str = "pid=$(systemctl show --value -p MainPID overlayd); [ $pid !=
 /// A query for the IPv4 address of `db.weft.internal`.
 const QUERY: &[u8] = b"\0\x01\x01\0\0\x01\0\0\0\0\0\0\x02db\x04weft\x08internal\0\0\x01\0\x01";
 
-fn disk_with_units() -> Result<Root> {
+/// Creates a disk with the binaries, and with overlayd's units from this directory of the repository.
+fn disk_with_units(directory: &str) -> Result<Root> {
     let disk = Root::new()?;
     for program in ["store", "overlayd", "cli"] {
         fs::copy(programs::ours(program)?, disk.file("/usr/bin").join(program))?;
     }
     for unit in ["overlayd.service", "overlayd-names.service"] {
-        let packaged = format!("{}/../../packaging/{unit}", env!("CARGO_MANIFEST_DIR"));
+        let packaged = format!("{}/../../{directory}/{unit}", env!("CARGO_MANIFEST_DIR"));
         fs::copy(packaged, disk.file("/etc/systemd/system").join(unit))?;
     }
     Ok(disk)
@@ -44,7 +46,7 @@ fn disk_with_units() -> Result<Root> {
 fn killed_overlayd_restarts_at_once_unless_it_keeps_crashing_or_is_being_stopped() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
     let host = &fabric.hosts[0];
-    let disk = disk_with_units()?;
+    let disk = disk_with_units("packaging")?;
     let machine = disk.boot(&host.ns)?;
     let run = |script: &str| machine.run(script)?.ok().map(drop);
     let wait_for_state = |state: &str| {
@@ -102,7 +104,7 @@ const IS_HANDED_OVER: &str =
 fn dns_and_isolation_continue_between_two_processes() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
     let host = &fabric.hosts[0];
-    let disk = disk_with_units()?;
+    let disk = disk_with_units("packaging")?;
     let machine = disk.boot(&host.ns)?;
     let run = |script: &str| machine.run(script)?.ok().map(drop);
     let wait_until = |script: &str| wait_for(script, TIMEOUT, || run(script));
@@ -172,4 +174,45 @@ fn dns_and_isolation_continue_between_two_processes() -> Result<()> {
     run("echo WEFT_HANDOVER_SEC=1 >>/etc/weft/overlayd.env; systemctl restart overlayd
         touch /run/hold; systemctl stop overlayd")?;
     wait_for("the end of the handover", TIMEOUT, || host.ns.nft("delete table inet overlayd-separation-1"))
+}
+
+/// Hosts with an older systemd have no WireGuard in their kernel, so a process carries the traffic.
+#[test]
+fn older_units_keep_an_encrypted_network_up_without_overlayd() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let disks = [disk_with_units("packaging/older-systemd")?, disk_with_units("packaging/older-systemd")?];
+    let machines = [disks[0].boot(&fabric.hosts[0].ns)?, disks[1].boot(&fabric.hosts[1].ns)?];
+
+    let store = format!("http://{}:2379", HOSTS[0]);
+    let start_store = format!(
+        r#"systemd-run store --data-dir /data --listen-client-urls {store} --advertise-client-urls {store}
+        until cli --endpoints {store} set /coreos.com/network/config \
+            '{{"Network": "172.17.0.0/16", "Backend": {{"Type": "wireguard"}}}}'; do sleep 1; done"#
+    );
+    machines[0].run(&start_store)?.ok()?;
+    let start_overlayd = format!(
+        r"ln -s cli /usr/bin/weft-cli; mkdir -p /etc/weft
+        printf 'FLANNELD_%s\n' ETCD_ENDPOINTS={store} ETCD_CAFILE= ETCD_CERTFILE= ETCD_KEYFILE= \
+            WIREGUARD_IMPLEMENTATION=built-in >/etc/weft/overlayd.env
+        systemctl start overlayd"
+    );
+    for machine in &machines {
+        machine.run(&start_overlayd)?.ok()?;
+    }
+
+    let run = |script: &str| anyhow::Ok(machines[1].run(script)?.ok()?.to_owned());
+    let subnet = run(". /run/flannel/subnet.env; echo ${FLANNEL_SUBNET%1/24}0")?;
+    let tunnel_address: Ipv4Addr = subnet.trim().parse()?;
+    let client = &fabric.hosts[0].ns;
+    wait_for("the tunnel", TIMEOUT, || ping(client, tunnel_address, 56))?;
+
+    let find_process = "grep -lsx weft-wireguard /proc/[0-9]*/comm || true";
+    let process = run(find_process)?;
+    ensure!(!process.is_empty(), "the built-in WireGuard is not running");
+    for action in ["restart", "stop", "start"] {
+        run(&format!("systemctl {action} overlayd"))?;
+        ensure!(run(find_process)? == process, "`systemctl {action}` has ended the built-in WireGuard");
+        ping_with_long_timeout(client, tunnel_address, 56).context(action)?;
+    }
+    Ok(())
 }
