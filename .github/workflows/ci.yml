@@ -51,7 +51,7 @@ jobs:
       - run: chown -R root .
       - run: >-
           apt-get update && apt-get install -y --no-install-recommends
-          debhelper help2man python3-venv qemu-user-static binutils-aarch64-linux-gnu libc6-arm64-cross libgcc-s1-arm64-cross
+          debhelper help2man rpm python3-venv qemu-user-static binutils-aarch64-linux-gnu libc6-arm64-cross libgcc-s1-arm64-cross
           qemu-system-arm busybox-static kmod
       - run: tests/by-hand/compilers
       - run: packaging/release "$GITHUB_REF_NAME"

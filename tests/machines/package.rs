@@ -19,13 +19,13 @@ use weft_tests::{prepared, programs};
 /// Debian's directory for CNI plugins.
 pub(super) const PLUGINS: &str = "/usr/lib/cni";
 /// A script that configures the installed package for a single-member store.
-const SET_UP: &str = "cli pki init --hosts 192.168.31.63 --out /root/ssl
+pub(super) const SET_UP: &str = "cli pki init --hosts 192.168.31.63 --out /root/ssl
     cp /root/ssl/* /etc/weft/ssl/
     sed -i 's/^ETCD_INITIAL_CLUSTER=.*/ETCD_INITIAL_CLUSTER=etcd01=https:\\/\\/192.168.31.63:2380/' \
         /etc/weft/store.env
     sed -i 's/,.*/\"/' /etc/weft/overlayd.env
     sed -i 's/^#export/export/; s/,.*//' /etc/profile.d/weft-cli.sh";
-const HEALTH: &str = ". /etc/profile.d/weft-cli.sh; cli health";
+pub(super) const HEALTH: &str = ". /etc/profile.d/weft-cli.sh; cli health";
 const DATAPATH: &str = ". /etc/profile.d/weft-cli.sh; cli overlay datapath";
 
 fn use_cni() -> Result<String> {
@@ -37,7 +37,7 @@ fn root_with_package() -> Result<Root> {
     with_package(Root::new()?)
 }
 
-fn with_package(root: Root) -> Result<Root> {
+pub(super) fn with_package(root: Root) -> Result<Root> {
     std::fs::copy(prepared::package()?.deb, root.file("/root/weft.deb"))?;
     Ok(root)
 }
@@ -137,9 +137,35 @@ fn missing_packaging_tools_are_reported_before_the_build() -> Result<()> {
         symlink(programs::tool(name)?, dir.path().join(name))?;
     }
     let package = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/package");
-    let out = command::run(Command::new(package).env("PATH", dir.path()))?;
-    let wanted = "to make the package, run: apt-get install debhelper dpkg-dev help2man\n";
+    let out = command::run(Command::new(package).env("PATH", dir.path()).env("WEFT_PACKAGES", "deb rpm"))?;
+    let wanted = "to make the package, run: apt-get install help2man binutils xz-utils debhelper rpm\n";
     ensure!(out.code == Some(1) && out.stderr == wanted, "{out}");
+    Ok(())
+}
+
+#[test]
+fn tarball_is_built_without_the_tools_of_debian_and_rpm() -> Result<()> {
+    // `bin` gets every program of this machine, except for those tools. The stand-ins for our binaries keep
+    // the tarball small.
+    let script = r#"mkdir bin programs out
+        ln -s /usr/bin/* bin; rm -f bin/dpkg* bin/dh bin/dh_* bin/deb* bin/apt* bin/rpm*
+        for program in store overlayd cli; do
+            echo "int main(int n, char **arguments) { execv(\"$1/$program\", arguments); }" |
+                cc -include unistd.h -x c -o programs/$program -
+        done
+        touch "out/weft_0_$(dpkg --print-architecture).deb"
+        PATH=$PWD/bin "$0" "$PWD/programs" "$PWD/out"
+        ls out; tar -tf out/*.tar.xz"#;
+    let dir = tempfile::tempdir()?;
+    let package = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/package");
+    let mut build = Command::new("sh");
+    build.args(["-ec", script, package]).arg(programs::directory()?).current_dir(dir.path());
+    let out = command::run(&mut build)?;
+
+    for expected in ["no .deb is built", "no .rpm is built", "\nusr/bin/cli\n", "\netc/weft/store.env\n"] {
+        expect_output(&out, expected)?;
+    }
+    ensure!(!out.stdout.contains("weft_0_"), "an earlier package would pass for the current one: {out}");
     Ok(())
 }
 
@@ -167,6 +193,7 @@ fn units_for_older_systemd_use_absolute_paths() -> Result<()> {
         "weft-backup.service",
         "weft-drain.service",
         "weft-network.service",
+        "weft-wait-subnet.service",
     ] {
         let text = std::fs::read_to_string(packaging.join(unit))?;
         for key in ["ExecStartPre", "ExecStart"] {
@@ -351,7 +378,7 @@ fn units_are_valid_and_sandboxed() -> Result<()> {
     let verify = root.run(
         "systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service \
          overlayd-filter.service overlayd-names.service weft-backup.service weft-backup.timer \
-         weft-containers.service weft-drain.service weft-network.service 2>&1",
+         weft-containers.service weft-drain.service weft-network.service weft-wait-subnet.service 2>&1",
     )?;
     ensure!(verify.ok()?.is_empty(), "systemd reports problems: {verify}");
     for (unit, limit) in [("store", 25), ("overlayd", 50), ("weft-containers", 35)] {
@@ -386,7 +413,7 @@ fn systemd_accepts_the_docker_drop_in() -> Result<()> {
 }
 
 /// Creates a machine's network namespace, with one uplink that leads nowhere.
-fn network() -> Result<Namespace> {
+pub(super) fn network() -> Result<Namespace> {
     let network = Namespace::new("machine")?;
     network.ip("link add up0 type veth peer name up1")?;
     network.ip("link set up1 up")?;

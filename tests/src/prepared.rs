@@ -31,10 +31,11 @@ pub fn python(name: &str) -> Result<PathBuf> {
 #[derive(Debug)]
 pub struct Package {
     pub deb: PathBuf,
+    pub rpm: PathBuf,
     pub tarball: PathBuf,
 }
 
-/// Returns the Debian package and the tarball, and builds them if necessary.
+/// Returns the Debian package, the rpm and the tarball, and builds them if necessary.
 ///
 /// # Errors
 /// Fails if they cannot be built.
@@ -46,7 +47,7 @@ pub fn package() -> Result<Package> {
             .find(|file| file.extension().is_some_and(|found| found == extension))
             .with_context(|| format!("no .{extension} in {}", dir.display()))
     };
-    Ok(Package { deb: file("deb")?, tarball: file("xz")? })
+    Ok(Package { deb: file("deb")?, rpm: file("rpm")?, tarball: file("xz")? })
 }
 
 /// Builds a command that has network access. It runs outside the network namespace in which

@@ -276,7 +276,6 @@ pub(super) async fn installed() -> Installed {
     let has_all_binaries = binaries.iter().all(|program| Path::new(program).exists());
     let version = if has_all_binaries { try_stdout(&[cli, "--version"]).await } else { None };
     let read = |path: &&str| Some(((*path).to_owned(), fs::read_to_string(path).ok()?));
-    let package = try_stdout(&["dpkg-query", "--search", store]).await;
     let mut running = Vec::new();
     let mut outdated = Vec::new();
     let mut in_force = BTreeMap::new();
@@ -303,7 +302,7 @@ pub(super) async fn installed() -> Installed {
         .stdout;
     Installed {
         sums: binaries.iter().filter_map(|program| sha256(Path::new(program)).ok()).collect(),
-        package: package.and_then(|text| Some(text.split_once(':')?.0.to_owned())),
+        package: super::system::owning_package(store).await,
         // Omit the commit, because `sums` already distinguishes builds of the same version.
         version: version.and_then(|text| Some(text.split('(').next()?.trim().to_owned())),
         files: INSPECTED.iter().filter_map(read).collect::<BTreeMap<_, _>>(),

@@ -31,6 +31,7 @@ use super::{
     inspect::{self, CNI_PLUGINS},
     prefix,
     services::systemctl,
+    system,
 };
 use crate::network;
 
@@ -74,8 +75,14 @@ pub(super) async fn purge() -> Result<PartialFailures> {
     Ok(PartialFailures(failures))
 }
 
-/// Removes the Debian package, whose script would also delete the files that containers mount.
+/// Removes the rpm, or the Debian package, whose script would also delete the files that containers mount.
 async fn purge_package() -> Result<()> {
+    if system::owning_deb(files::CLI).await.is_none() {
+        stdout(&["rpm", "--erase", "weft"], STEP_TIMEOUT).await?;
+        // rpm keeps the settings that were changed. The others are deleted with /etc/weft.
+        return system::remove(&format!("{}.rpmsave", files::CLI_ENV));
+    }
+
     let saved = [RESOLV_CONF, INTERNAL_MARKER].map(|path| Some((path, fs::read(path).ok()?)));
     let purged = stdout(&["dpkg", "--purge", "weft"], STEP_TIMEOUT).await;
 

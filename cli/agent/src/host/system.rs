@@ -24,6 +24,21 @@ pub(super) fn package_manager() -> Option<PackageManager> {
     PackageManager::detect(|path| Path::new(path).exists())
 }
 
+/// Returns the name of the Debian package that owns a file.
+pub(super) async fn owning_deb(path: &str) -> Option<String> {
+    let owners = try_stdout(&["dpkg-query", "--search", path]).await?;
+    Some(owners.split_once(':')?.0.to_owned())
+}
+
+/// Returns the name of the Debian package or the rpm that owns a file.
+pub(super) async fn owning_package(path: &str) -> Option<String> {
+    if let Some(package) = owning_deb(path).await {
+        return Some(package);
+    }
+    let owners = try_stdout(&["rpm", "--query", "--queryformat=%{NAME}\n", "--file", path]).await?;
+    owners.lines().next().map(str::to_owned)
+}
+
 pub(super) fn docker_source() -> DockerSource {
     DockerSource::detect(&read_trimmed("/etc/os-release"), |path| Path::new(path).exists())
 }

@@ -428,12 +428,13 @@ fn read_only(host: &Host, inspected: &InspectedHost) -> Option<Finding> {
     Some(Finding::problem("system", &host.name, text))
 }
 
-/// Checks that these hosts' binaries can be replaced: they are writable, and no Debian package owns them.
+/// Checks that these hosts' binaries can be replaced: they are writable, and no package owns them.
 pub(crate) fn replaceable(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let findings = hosts.iter().filter_map(|(host, inspected)| {
         let Some(package) = &inspected.facts.weft.package else { return read_only(host, inspected) };
         let text = format!(
-            "its binaries belong to the package {package}: upgrade that, with `apt-get install ./weft.deb`"
+            "its binaries belong to the package {package}: upgrade that, with `apt-get install ./weft.deb` \
+             or `yum install ./weft.rpm`"
         );
         Some(Finding::problem("package", &host.name, text))
     });
