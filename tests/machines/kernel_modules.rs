@@ -309,7 +309,7 @@ rm /etc/modprobe.d/no-vxlan.conf
 
 start_both '"Backend":{"Type":"vxlan"}'; leased
 ip -n a -d link show flannel.1 | grep 'vxlan id 1'
-containers; flows VXLAN ${ipv4}2; services_and_neighbours; ipvs; ipsec
+containers; flows VXLAN ${ipv4}2; services_and_neighbours
 "#;
 
 /// Tests how overlayd, which runs only on `b`, handles store outages. It waits 2 s for the store after a
@@ -392,8 +392,12 @@ grep 'flag -public-ip: 10.99.0.3 is not an address of this host' /log
 
 /// Runs the script, which must succeed and print all of the `expected` texts.
 fn run_script(script: &str, expected: &[&str]) -> Result<()> {
+    run_script_on("debian-kernel", script, expected)
+}
+
+fn run_script_on(kernel: &str, script: &str, expected: &[&str]) -> Result<()> {
     let files = [("fast_path.sh", include_str!("fast_path.sh")), ("flows.pl", include_str!("flows.pl"))];
-    let console = emulated::run(&[HOSTS, script].concat(), &files)?;
+    let console = emulated::run_on(kernel, &[HOSTS, script].concat(), &files)?;
     for text in ["\nexit status 0\n"].iter().chain(expected) {
         ensure!(console.contains(text), "no {text:?} in {console}");
     }
@@ -462,7 +466,7 @@ fn ipip_gets_through_a_stateful_firewall() -> Result<()> {
 fn vxlan_takes_the_fast_path_and_leaves_ipsec_alone() -> Result<()> {
     let ipsec = "with IPsec, sent unencrypted: 0\n";
     run_script(
-        VXLAN,
+        &format!("{VXLAN}ipvs; ipsec\n"),
         &[
             "carries to the workers\n",
             "carries VXLAN\n",
@@ -470,6 +474,24 @@ fn vxlan_takes_the_fast_path_and_leaves_ipsec_alone() -> Result<()> {
             "carries local flows\n",
             "carries IPVS\n",
             ipsec,
+        ],
+    )
+}
+
+/// Linux 5.10 is the oldest kernel that the manual promises for the eBPF programs.
+#[test]
+fn oldest_supported_kernel_runs_the_ebpf_programs() -> Result<()> {
+    // This kernel charges BPF maps to locked memory, for which the units set no limit.
+    let script = format!("echo Linux $(uname -r); ulimit -l unlimited{VXLAN}");
+    run_script_on(
+        "debian-oldest-kernel",
+        &script,
+        &[
+            "Linux 5.10.",
+            "carries to the workers\n",
+            "carries VXLAN\n",
+            "carries a Service\n",
+            "carries local flows\n",
         ],
     )
 }

@@ -46,7 +46,15 @@ const WAIT_FOR: &str = r#"wait_for() {
 /// # Errors
 /// Fails if the kernel cannot be downloaded, or the machine does not power off in time.
 pub fn run(script: &str, files: &[(&str, &str)]) -> Result<String> {
-    let kernel = prepared::directory("debian-kernel")?;
+    run_on("debian-kernel", script, files)
+}
+
+/// Like [`run`], with the kernel of this recipe of `tests/tools/prepare`.
+///
+/// # Errors
+/// See [`run`].
+pub fn run_on(recipe: &str, script: &str, files: &[(&str, &str)]) -> Result<String> {
+    let kernel = prepared::directory(recipe)?;
     let dir = tempfile::tempdir()?;
     let file = |path: &str| dir.path().join(path);
     std::fs::create_dir_all(file("usr/bin"))?;
