@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use weft_tests::wait::{TIMEOUT, wait_for};
-use weft_tests::{command, programs};
+use weft_tests::{command, prepared, programs};
 
 /// The compiler ignores a file that no `main.rs` declares as a module, so its tests would never run.
 #[test]
@@ -98,5 +98,37 @@ fn merge_check_runs_ungrouped_tests_and_fails_if_a_subject_is_uncovered() -> Res
     ensure!(groups(&["select", "emulated"], &all)?.ok()? == slow);
     let left_out = groups(&["left-out"], &all)?;
     ensure!(left_out.ok()?.contains("tests/run emulated      1 left out"), "{left_out}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs shellcheck and ruff: tests/run"]
+fn lint_checks_new_scripts_and_skips_the_listed_ones() -> Result<()> {
+    const UNQUOTED: &str = "#!/bin/sh\nrm $1\n";
+    // Install ruff here, where the network can be reached.
+    prepared::python("ruff")?;
+    let lint = |file: &str, text: &str| {
+        let clone = tempfile::tempdir()?;
+        command::run(Command::new("git").arg("init").arg(clone.path()))?.ok()?;
+        std::fs::create_dir(clone.path().join("tests"))?;
+        std::fs::write(clone.path().join(file), text)?;
+        command::run(Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/lint")).arg(clone.path()))
+    };
+
+    for (file, text, finding) in [
+        ("tests/new", UNQUOTED, "SC2086"),
+        ("tests/new", "#!/usr/bin/env bash\nrm $1\n", "SC2086"),
+        ("tests/new", "# shellcheck shell=sh\nrm $1\n", "SC2086"),
+        ("tests/new.sh", "rm $1\n", "SC2086"),
+        ("tests/new", "#!/usr/bin/env python3\nimport os\n", "F401"),
+        ("tests/new.py", "import os\n", "F401"),
+    ] {
+        let out = lint(file, text)?;
+        ensure!(out.exits(1)?.contains(finding), "{file}: {out}");
+    }
+    for (file, text) in [("tests/run", UNQUOTED), ("tests/new", "#!/bin/sh\nrm \"$1\"\n"), ("a.py", "pass\n")]
+    {
+        lint(file, text)?.ok()?;
+    }
     Ok(())
 }
