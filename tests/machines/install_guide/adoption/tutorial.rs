@@ -8,7 +8,7 @@ use std::ops::Deref;
 
 use anyhow::{Context as _, Result, ensure};
 use weft_tests::cluster::Server;
-use weft_tests::command::{Output, expect_stdout};
+use weft_tests::command::Output;
 use weft_tests::compose_hosts::ComposeHosts;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::manual::block;

@@ -241,7 +241,7 @@ fn anything_that_would_break_is_refused() {
         (|site| site.store.state.members[2].is_serving = false, "is unhealthy"),
         (|site| site.store.state.members[1].peer_urls = vec!["https://web2:2380".into()], "member update"),
         (|site| site.store.has_authentication = true, "needs the user admin"),
-        (|site| drop(site.store.leases.remove(0)), "has no lease of this host"),
+        (|site| _ = site.store.leases.remove(0), "has no lease of this host"),
         (|site| drop(site.candidates[1].installation.daemons.pop()), "overlayd does not run"),
         (|site| site.daemon(Service::Overlayd).authorities = vec![certificates().0], "trusts other CAs"),
         (
