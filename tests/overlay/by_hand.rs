@@ -97,7 +97,8 @@ fn the_checks_and_the_backup_need_no_option_on_any_host() -> Result<()> {
         (format!("cli health {CA} --endpoints http://127.0.0.1:2379"), "a client certificate"),
     ] {
         let out = run(&setup, MASTER, &script)?;
-        let verdict = out.exits(1)?.lines().last().unwrap_or_default();
+        // `cluster-health` prints more sections below its verdict.
+        let verdict = out.exits(1)?.lines().find(|line| line.starts_with("cluster ")).unwrap_or_default();
         ensure!(verdict.starts_with(&format!("cluster could not be checked: cli lacks {lacking}")), "{out}");
         for claim in ["unreachable", "unhealthy", "majority"] {
             ensure!(!out.stdout.contains(claim), "{out}");
