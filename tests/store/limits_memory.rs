@@ -173,7 +173,8 @@ fn random_range(rng: &mut Rng) -> RangeRequest {
         sort_order: pick(rng, &[0, 1, 2]),
         sort_target: pick(rng, &[0, 0, 1, 2, 3, 3, 4]),
         keys_only: pick(rng, &[false, false, true]),
-        min_mod_revision: pick(rng, &[0, 0, 290]),
+        // The other clients' puts do not change which keys pass this filter.
+        min_create_revision: pick(rng, &[0, 0, 290]),
         revision: pick(rng, &[0, 0, 400]),
         ..below(pick(rng, &["large", "small"]))
     }
@@ -183,7 +184,7 @@ fn random_range(rng: &mut Rng) -> RangeRequest {
 fn random_reads(rng: &mut Rng) -> Vec<Op> {
     let range = random_range(rng);
     // Sorting all keys takes time, so only a range that takes little is repeated very often.
-    let is_quick = range.sort_target == 0 && range.min_mod_revision == 0 || range.limit == 0;
+    let is_quick = range.sort_target == 0 && range.min_create_revision == 0 || range.limit == 0;
     let range = Op::RequestRange(range);
     match rng.below(5) {
         0 if is_quick => vec![range; 127],
@@ -248,6 +249,13 @@ fn every_v3_request_is_answered_or_refused_without_effect() -> Result<()> {
     for outcome in 0..2 {
         ensure!(counts.iter().any(|counts| counts[outcome] > 0), "answered and refused: {counts:?}");
     }
+
+    // A response that grows too large only after the check says that its write has taken effect.
+    let put = PutRequest { key: "own/".into(), value: vec![7; LARGE_BYTES].into(), ..Default::default() };
+    let reads = vec![Op::RequestRange(below("own")); 127];
+    let refusal = client.txn(txn_of([Op::RequestPut(put)].into_iter().chain(reads)))?.err();
+    ensure!(refusal.is_some_and(|Refusal(message)| message.contains("the write was applied")));
+    ensure!(client.keys(below("own"))? == ["own/"]);
 
     // The previous values of a delete reach a client only through a watch that accepts fragments.
     let RangeRequest { key, range_end, .. } = below("large");
