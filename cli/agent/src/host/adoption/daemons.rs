@@ -134,7 +134,7 @@ pub(in crate::host) async fn find() -> Result<Installation> {
 
     match docker::subnet_files().await {
         Ok((files, options)) => {
-            (installation.docker_subnet_files, installation.docker_options) = (files, options)
+            (installation.docker_subnet_files, installation.docker_options) = (files, options);
         }
         Err(error) => installation.obstacles.push(format!("{error:#}")),
     }
