@@ -120,8 +120,8 @@ impl ModelTxn<'_> {
         kvs.truncate(limit);
         if request.keys_only {
             for kv in &mut kvs {
- kv.value.clear();
-}
+                kv.value.clear();
+            }
         }
         RangeResponse { header: Some(self.header()), kvs, more, count }
     }
