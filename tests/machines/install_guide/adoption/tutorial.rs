@@ -252,7 +252,7 @@ fn manage(site: &mut Site<'_>) -> Result<()> {
     site.ok("rm -r ~/weft-ssl; mkdir shop
         echo 'services: {web: {image: busybox, init: true, command: sleep 9999, restart: always}}' \
             >shop/compose.yaml")?;
-    site.expect("cli deploy shop --yes", 0, "shop is deployed")?;
+    site.expect("cli deploy shop --host web2 --yes", 0, "shop is deployed")?;
 
     // Docker's own unit must get the subnet at boot, now that flanneld does not start.
     site.0.shut_down(1)?;
