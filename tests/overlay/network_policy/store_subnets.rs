@@ -131,7 +131,7 @@ impl<'f> Cluster<'f> {
 
     fn wait_for_health(&self, code: i32, text: &str) -> Result<()> {
         wait_for(text, TIMEOUT, || {
-            let out = self.store_cli("health")?;
+            let out = self.store_cli("health --strict")?;
             out.exits(code)?;
             ensure!(out.stdout.contains(text), "{out}");
             Ok(())
@@ -217,7 +217,9 @@ impl<'f> Cluster<'f> {
 
     fn duplicate_address_is_an_error(&self, shop: &Container, other: &Container) -> Result<()> {
         other.ns.ip(&format!("address add {}/32 dev lo", shop.address))?;
-        self.store_cli("health")?.exits(0).context("an address on another device is no duplicate")?;
+        self.store_cli("health --strict")?
+            .exits(0)
+            .context("an address on another device is no duplicate")?;
         other.ns.ip(&format!("address delete {}/32 dev lo", shop.address))?;
 
         other.ns.ip(&format!("address add {}/32 dev eth0", shop.address))?;
