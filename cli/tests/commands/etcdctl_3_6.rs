@@ -120,7 +120,9 @@ fn without_etcdctl_api_the_first_user_of_an_empty_store_comes_with_a_note() {
 #[test]
 fn without_etcdctl_api_watch_warns_when_the_v3_key_is_written() {
     let fixture = Fixture::new();
-    let mut watch = RunningCommand::start_for_stderr(&fixture.link.path(), &fixture.store, &["watch", "/a"]);
+    // Only v2 has this flag. Without it, a watch that starts after the write would use the v3 key.
+    let line = ["watch", "/a", "--forever"];
+    let mut watch = RunningCommand::start_for_stderr(&fixture.link.path(), &fixture.store, &line);
     fixture.output("put /a 1");
 
     let warning = watch.lines(1).remove(0);
