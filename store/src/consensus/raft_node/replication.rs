@@ -94,6 +94,22 @@ impl<L: LogStore> RaftNode<L> {
         self.max_in_flight = limit;
     }
 
+    /// Removes the committed entries from a valid append that also has later ones. The crate would ignore all
+    /// of it, and then reject every append behind it. A leader of release 0.7.0 sends such appends whenever
+    /// it has repeated a probe, and would resend its whole backlog each time.
+    pub(super) fn skip_committed_entries(&self, append: &mut Message) {
+        let committed = self.committed();
+        let Some(at) = append.entries.iter().position(|entry| entry.index == committed) else { return };
+        let term = append.entries[at].term;
+        if !self.raw.raft.raft_log.match_term(committed, term) {
+            return;
+        }
+
+        append.entries = append.take_entries().into_vec().split_off(at + 1).into();
+        append.index = committed;
+        append.log_term = term;
+    }
+
     /// Passes a message to raft, and keeps the window of its sender in step with raft's view of that member.
     pub(super) fn step_and_track(&mut self, message: Message) -> raft::Result<()> {
         let from = message.from;

@@ -904,3 +904,24 @@ fn a_follower_that_drops_entries_gets_one_at_a_time_until_it_accepts_one() {
     let sent = respond(&mut leader, MessageType::MsgAppendResponse, |response| response.index = last + 1);
     assert_eq!(sent, [last + 2, last + 3, last + 4, last + 5]);
 }
+
+#[test]
+fn an_append_that_begins_with_committed_entries_still_adds_the_later_ones() {
+    let mut node = first_member(vec![1, 2, 3].into());
+    let append = |count: u64| {
+        let entries = (1..=count).map(|n| Entry { index: START.index + n, term: 2, ..Entry::default() });
+        Message {
+            index: START.index,
+            log_term: START.term,
+            commit: START.index + count,
+            entries: entries.collect::<Vec<_>>().into(),
+            ..message_from(2, MessageType::MsgAppend, 2)
+        }
+    };
+
+    for count in [2, 5] {
+        node.step(append(count)).unwrap();
+        let last = START.index + count;
+        assert_eq!(processed(&mut node), (vec![(MessageType::MsgAppendResponse, last)], Some(last)));
+    }
+}
