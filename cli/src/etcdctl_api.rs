@@ -80,7 +80,6 @@ mod tests {
             "",
             "--help",
             "get --help",
-            "get",
             "get /a --quorum",
             "get /a -o yaml",
             "get /a --quorum --prefix",

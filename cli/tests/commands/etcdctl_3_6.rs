@@ -46,6 +46,7 @@ fn without_etcdctl_api_get_uses_the_api_that_has_the_key() {
     assert_eq!(fixture.run("get /missing").code, 4);
 
     fixture.output("put /old v3");
+    fixture.assert_fails("get", "key required");
     for line in ["get /old", "watch /old", "user add root:secret", "role list", "auth enable"] {
         fixture.assert_fails(line, "set ETCDCTL_API=3 for the API of `put`");
     }

@@ -43,9 +43,10 @@ struct KeyLine {
 /// store does not tell, prints why, and returns the exit code instead.
 pub fn detect_api(argv: &[OsString]) -> Result<Api, Exit> {
     let (store, key) = match (parse::<KeyLine>(argv), parse::<UsersLine>(argv)) {
-        (Ok(KeyLine { command: KeyCommand::Get(args) }), _) => (args.store, args.key),
-        (Ok(KeyLine { command: KeyCommand::Watch(args) }), _) => (args.store, args.key),
+        (Ok(KeyLine { command: KeyCommand::Get(args) }), _) if args.key.is_some() => (args.store, args.key),
+        (Ok(KeyLine { command: KeyCommand::Watch(args) }), _) if args.key.is_some() => (args.store, args.key),
         (_, Ok(line)) => (line.store, None),
+        // The v2 command reports a missing key.
         _ => return Ok(Api::V2),
     };
     // The v2 command reports invalid settings.
