@@ -99,6 +99,30 @@ fn exec_start(unit: &str) -> Option<String> {
     Some(command.trim().to_owned()).filter(|command| !command.is_empty())
 }
 
+/// Rewrites each word `${NAME}` whose variable is not set as `$NAME`. systemd expands the first form to an
+/// empty argument, which dockerd rejects, and the second to nothing.
+fn without_empty_arguments(command: &str, environment: &BTreeMap<String, String>) -> String {
+    let rewrite = |word: &str| match word.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')) {
+        Some(name) if is_lost(name, environment) => format!("${name}"),
+        _ => word.to_owned(),
+    };
+    command.split(' ').map(rewrite).collect::<Vec<_>>().join(" ")
+}
+
+/// Whether `name` is a variable that neither `environment` nor [`DROP_IN`] sets.
+fn is_lost(name: &str, environment: &BTreeMap<String, String>) -> bool {
+    let is_name = name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_');
+    let is_supplied = ["FLANNEL_SUBNET", "FLANNEL_MTU"].contains(&name);
+    is_name && !is_supplied && !environment.contains_key(name)
+}
+
+/// Returns a variable that is not set, and that would leave an argument such as `--mtu=${MTU}` incomplete.
+fn lost_value(command: &str, environment: &BTreeMap<String, String>) -> Option<String> {
+    let command = without_empty_arguments(command, environment);
+    let mut names = command.split("${").skip(1).filter_map(|rest| Some(rest.split_once('}')?.0));
+    names.find(|name| is_lost(name, environment)).map(str::to_owned)
+}
+
 /// Collects the dockerd options that matter to Weft from a command line and from the configuration file that
 /// it uses.
 fn options(
@@ -169,7 +193,8 @@ pub(super) async fn inspect() -> Option<Docker> {
         }
     };
     let is_running = unit.get("ActiveState") == "active";
-    let command = unit.original_command();
+    let environment = unit.environment(&[]);
+    let command = without_empty_arguments(&unit.original_command(), &environment);
     let (bridge, bridge_len) = bridge().await.unzip();
     let (mut networks_without_host, mut running) = Default::default();
     if is_running {
@@ -180,7 +205,7 @@ pub(super) async fn inspect() -> Option<Docker> {
         is_running,
         has_failed: unit.get("ActiveState") == "failed" || unit.get("SubState") == "auto-restart",
         other_unit: (name != "docker").then(|| name.to_owned()),
-        options: options(&command, &unit.environment(&[]), |path| read_or_empty(path)),
+        options: options(&command, &environment, |path| read_or_empty(path)),
         command,
         command_drop_in: read_or_empty(COMMAND_DROP_IN),
         bridge,
@@ -340,7 +365,18 @@ pub(super) async fn subnet_files() -> Result<(Vec<String>, Vec<DockerOption>)> {
             adoption::DROP_IN_NAME
         );
     }
-    let options = options(&command, &unit.environment(&paths), |path| read_or_empty(path));
+
+    let environment = unit.environment(&paths);
+    if !paths.is_empty()
+        && let Some(name) = lost_value(&command, &environment)
+    {
+        bail!(
+            "Docker's unit uses ${{{name}}}, which nothing sets once Docker no longer reads {}: remove that \
+             argument from the unit, and run `systemctl daemon-reload`",
+            paths.join(" and ")
+        );
+    }
+    let options = options(&command, &environment, |path| read_or_empty(path));
     Ok((paths, options))
 }
 
@@ -444,6 +480,22 @@ mod tests {
             # why\n  \"--label=a b\"\n#ExecStart=x\n";
         assert_eq!(exec_start(unit).as_deref(), Some("/usr/bin/dockerd  \"--label=a b\""));
         assert_eq!(exec_start("[Service]\nEnvironment=A=1\n"), None);
+    }
+
+    #[test]
+    fn variables_of_a_dropped_file_leave_no_empty_or_incomplete_argument() {
+        let environment = BTreeMap::from([("LABEL".to_owned(), "a b".to_owned())]);
+        let command =
+            "/usr/bin/dockerd ${DOCKER_OPT_BIP} $DOCKER_OPT_MTU  --label ${LABEL} --mtu=${FLANNEL_MTU}";
+        assert_eq!(
+            without_empty_arguments(command, &environment),
+            "/usr/bin/dockerd $DOCKER_OPT_BIP $DOCKER_OPT_MTU  --label ${LABEL} --mtu=${FLANNEL_MTU}"
+        );
+        assert_eq!(lost_value(command, &environment), None);
+
+        for word in ["--ip-masq=${MASQ}", "\"${MASQ}\"", "${LABEL}${MASQ}"] {
+            assert_eq!(lost_value(&format!("{command} {word}"), &environment).as_deref(), Some("MASQ"));
+        }
     }
 
     #[test]
