@@ -167,7 +167,7 @@ pub(crate) fn plan(
         let mut machine = candidate.machine.clone();
         if !candidate.is_managed() {
             let switches = switches(&entry, candidate, &credentials, &all, store);
-            let record = record::of_host(&entry.host, candidate, candidates, &all);
+            let record = record::of_host(&entry.host, candidate, candidates);
             let host = AdoptedHost { id: entry.id, candidate: candidate.clone(), switches, record };
             machine = after_switches(&host, store);
             adoption.hosts.push(host);

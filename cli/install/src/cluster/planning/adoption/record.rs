@@ -31,15 +31,16 @@ fn is_earlier(pem: &str) -> bool {
 }
 
 /// Returns a host's record, including what an interrupted adoption has already recorded.
-pub(super) fn of_host(host: &Host, own: &Candidate, candidates: &[Candidate], all: &[Host]) -> Record {
+pub(super) fn of_host(host: &Host, own: &Candidate, candidates: &[Candidate]) -> Record {
     let mut record = read(&own.machine);
 
     if let Some(member) = own.daemon(Service::Store).filter(|member| is_earlier(&member.certificate)) {
-        // A certificate that all members share also has the addresses of the others.
+        // A shared certificate's addresses of the other members stay, because etcd's Go client before 3.3.14
+        // checks every member against the name of its first endpoint.
         let is_implied = |name: &String| {
             LOCAL_NAMES.contains(&name.as_str())
                 || *name == format!("DNS:{}", host.name)
-                || all.iter().any(|other| *name == format!("IP:{}", other.reached_at()))
+                || *name == format!("IP:{}", host.reached_at())
         };
         record.server_names = names_in(&member.certificate);
         record

@@ -280,7 +280,8 @@ fn only_names_that_the_ca_has_signed_are_kept() {
     let site = tutorial();
     let (adoption, mut layout) = site.plan().unwrap();
     let mut record = adoption.hosts[0].record.clone();
-    assert_eq!(record.server_names, ["DNS:etcd.example", "IP:10.0.0.100"]);
+    let kept = ["DNS:etcd.example", "IP:10.0.0.2", "IP:10.0.0.3", "IP:10.0.0.100"];
+    assert_eq!(record.server_names, kept);
 
     record.server_names.push("DNS:bank.example".to_owned());
     let server = site.candidates[0].installation.daemons[0].certificate.clone();
@@ -288,7 +289,7 @@ fn only_names_that_the_ca_has_signed_are_kept() {
     files.insert(RECORD.to_owned(), serde_json::to_string(&record).unwrap());
     files.insert("/etc/weft/ssl/server.pem".to_owned(), server);
     layout.targets[0].credentials = Credentials::new(&layout.targets[0].machine, layout.trusted());
-    assert_eq!(record::kept_server_names(&layout.targets[0]), ["DNS:etcd.example", "IP:10.0.0.100"]);
+    assert_eq!(record::kept_server_names(&layout.targets[0]), kept);
 
     // The warning about the earlier certificates ends with their CA.
     layout.departing = layout.roster.hosts.last().cloned();
