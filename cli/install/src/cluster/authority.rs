@@ -22,7 +22,9 @@ use pki::{
     identity::HostIdentity,
     issue::{self, IssueError},
     key::{Curve, KeySpec},
+    profile::Profile,
     renew,
+    request::CertRequest,
     serial::Serial,
     signing_request::SigningRequest,
 };
@@ -248,7 +250,7 @@ impl Authority {
         let values = server_names.iter().filter_map(|name| name.split_once(':'));
         let server_names = values.map(|(_, value)| Name::parse(value)).collect::<Result<Vec<_>, _>>()?;
         self.sign_with(host, request, |own| {
-            cluster::leaf_of_host(name, &spec([&own.hosts[..], &server_names].concat()), identity)
+            leaf_of_host(name, &spec([&own.hosts[..], &server_names].concat()), identity)
         })
     }
 
@@ -262,13 +264,21 @@ impl Authority {
         &self,
         host: &Host,
         request: &str,
-        leaf: impl Fn(&ClusterSpec) -> (pki::request::CertRequest, pki::profile::Profile),
+        leaf: impl Fn(&ClusterSpec) -> (CertRequest, Profile),
     ) -> Result<String> {
         let addresses = [host.address].into_iter().chain(host.public).map(|ip| Name::Ip(ip.into()));
         let (template, profile) = leaf(&spec(addresses.chain([Name::parse(&host.name)?]).collect()));
         let key = SigningRequest::from_pem(&format!("the request of {}", host.name), request.as_bytes())?;
         Ok(self.signer.issue_for(&key, &template, &profile, Serial::random()?, now())?.cert_pem)
     }
+}
+
+/// Returns the request and the profile for a certificate that stays on a host.
+fn leaf_of_host(name: &str, spec: &ClusterSpec, identity: &HostIdentity) -> (CertRequest, Profile) {
+    let (mut request, profile) = cluster::leaf_of_host(name, spec, identity);
+    // Kubernetes may trust the same CA, and would make the holder of `admin.pem` an administrator.
+    request.subject.organization = None;
+    (request, profile)
 }
 
 /// Returns the paths of the CA's certificate and key in `dir`.
@@ -295,6 +305,19 @@ fn now() -> OffsetDateTime {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_certificate_of_a_host_has_a_kubernetes_group() {
+        let identity =
+            HostIdentity { id: "ab".repeat(16).parse().unwrap(), is_node: false, addresses: Vec::new() };
+        for name in cluster::LEAVES {
+            assert_eq!(
+                leaf_of_host(name, &spec(Vec::new()), &identity).0.subject.organization,
+                None,
+                "{name}"
+            );
+        }
+    }
 
     #[test]
     fn ca_is_found_by_its_key_and_never_reused_for_another_cluster() {
