@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 /// The directives that a packaged unit has too, or whose effect shows in the daemon's process.
-const REPLACED: [&str; 27] = [
-    "After",
+const REPLACED: [&str; 25] = [
     "Before",
     "Description",
     "Documentation",
@@ -29,9 +28,12 @@ const REPLACED: [&str; 27] = [
     "Type",
     "User",
     "WantedBy",
-    "Wants",
     "WorkingDirectory",
 ];
+
+/// How the names of the units begin that the packaged units wait for too, or that they replace.
+const KNOWN_DEPENDENCIES: [&str; 8] =
+    ["containerd.", "docker.", "etcd", "firewalld.", "flannel", "network", "overlayd", "store."];
 
 /// The variables that systemd or a shell sets, that the packaged units set too, or that only Go programs
 /// and etcdctl read. A name that ends with `_` is a prefix.
@@ -74,16 +76,23 @@ impl UnitText {
 
     /// Returns the directives whose effect would be lost, such as `MemoryMax=`.
     pub fn lost_directives(&self) -> BTreeSet<String> {
-        let is_replaced = |(name, value): &&(String, String)| {
+        let is_known = |unit: &&str| {
+            let is_standard_target = ["local-fs.target", "syslog.target"].contains(unit);
+            is_standard_target || KNOWN_DEPENDENCIES.iter().any(|start| unit.starts_with(start))
+        };
+
+        let mut lost = BTreeSet::new();
+        for (name, value) in &self.0 {
             // Weft's drop-in for Docker does the work of `mk-docker-opts.sh` and `cli docker-opts`.
             let writes_docker_options = name == "ExecStartPost" && value.contains("docker-opts");
-            REPLACED.contains(&name.as_str()) || writes_docker_options
-        };
-        self.0
-            .iter()
-            .filter(|directive| !is_replaced(directive))
-            .map(|(name, _)| format!("{name}="))
-            .collect()
+            if name == "After" || name == "Wants" {
+                let others = value.split_whitespace().filter(|unit| !is_known(unit));
+                lost.extend(others.map(|unit| format!("{name}={unit}")));
+            } else if !REPLACED.contains(&name.as_str()) && !writes_docker_options {
+                lost.insert(format!("{name}="));
+            }
+        }
+        lost
     }
 
     /// Returns whether a variable that sets no flag can be left out. That includes one that the command line
@@ -114,6 +123,12 @@ mod tests {
         for unit in [include_str!("../../../../../tests/tutorial/etcd.service"), FLANNELD] {
             assert_eq!(UnitText::parse(unit).lost_directives(), BTreeSet::new());
         }
+    }
+
+    #[test]
+    fn dependency_on_another_program_is_noticed() {
+        let unit = UnitText::parse(&format!("{FLANNELD}After=etcd.service vpn.service\nWants=vpn.service"));
+        assert_eq!(Vec::from_iter(unit.lost_directives()), ["After=vpn.service", "Wants=vpn.service"]);
     }
 
     #[test]
