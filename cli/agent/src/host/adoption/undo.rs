@@ -28,7 +28,7 @@ pub(super) fn script(service: Service) -> String {
     format!("{DIR}/undo-{}.sh", service.name())
 }
 
-/// Writes the scripts that do not exist yet. Every adopted host runs overlayd, even if it had none before.
+/// Writes the scripts of the daemons. Every adopted host runs overlayd, even if it had none before.
 pub(in crate::host) async fn prepare(daemons: &[Daemon]) -> Result<()> {
     // The directory holds private keys. A strict umask must not keep the services out of its parent.
     for (dir, mode) in [("/etc/weft", 0o755), (DIR, 0o700)] {
@@ -41,7 +41,9 @@ pub(in crate::host) async fn prepare(daemons: &[Daemon]) -> Result<()> {
     for service in [Service::Store, Service::Overlayd] {
         let daemon = daemons.iter().find(|daemon| daemon.service == service);
         let path = script(service);
-        if Path::new(&path).exists() || service == Service::Store && daemon.is_none() {
+        // A script from an earlier attempt is outdated if the operator has changed the old unit since then.
+        let is_untouched = daemon.is_some_and(|daemon| daemon.own_unit.is_some());
+        if Path::new(&path).exists() && !is_untouched || service == Service::Store && daemon.is_none() {
             continue;
         }
 
@@ -120,6 +122,8 @@ fn state_commands(daemon: &Daemon) -> Result<Vec<String>> {
     let owned_dirs = match (daemon.service, &daemon.state_dir) {
         (Service::Store, Some(old)) => {
             let member = format!("{}/member", files::DATA);
+            // The operator may have deleted the directory, which the adoption has left empty.
+            lines.push(format!("mkdir -p -m 700 {}", shell_word(old)));
             lines.push(format!("[ ! -e {member} ] || mv -T {member} {}/member", shell_word(old)));
             vec![old.as_str()]
         }
