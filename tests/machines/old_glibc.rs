@@ -23,7 +23,7 @@ const IN_ROOT: &str = r#"
 "#;
 
 /// glibc loads a module at run time to look up a user or a host. The demo covers the rest.
-const SCRIPT: &str = r#"
+const SCRIPT: &str = r"
     cli --version
     cli pki init --hosts store.test --out /ssl
     cli give-keys weft-store /ssl/server-key.pem; stat -c 'the key belongs to %u' /ssl/server-key.pem
@@ -36,7 +36,7 @@ const SCRIPT: &str = r#"
 
     cli demo --datapath rust
     cli demo --encrypt
-"#;
+";
 
 fn binaries_run_on(version: &str) -> Result<()> {
     let network = Namespace::new("glibc")?;

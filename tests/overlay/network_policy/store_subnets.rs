@@ -94,7 +94,9 @@ impl<'f> Cluster<'f> {
         let config = json!({
             "current-context": "weft",
             "contexts": [{"name": "weft", "context": {"cluster": "weft", "user": "weft"}}],
-            "clusters": [{"name": "weft", "cluster": {"server": server, "certificate-authority": "ssl/ca.pem"}}],
+            "clusters": [
+                {"name": "weft", "cluster": {"server": server, "certificate-authority": "ssl/ca.pem"}},
+            ],
             "users": [{"name": "weft", "user": {"token": issued["status"]["token"]}}],
         });
         Ok(std::fs::write(self.api.file("overlayd.kubeconfig"), config.to_string())?)

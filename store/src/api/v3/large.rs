@@ -199,10 +199,11 @@ async fn reserve(caller: &Caller, bytes: usize, urgency: Urgency) -> (ClientMemo
         sleep(MIN_RESPONSE_WAIT).await;
         reserve_from(caller.api.admission.request_memory(caller.from)).await
     };
+    let may_use_request_memory = urgency == Urgency::CompletedWrite && bytes <= MAX_FORM_BYTES;
     tokio::select! {
         biased;
         reserved = reserve_from(caller.response_memory()) => reserved,
-        reserved = from_requests, if urgency == Urgency::CompletedWrite && bytes <= MAX_FORM_BYTES => reserved,
+        reserved = from_requests, if may_use_request_memory => reserved,
     }
 }
 
