@@ -251,7 +251,8 @@ fn replaces_a_member(site: &Site<'_>) -> Result<()> {
     site.machines[1].run("systemctl stop store; mv /var/lib/weft/store /root")?.ok()?;
     let replace = block("docs/install/manual.md#replacing-a-failed-store-host", 0)?;
     site.run(replace.with("192.168.31.67", &HOSTS[1].to_string())?)?;
-    expect_stdout(&site.on_first(format!("cli get /shop --endpoints https://{}:2379", HOSTS[1]))?, "saved")
+    // Without `--no-sync`, another member could answer instead of the host's new one.
+    expect_stdout(&site.machines[1].run("cli get /shop --no-sync")?, "saved")
 }
 
 fn upgrades_from_the_tarball(site: &Site<'_>) -> Result<()> {
