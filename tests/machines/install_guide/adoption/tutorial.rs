@@ -162,6 +162,13 @@ fn interrupted_adoption(site: &mut Site<'_>) -> Result<()> {
 
     // Docker must keep running although it requires the old unit, as in many guides.
     site.on(1, "systemctl add-requires docker.service flanneld.service")?;
+    // Other guides pass the subnet in separate variables, which are not set after the adoption.
+    site.on(
+        2,
+        "sed -i 's/$DOCKER_NETWORK_OPTIONS/${DOCKER_OPT_BIP} ${DOCKER_OPT_IPMASQ} ${DOCKER_OPT_MTU}/' \
+            /usr/lib/systemd/system/docker.service
+        systemctl daemon-reload; systemctl restart docker; systemctl cat docker | grep DOCKER_OPT_BIP",
+    )?;
     let address = site.on(1, "docker exec sink hostname -i")?;
     site.on(2, &format!("docker run --detach --stop-timeout 0 --name ping busybox ping -i 0.2 {address}"))?;
     fs::write(site.directory().join("writer"), WRITER)?;
@@ -228,6 +235,7 @@ fn returns_to_the_old_units(site: &Site<'_>) -> Result<()> {
     let restart_docker = block("docs/install/adoption.md#adopting-a-cluster", 1)?.command()?;
     site.expect(&format!("{restart_docker} --yes"), 0, "Docker has the network weft")?;
 
+    site.on(1, "rm -r /var/lib/etcd")?;
     site.ok(&way_back()?)?;
     for index in 0..HOSTS.len() {
         site.on(index, "systemctl is-active etcd; ! systemctl is-active store overlayd weft-containers")?;
