@@ -756,13 +756,18 @@ fn mirror_warns_when_only_one_api_requires_authentication() -> Result<()> {
         cluster.members[0].push_flag("--mirror-overlay=/net");
         cluster.start()?;
         let member = cluster.members[0].endpoint();
+        let write_unprotected = |key: &str| {
+            if protected == Api::V3 {
+                return member.set(key, "{}").map(drop);
+            }
+            let put = format!(r#"{{"key":"{}","value":"e30="}}"#, BASE64.encode(key));
+            send_steps(&member, &[("POST", "/v3/kv/put", put)], &[])
+        };
+
+        // An API without keys would be closed.
+        write_unprotected("/in-use")?;
         send_steps(&member, &root_setup_steps(protected, "secret"), &[])?;
-        if protected == Api::V3 {
-            member.set("/net/config", "{}")?;
-        } else {
-            let put = format!(r#"{{"key":"{}","value":"e30="}}"#, BASE64.encode("/net/config"));
-            send_steps(&member, &[("POST", "/v3/kv/put", put)], &[])?;
-        }
+        write_unprotected("/net/config")?;
         let warning = format!("anyone can read and change the mirrored keys {warning}");
         cluster.members[0].process()?.wait_for_log(&warning, TIMEOUT)?;
     }
