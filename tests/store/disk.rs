@@ -151,10 +151,10 @@ fn full_disk_refuses_writes_and_recovers_without_a_restart() -> Result<()> {
     // With no free space, the member deletes its reserve file, and then buffers entries in memory up to a
     // limit.
     volumes[full].fill(0)?;
-    write(&cluster, other, "none", 300, 100_000)?;
+    write(&cluster, other, "none", 220, 100_000)?;
     cluster.members[full].process()?.wait_for_log("deleted the reserve file", TIMEOUT)?;
-    wait_for_keys(&cluster, full, "none", 300)?;
-    // The disk has taken 18 MiB, and the memory buffer holds 64 MiB: about 860 of these 1,000 values.
+    wait_for_keys(&cluster, full, "none", 220)?;
+    // The disk has taken 18 MiB, and the leader sends 8 MiB more: about 270 of these 920 values.
     write(&cluster, other, "more", 700, 100_000)?;
     cluster.members[full].process()?.wait_for_log("the disk is stalled: sending clients", TIMEOUT)?;
     let behind = cluster.members[full].endpoint().value("/more/650", false);

@@ -37,6 +37,11 @@ pub struct InFlight {
 
 impl InFlight {
     pub(super) const UNLIMITED: InFlight = InFlight { entries: u64::MAX, bytes: u64::MAX };
+
+    /// Whether this amount can fill a window with the given limit. Each entry may be an append of its own.
+    pub fn may_fill(self, limit: InFlight) -> bool {
+        self.entries >= limit.entries.min(MAX_MESSAGES as u64) || self.bytes >= limit.bytes
+    }
 }
 
 /// The leader's record of what it has sent to a follower since that follower entered the `Replicate` state.

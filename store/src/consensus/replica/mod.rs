@@ -60,7 +60,7 @@ use std::time::{Duration, Instant};
 use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
 
 use crate::consensus::raft_node::{
-    ChangeRefused, ConfigChange, InvalidMessage, Leadership, RaftNode, RaftNodeError,
+    ChangeRefused, ConfigChange, InFlight, InvalidMessage, Leadership, RaftNode, RaftNodeError,
 };
 use crate::keyspace::v3::stored::LeaseTimes;
 use crate::logging::throttle::{Admitted, LogThrottle};
@@ -476,7 +476,9 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     }
 
     fn track_stall(&mut self) {
-        let is_blocked = self.node.is_holding_messages() || self.backlog.is_blocking(self.unapplied());
+        let is_blocked = self.node.is_holding_messages()
+            || self.backlog.is_blocking(self.unapplied())
+            || self.may_have_paused_leader();
         if !is_blocked {
             self.blocked = None;
             return;
@@ -487,6 +489,18 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         if self.blocked.is_none_or(|(before, _)| before != completed) {
             self.blocked = Some((completed, self.now));
         }
+    }
+
+    /// Whether this follower has so many entries that it cannot acknowledge yet, because they are not on
+    /// disk, that the leader may be sending no more.
+    fn may_have_paused_leader(&self) -> bool {
+        let persisted = self.node.persisted_index().max(self.log_sizes.first());
+        let unacknowledged = InFlight {
+            entries: self.log_sizes.last().saturating_sub(persisted),
+            bytes: self.log_sizes.bytes_after(persisted),
+        };
+        !self.node.leadership().is_leader
+            && unacknowledged.may_fill(self.settings.max_unapplied.in_flight_limit())
     }
 
     /// Returns the amount of committed entries that are not yet applied or not yet persisted. It includes the
