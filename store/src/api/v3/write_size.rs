@@ -64,7 +64,7 @@ async fn check_response(caller: &Caller, txn: TxnRequest) -> Result<(), GrpcStat
     let user = caller.user.clone();
     let plan: Plan = Arc::new(move |keyspace: &Keyspace| {
         keyspace.users().check_txn(&user, &txn, keyspace.leases()).map_err(V3Refusal::from)?;
-        keyspace.plan_txn(&txn).map(Arc::new)
+        keyspace.predict_txn(&txn).map(Arc::new)
     });
     let is_too_large = async || {
         let checked = check_planned(caller, Arc::clone(&plan)).await;

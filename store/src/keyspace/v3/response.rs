@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use etcd_proto::etcdserverpb::range_request::SortTarget;
 use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
 use etcd_proto::etcdserverpb::response_op::Response as KvResponse;
 use etcd_proto::etcdserverpb::{
@@ -17,7 +18,7 @@ use super::allowance::Allowance;
 use super::read::{LoadCost, Selection};
 use super::records::{ArchiveError, Revision};
 use super::write::{branch, header};
-use super::{Keyspace, V3Error, V3Refusal};
+use super::{Keyspace, V3Error, V3Refusal, order};
 
 /// The maximum encoded size of the fields that are added to a range or to the whole response later: the count
 /// and the length prefixes, or the rest of the header.
@@ -98,8 +99,7 @@ impl Keyspace {
         Ok(UnloadedResponse { head, reads: reads.reads, hold: None })
     }
 
-    /// Returns the unloaded response to a read-only transaction. For one that writes, the result only
-    /// predicts the size of the response, because nothing is written.
+    /// Returns the unloaded response to a read-only transaction.
     ///
     /// # Errors
     /// Fails if a revision or a compared value cannot be read.
@@ -108,6 +108,22 @@ impl Keyspace {
         let head =
             TxnResponse { header: Some(header(self.revision)), ..self.plan_txn_into(txn, &mut reads)? };
         Ok(UnloadedResponse { head: KvResponse::ResponseTxn(head), reads: reads.reads, hold: None })
+    }
+
+    /// Returns a response that takes as much memory as that of a transaction which writes. Nothing is
+    /// written.
+    ///
+    /// # Errors
+    /// Fails as [`Keyspace::plan_txn`] does.
+    pub fn predict_txn(&self, txn: &TxnRequest) -> Result<UnloadedResponse, V3Error> {
+        let mut response = self.plan_txn(txn)?;
+        // Once another write has changed one of its keys, such a range loads them all, like a sort by value.
+        for RangeRead { request, .. } in &mut response.reads {
+            if order::uses_creation(request) && !request.keys_only {
+                request.set_sort_target(SortTarget::Value);
+            }
+        }
+        Ok(response)
     }
 
     fn plan_range_into(
