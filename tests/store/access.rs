@@ -471,6 +471,8 @@ fn set_up_users(url: &str) -> Result<[String; 3]> {
             command::run(etcdctl_command(None, api)?.args(["--endpoints", url]).args(no_sync).args(args))?;
         Ok(out.ok()?.to_owned())
     };
+    // Without a key, the v2 API would be closed while only the v3 API has authentication.
+    etcdctl("2", &["set", "/hidden", "hidden"])?;
     for args in [
         &["user", "add", "root:secret"][..],
         &["user", "add", "ann:secret"],
@@ -486,8 +488,7 @@ fn set_up_users(url: &str) -> Result<[String; 3]> {
         etcdctl("3", args)?;
     }
     for args in [
-        &["set", "/hidden", "hidden"][..],
-        &["user", "add", "root:secret"],
+        &["user", "add", "root:secret"][..],
         &["user", "add", "ann:secret"],
         &["user", "add", "hidden-user:secret"],
         &["role", "add", "hidden-user"],
