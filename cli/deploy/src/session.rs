@@ -253,15 +253,8 @@ impl<'a> Session<'a> {
         self.screen.print_plan(&cluster, plan);
         self.print_notes(notes);
 
-        let answer = if args.yes { Some(true) } else { self.screen.confirm()? };
-        match answer {
-            Some(true) => self.is_confirmed.set(true),
-            Some(false) => self.screen.print("Nothing was changed."),
-            None => self
-                .screen
-                .print("Nothing was changed: cannot prompt for confirmation. Add --yes to continue."),
-        }
-        Ok(answer == Some(true))
+        self.is_confirmed.set(args.yes || ask_to_continue(self.screen)?);
+        Ok(self.is_confirmed.get())
     }
 
     /// Prints those of the notes that the command has not printed yet.
@@ -324,6 +317,17 @@ impl<'a> Session<'a> {
         }
         Ok(())
     }
+}
+
+/// Asks for confirmation. Without it, says that nothing was changed.
+pub(crate) fn ask_to_continue(screen: &Screen) -> Result<bool> {
+    let answer = screen.confirm()?;
+    match answer {
+        Some(true) => {}
+        Some(false) => screen.print("Nothing was changed."),
+        None => screen.print("Nothing was changed: cannot prompt for confirmation. Add --yes to continue."),
+    }
+    Ok(answer == Some(true))
 }
 
 impl Agents for Session<'_> {

@@ -95,19 +95,25 @@ pub struct BackupArgs {
 }
 
 #[derive(Debug, Args)]
-pub struct RestoreArgs {
+pub(crate) struct SourceArgs {
     /// The project's name
     pub(crate) project: Name,
     /// The archive, which gzip or zstd may have compressed, or - for standard input [default: the newest
     /// scheduled backup]
     #[arg(conflicts_with_all = ["snapshot", "restic_env"])]
     pub(crate) file: Option<PathBuf>,
-    /// Restore the backup that this snapshot belongs to, instead of the newest one
+    /// Use the backup that this snapshot belongs to, instead of the newest one
     #[arg(long, value_name = "ID")]
     pub(crate) snapshot: Option<String>,
     /// The file with the repository's settings [default: those of the project's schedule]
     #[arg(long, value_name = "FILE")]
     pub(crate) restic_env: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    #[command(flatten)]
+    pub(crate) source: SourceArgs,
     /// Restore only the data that the project has lost
     #[arg(long)]
     pub(crate) missing: bool,
@@ -179,18 +185,8 @@ pub struct SnapshotsArgs {
 
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
-    /// The project's name
-    pub(crate) project: Name,
-    /// The archive, which gzip or zstd may have compressed, or - for standard input [default: the newest
-    /// scheduled backup]
-    #[arg(conflicts_with_all = ["snapshot", "restic_env"])]
-    pub(crate) file: Option<PathBuf>,
-    /// Verify the backup that this snapshot belongs to, instead of the newest one
-    #[arg(long, value_name = "ID")]
-    pub(crate) snapshot: Option<String>,
-    /// The file with the repository's settings [default: those of the project's schedule]
-    #[arg(long, value_name = "FILE")]
-    pub(crate) restic_env: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) source: SourceArgs,
     #[command(flatten)]
     pub(crate) cluster: ClusterArgs,
 }

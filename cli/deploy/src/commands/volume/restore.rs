@@ -40,7 +40,7 @@ use crate::{
         restored::{self, Restoring, Sequel},
         volumes,
     },
-    session::{Refusal, Session},
+    session::{Refusal, Session, ask_to_continue},
 };
 
 /// The hosts of `--host`. See [`volumes::destinations`].
@@ -61,9 +61,9 @@ struct Restore {
 
 pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Result<Exit, Refusal> {
     let open = |path: &std::path::PathBuf| {
-        Source::from_archive(path, &args.project).with_context(|| path.display().to_string())
+        Source::from_archive(path, &args.source.project).with_context(|| path.display().to_string())
     };
-    let archive = args.file.as_ref().map(open).transpose()?;
+    let archive = args.source.file.as_ref().map(open).transpose()?;
     let cluster = access::connect(ssh, &args.change.cluster, &args.change.skip).await?;
     let targets = targets(&cluster, args)?;
 
@@ -71,12 +71,12 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Resul
         archive
     } else {
         screen.progress("reading the repository");
-        let file = args.restic_env.as_deref();
-        let reader = Reader::open(&cluster, &args.project, file, &targets.values().collect()).await?;
+        let file = args.source.restic_env.as_deref();
+        let reader = Reader::open(&cluster, &args.source.project, file, &targets.values().collect()).await?;
         if !may_send_credentials(&reader, screen, args)? {
             return Ok(Exit::Unchanged);
         }
-        Source::from_snapshots(&reader, args.snapshot.as_deref()).await?
+        Source::from_snapshots(&reader, args.source.snapshot.as_deref()).await?
     };
 
     let saved = source.manifest.without(&args.exclude)?;
@@ -86,7 +86,8 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Resul
         needs.extend(needs::of_restore(&saved, &targets, world));
         Ok(needs)
     };
-    let (mut session, world) = access::lock(ssh, cluster, screen, &args.project, &names, needed).await?;
+    let (mut session, world) =
+        access::lock(ssh, cluster, screen, &args.source.project, &names, needed).await?;
 
     let restore = Restore::plan(&session, source, saved, &targets, args, &world).await?;
     if !session.confirm(&args.change, &restore.describe(&session, &world)?, &restore.notes)? {
@@ -108,7 +109,7 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Resul
         ));
         return Ok(Exit::Failure);
     }
-    screen.step(&format!("the data of {} is restored", args.project));
+    screen.step(&format!("the data of {} is restored", args.source.project));
 
     let exit = restore.start(&mut session, args.timing).await.unwrap_or_else(|error| {
         screen.fail(&with_causes(&error));
@@ -128,13 +129,7 @@ fn may_send_credentials(reader: &Reader<'_>, screen: &Screen, args: &RestoreArgs
     screen.print(&format!(
         "To make the plan, {host} needs the repository's credentials, which open all backups."
     ));
-    let answer = screen.confirm()?;
-    match answer {
-        Some(true) => {}
-        Some(false) => screen.print("Nothing was changed."),
-        None => screen.print("Nothing was changed: cannot prompt for confirmation. Add --yes to continue."),
-    }
-    Ok(answer == Some(true))
+    ask_to_continue(screen)
 }
 
 fn targets(cluster: &Cluster, args: &RestoreArgs) -> Result<Targets> {
@@ -168,7 +163,11 @@ impl Restore {
         volumes::require_adopted(world)?;
         if args.missing {
             saved = restored::missing(&saved, world);
-            ensure!(!saved.is_empty(), "{} has all data of the backup: see `cli volume list`", args.project);
+            ensure!(
+                !saved.is_empty(),
+                "{} has all data of the backup: see `cli volume list`",
+                args.source.project
+            );
         }
 
         let items = volumes::destinations(&saved, targets, world)?;

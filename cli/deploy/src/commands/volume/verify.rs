@@ -11,15 +11,17 @@ use crate::{args::VerifyArgs, cluster::Cluster};
 
 pub(crate) async fn run(ssh: &Ssh, args: &VerifyArgs) -> Result<Exit> {
     let screen = &Screen::new(OutputFormat::Simple);
-    let source = if let Some(path) = &args.file {
-        let source = Source::from_archive(path, &args.project).with_context(|| path.display().to_string())?;
+    let source = if let Some(path) = &args.source.file {
+        let source =
+            Source::from_archive(path, &args.source.project).with_context(|| path.display().to_string())?;
         source.verify(None, screen).await.with_context(|| path.display().to_string())?;
         source
     } else {
         let cluster = Cluster::connect_briefly(ssh, &args.cluster, &[]).await?;
         let reader =
-            Reader::open(&cluster, &args.project, args.restic_env.as_deref(), &BTreeSet::new()).await?;
-        let source = Source::from_snapshots(&reader, args.snapshot.as_deref()).await?;
+            Reader::open(&cluster, &args.source.project, args.source.restic_env.as_deref(), &BTreeSet::new())
+                .await?;
+        let source = Source::from_snapshots(&reader, args.source.snapshot.as_deref()).await?;
         source.verify(Some(&reader), screen).await?;
         source
     };
@@ -33,10 +35,10 @@ pub(crate) async fn run(ssh: &Ssh, args: &VerifyArgs) -> Result<Exit> {
     }
 
     if source.gaps.is_empty() {
-        screen.step(&format!("the backup of {} can be restored", args.project));
+        screen.step(&format!("the backup of {} can be restored", args.source.project));
         Ok(Exit::Success)
     } else {
-        screen.step(&format!("the backup of {} is incomplete", args.project));
+        screen.step(&format!("the backup of {} is incomplete", args.source.project));
         Ok(Exit::Failure)
     }
 }
