@@ -387,7 +387,7 @@ pub(super) async fn take_over() -> Result<()> {
     if !replaced.is_empty() {
         // Those files may be missing when Docker starts, and root no longer owns `subnet.env`.
         let mut text =
-            "# `cli cluster adopt` has removed the files with the subnet, which weft.conf supplies.\n\
+            "# Written by `cli cluster adopt`. Docker takes its subnet from weft.conf, not from a file.\n\
             [Service]\nEnvironmentFile=\n"
                 .to_owned();
         for (path, is_optional) in unit.optional_environment_files() {

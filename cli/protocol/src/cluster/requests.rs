@@ -109,7 +109,7 @@ requests! {
     ReadExistingStore { member: Daemon } -> ExistingStore;
     /// Works like `KeepBackup`, with the same certificate as `ReadExistingStore`.
     BackUpExistingStore { member: Daemon } -> OptionalLine;
-    /// Writes the scripts that undo the adoption of these daemons, unless they exist.
+    /// Writes the scripts that undo the adoption of these daemons.
     PrepareAdoption { daemons: Vec<Daemon> } -> ();
     /// Moves a daemon to its packaged unit, and waits until it is ready. Undoes that if it fails.
     SwitchDaemon { switch: Switch } -> ();
