@@ -265,6 +265,95 @@ fn an_internal_container_has_no_egress_even_before_it_is_listed() -> Result<()> 
 }
 
 #[test]
+fn a_protected_container_admits_no_other_project_even_before_it_is_listed() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut fixture = Fixture::new(&fabric, VXLAN)?;
+    let mut writer = fixture.lists[A].take().context("no writer")?;
+    let describe = |service: &str, project: &str, container| {
+        json!({
+            "id": format!("{project}-{service}"), "runtime": "docker",
+            "allow": (service == "db").then_some("shop"),
+            "compose": {"project": project, "service": service, "replica": 1},
+            "networks": [{"name": "weft", "addresses": addresses(container).collect::<Vec<_>>()}],
+        })
+    };
+    let mut list = |containers: &[serde_json::Value], has_protected: bool| {
+        let list = json!({"containers": containers, "answered": ["docker"], "has_protected": has_protected});
+        anyhow::Ok(writer.write(&serde_json::from_value(list)?)?)
+    };
+
+    // The new container has an address of the network `weft`, which is the second half of the subnet.
+    let db = fabric.hosts[A].add_neighbour_at(fixture.db(), 200)?;
+    let [shop, blog] = fixture.clients(A);
+    let clients = [describe("web", "shop", shop), describe("web", "blog", blog)];
+    let strangers = [blog, fixture.clients(B)[1]];
+    let connects = |client: &Container, is_expected: bool| {
+        wait_for(&format!("{} connects: {is_expected}", client.ns.name()), TIMEOUT, || {
+            let outcome = connect(&client.ns, &db.ns, (db.address, 5432).into())?;
+            ensure!(outcome.is_ok() == is_expected, "{outcome:?}");
+            Ok(())
+        })
+    };
+    strangers.iter().try_for_each(|stranger| connects(stranger, true))?;
+
+    list(&clients, true)?;
+    strangers.iter().try_for_each(|stranger| connects(stranger, false))?;
+
+    // The datagrams wait until the server is identified, and then only the allowed one arrives.
+    let receiver = db.ns.enter(|| UdpSocket::bind((db.address, 7001)))??;
+    receiver.set_read_timeout(Some(TIMEOUT))?;
+    for (client, text) in [(strangers[0], "no"), (strangers[1], "no"), (shop, "yes")] {
+        client.ns.enter(|| UdpSocket::bind("0.0.0.0:0")?.send_to(text.as_bytes(), (db.address, 7001)))??;
+    }
+    list(&[&clients[..], &[describe("db", "shop", &db)]].concat(), true)?;
+    ensure!(receiver.recv(&mut [0; 8])? == "yes".len(), "only the own project's datagram may arrive");
+
+    // During a restart, the list omits the container.
+    list(&clients, true)?;
+    connects(shop, false)?;
+    for stranger in strangers {
+        ensure!(connect(&stranger.ns, &db.ns, (db.address, 5432).into())?.is_err());
+    }
+
+    list(&clients, false)?;
+    strangers.iter().try_for_each(|stranger| connects(stranger, true))
+}
+
+#[test]
+fn waiting_packets_survive_the_removal_of_the_last_internal_container() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut fixture = Fixture::new(&fabric, VXLAN)?;
+    let mut writer = fixture.lists[A].take().context("no writer")?;
+    let db = fixture.db();
+    let describe = |name: &str, container| {
+        json!({
+            "id": name, "runtime": "docker", "allow": "web",
+            "networks": [{"name": "weft", "addresses": addresses(container).collect::<Vec<_>>()}],
+        })
+    };
+    let mut list = |containers, has_internal: bool| {
+        let list = json!({"containers": containers, "answered": ["docker"], "has_internal": has_internal});
+        writer.write(&serde_json::from_value(list)?)?;
+        wait_for("the rules for internal containers", TIMEOUT, || {
+            let rules = fabric.hosts[A].ns.run("nft", &format!("list table {TABLE}"))?;
+            ensure!(rules.ok()?.contains("closed_egress") == has_internal, "{rules}");
+            Ok(())
+        })
+    };
+    list(json!([describe("db", db)]), true)?;
+
+    let client = fabric.hosts[A].add_neighbour_at(db, 200)?;
+    let receiver = db.ns.enter(|| UdpSocket::bind((db.address, 7001)))??;
+    receiver.set_read_timeout(Some(TIMEOUT))?;
+    client.ns.enter(|| UdpSocket::bind("0.0.0.0:0")?.send_to(b"first", (db.address, 7001)))??;
+
+    list(json!([describe("db", db)]), false)?;
+    list(json!([describe("db", db), describe("web", &client)]), false)?;
+    receiver.recv(&mut [0; 8]).context("the first datagram is lost")?;
+    Ok(())
+}
+
+#[test]
 fn label_cannot_be_bypassed_and_survives_failures() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut fixture = Fixture::new(&fabric, VXLAN)?;

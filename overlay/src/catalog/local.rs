@@ -5,10 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nix::net::if_::if_nametoindex;
 use overlay_api::config::Config;
 use overlay_api::containers::file::{Follower, NoList, leaving_file};
 use overlay_api::containers::{Container, List, Text};
 use overlay_api::dns::drain::Drain;
+use overlay_api::runtimes::slices::NAMED_BRIDGE;
 use overlay_api::wire::env::Previous;
 use overlay_api::wire::problem::Code;
 use overlay_types::{Family, Subnet};
@@ -17,8 +19,9 @@ use tokio::time::{Instant, sleep};
 use weft_common::host::hostname;
 use weft_common::watchdog::Progress;
 
+use super::expected::{ExpectedLabels, LabelledRuntimes};
 use super::reused_addresses::{Assignments, ReusedAddresses};
-use super::table::Table;
+use super::table::{Table, Upstreams};
 use crate::host::saved_subnet;
 use crate::host::system::file;
 use crate::host::system::file_watch::FileWatch;
@@ -48,6 +51,35 @@ struct Withdrawn {
     ids: BTreeSet<Text>,
 }
 
+/// The conclusions from earlier container lists. They are saved, because there may be no list after a
+/// restart.
+pub(super) struct Memory {
+    pub assignments: watch::Sender<Assignments>,
+    pub protected: watch::Sender<LabelledRuntimes>,
+    pub internal: watch::Sender<LabelledRuntimes>,
+    pub upstreams: watch::Sender<Upstreams>,
+}
+
+impl Memory {
+    fn record_labels(&self, list: &List) {
+        let has_internal = list.has_internal || list.containers.iter().any(|container| container.is_internal);
+        self.internal.send_if_modified(|runtimes| runtimes.update(list, has_internal));
+        self.protected.send_if_modified(|runtimes| runtimes.update(list, list.has_protected));
+
+        let upstreams = Upstreams::new(list);
+        if *self.upstreams.borrow() != upstreams {
+            self.upstreams.send_replace(upstreams);
+        }
+    }
+
+    fn expected_labels(&self) -> ExpectedLabels {
+        ExpectedLabels {
+            allow: self.protected.borrow().is_expected(),
+            internal: self.internal.borrow().is_expected(),
+        }
+    }
+}
+
 /// Polls the host's files and applies their changes to the table.
 pub(super) struct HostFiles {
     config: Config,
@@ -62,8 +94,7 @@ pub(super) struct HostFiles {
     is_leaving: bool,
     withdrawn: Withdrawn,
     reused_addresses: ReusedAddresses,
-    /// The copy of the assignments that is saved on disk.
-    assignments: watch::Sender<Assignments>,
+    memory: Memory,
     /// The list that is served and published, in which drained containers are marked as withdrawn.
     list: watch::Sender<LocalList>,
     /// The last time at which a list was available.
@@ -81,9 +112,9 @@ impl HostFiles {
         list_file: &Path,
         list: watch::Sender<LocalList>,
         table: watch::Sender<Table>,
-        assignments: watch::Sender<Assignments>,
+        memory: Memory,
     ) -> Self {
-        let reused_addresses = ReusedAddresses::new(assignments.borrow().clone());
+        let reused_addresses = ReusedAddresses::new(memory.assignments.borrow().clone());
         let mut files = Self {
             config: config.clone(),
             list_file: list_file.to_owned(),
@@ -94,7 +125,7 @@ impl HostFiles {
             is_leaving: false,
             withdrawn: Withdrawn::default(),
             reused_addresses,
-            assignments,
+            memory,
             list,
             list_seen_at: Instant::now(),
             no_list: Problems::new(Code::NamesNoList),
@@ -143,25 +174,29 @@ impl HostFiles {
         let Withdrawn { all, ids } = &self.withdrawn;
         if let LocalList::Present(list) = &mut list {
             self.reused_addresses.mark(list, Instant::now());
-            if *self.assignments.borrow() != *self.reused_addresses.assignments() {
-                self.assignments.send_replace(self.reused_addresses.assignments().clone());
+            if *self.memory.assignments.borrow() != *self.reused_addresses.assignments() {
+                self.memory.assignments.send_replace(self.reused_addresses.assignments().clone());
             }
+            self.memory.record_labels(list);
 
             list.containers
                 .iter_mut()
                 .filter(|container| *all || ids.contains(&container.id))
                 .for_each(Container::withdraw);
         }
+        let has_named_network = if_nametoindex(NAMED_BRIDGE).is_ok();
+
         // Update the list first, because tasks that wake up on a table change also read the list.
         self.list.send_replace(list.clone());
         self.table.send_modify(|table| {
             let present = if let LocalList::Present(list) = &list { list } else { &List::default() };
             table.set_local(&self.subnets, &present.containers);
-            match list {
-                LocalList::Pending => {}
-                LocalList::Missing => table.set_list_missing(),
-                LocalList::Present(_) => table.set_existing_names(present),
+            if list != LocalList::Pending {
+                table.set_existing_names(present);
             }
+            table.set_upstreams(self.memory.upstreams.borrow().clone());
+            table.expected = self.memory.expected_labels();
+            table.has_named_network = has_named_network;
         });
     }
 

@@ -1,15 +1,18 @@
 //! Maintains the catalog for overlayd's entire lifetime, whether or not the store is reachable.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use futures_util::future::select_all;
+use futures_util::future::{BoxFuture, select_all};
 use overlay_api::config::Config;
 use overlay_api::dns::records;
 use overlay_api::services::hosts::BalancerFacts;
 use overlay_api::wire::lease::LeaseName;
 use overlay_api::wire::mesh::ProbeTarget;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use store_client::v3::Client;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -17,7 +20,7 @@ use tokio::time::sleep;
 use weft_common::host::hostname;
 
 use super::checker::{LivenessChecker, LivenessChecks};
-use super::local::{HostFiles, LocalList, POLL_INTERVAL};
+use super::local::{HostFiles, LocalList, Memory, POLL_INTERVAL};
 use super::saved::{self, Saver};
 use super::saved_registry::SavedRegistry;
 use super::store::{Publisher, follow, reconcile_services};
@@ -69,14 +72,20 @@ impl Catalog {
         let (checking, checked) = (Arc::clone(&checker), table.clone());
         tasks.spawn(async move { checking.run(&checked).await });
 
-        let path = config.persistent_file("addresses.json");
-        let assignments = watch::Sender::new(state_file::load(&path).unwrap_or_default());
-        if saves {
-            tasks.spawn(state_file::keep_saved(path, assignments.subscribe()).boxed());
+        let mut writers = Vec::new();
+        let memory = Memory {
+            assignments: restore(config.persistent_file("addresses.json"), &mut writers),
+            protected: restore(config.persistent_file("protected.json"), &mut writers),
+            internal: restore(config.persistent_file("internal.json"), &mut writers),
+            upstreams: restore(config.runtime_file("upstreams.json"), &mut writers),
+        };
+        // A writer also saves when it is dropped, so this must precede the first change.
+        for writer in writers.into_iter().filter(|_| saves) {
+            tasks.spawn(writer);
         }
 
         let (sender, list) = watch::channel(LocalList::Pending);
-        let host = HostFiles::new(config, &options.containers_file, sender, table.clone(), assignments);
+        let host = HostFiles::new(config, &options.containers_file, sender, table.clone(), memory);
         let poll_trigger = Arc::default();
         tasks.spawn(host.follow(Arc::clone(&poll_trigger)).boxed());
         let metrics_port =
@@ -175,6 +184,16 @@ impl Catalog {
     }
 }
 
+/// Loads a value from its file, and adds the task that saves its changes to `writers`.
+fn restore<T>(path: PathBuf, writers: &mut Vec<BoxFuture<'static, ()>>) -> watch::Sender<T>
+where
+    T: Default + Serialize + DeserializeOwned + Send + Sync + 'static,
+{
+    let value = watch::Sender::new(state_file::load(&path).unwrap_or_default());
+    writers.push(state_file::keep_saved(path, value.subscribe()).boxed());
+    value
+}
+
 async fn follow_contact(mut is_lost: watch::Receiver<bool>, table: &watch::Sender<Table>) {
     while is_lost.changed().await.is_ok() {
         let is_lost = *is_lost.borrow_and_update();
@@ -206,22 +225,58 @@ async fn follow_peers(
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use std::path::Path;
     use std::time::Duration;
 
     use overlay_api::config::{Command, parse};
+    use overlay_api::containers::file::Writer;
+    use overlay_api::containers::{Container, List};
     use tokio::time::{Instant, sleep_until, timeout};
 
     use super::*;
+    use crate::catalog::ExpectedLabels;
+    use crate::catalog::table::Upstream;
     use crate::dns::tests::{container, lease, table};
+
+    fn config_in(directory: &Path) -> Config {
+        let files = ["subnet-file", "containers-file", "dns-resolv-conf"];
+        let mut args = files.map(|flag| format!("-{flag}={}", directory.join(flag).display())).to_vec();
+        args.push("-dns".to_owned());
+        let Ok(Command::Run(config)) = parse(&args, &|_| None) else { panic!("{args:?}") };
+        Config::clone(&config)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn labels_stay_in_force_after_a_restart_without_a_list() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = config_in(directory.path());
+        std::fs::write(&config.subnet_file, "FLANNEL_SUBNET=10.1.1.1/24\n").unwrap();
+
+        let internal = Container { is_internal: true, ..container("db", &["10.1.1.2"]) };
+        let list = List::new(vec![internal, container("web", &["10.1.1.3"])], Vec::new());
+        let mut writer = Writer::new(&directory.path().join("containers-file")).unwrap();
+        writer.write(&List { has_protected: true, ..list }).unwrap();
+        Catalog::start(&config).unwrap().stop().await;
+        drop(writer);
+
+        let service = Catalog::start(&config).unwrap();
+        for list in [LocalList::Pending, LocalList::Missing] {
+            service.list.clone().wait_for(|current| *current == list).await.unwrap();
+            let table = service.table.borrow();
+            assert_eq!(table.expected, ExpectedLabels { allow: true, internal: true });
+            assert_eq!(
+                [2, 3, 4].map(|last| table.upstream([10, 1, 1, last].into())),
+                [Upstream::Denied, Upstream::Host, Upstream::Denied]
+            );
+        }
+        service.stop().await;
+    }
 
     #[tokio::test(start_paused = true)]
     async fn records_from_before_a_reboot_stay_stale_while_the_store_is_away() {
         let directory = tempfile::tempdir().unwrap();
         let missing = |name: &str| directory.path().join(name).display().to_string();
-        let files = ["subnet-file", "containers-file", "dns-resolv-conf"];
-        let mut args = files.map(|flag| format!("-{flag}={}", missing(flag))).to_vec();
-        args.push("-dns".to_owned());
-        let Ok(Command::Run(config)) = parse(&args, &|_| None) else { panic!("{args:?}") };
+        let config = config_in(directory.path());
         let before = watch::Sender::new(Table::default());
         let saver = Saver::new(config.persistent_file("names.json"), before.subscribe());
         before.send_replace(table(&[], vec![(2, vec![container("db", &["10.1.2.2"])])]));

@@ -22,7 +22,7 @@ use crate::dns::Role;
 use crate::host::claim::is_claimed;
 use crate::host::saved_config::read_config;
 use crate::host::system::file;
-use crate::isolation::{Isolation, owner};
+use crate::isolation::{Isolation, QueueState, owner};
 use crate::leases::load_snapshot;
 use crate::services::{Services, balancer};
 
@@ -75,7 +75,7 @@ async fn maintain_rules_until_daemon_starts(config: &Config, catalog: &Catalog) 
     // A flush may have removed the load balancer. A host that is leaving its cluster has no snapshot either.
     let needs_balancer = balancer::exists(vni) || load_snapshot(config).is_some();
     let _services = if needs_balancer && !is_claimed(vni) {
-        Some(Services::start(settings, Some(catalog), Some(network), &mut tasks))
+        Some(Services::start(settings, Some(catalog), Some(network), QueueState::default(), &mut tasks))
     } else {
         None
     };

@@ -143,7 +143,8 @@ pub(super) async fn start(
         None => source.kubernetes(),
     };
     let isolation = Isolation::start(config, catalog, api, tasks);
-    let services = Services::start(config.into(), catalog, saved_config.clone(), tasks);
+    let services =
+        Services::start(config.into(), catalog, saved_config.clone(), isolation.queue_state(), tasks);
     Box::pin(missing_address::serve_saved_subnet(config, &netlink, &isolation)).await;
     let mut underlay = Underlay::open(config, &netlink, fd_stores, tasks).await?;
     let public_ip = underlay.endpoint.public_ip;

@@ -9,13 +9,13 @@
 //! | [`probe`] | sends and answers the probes of `cli ping-mesh` and of the path monitor, and keepalives | |
 //! | `reporter`, [`last_report`] | writes the report for `cli health`; records why overlayd exited | |
 //! | [`crash_loop`] | reports repeated crashes of overlayd | |
-//! | `duplicate_addresses` | finds containers that have the same address | |
+//! | [`duplicate_addresses`] | finds containers that have the same address | |
 //! | [`exchange`] | carries requests and reports, through the store or Kubernetes | |
 //! | [`status_socket`] | answers `cli overlay datapath` | |
 //! | `health`, `log` | serves the health port and `/metrics`; sets up logging | |
 
 pub(crate) mod crash_loop;
-mod duplicate_addresses;
+pub(crate) mod duplicate_addresses;
 pub(crate) mod exchange;
 mod explain;
 mod health;

@@ -20,7 +20,7 @@ use store_client::{ClientError, TlsFiles, pem};
 use tokio::sync::{mpsc, watch};
 use tracing::{debug, warn};
 
-use super::duplicate_addresses;
+use super::duplicate_addresses::DuplicateAddresses;
 use super::exchange::Exchange;
 use super::probe::examine::conntrack_fault;
 use super::probe::forwarding::device_faults;
@@ -54,6 +54,7 @@ pub(crate) struct Reporter {
     pub(crate) netlink: Netlink,
     pub(crate) external: External,
     pub(crate) isolation: Isolation,
+    pub(crate) duplicates: DuplicateAddresses,
     pub(crate) renew_margin: Duration,
     /// The file with the client certificate for the store.
     pub(crate) certificate: Option<PathBuf>,
@@ -198,8 +199,7 @@ impl Reporter {
         let mut faults: Vec<Fault> = errors.into_iter().map(problem::Problem::into_fault).collect();
         faults.extend(problems.into_iter().map(|(code, text)| Fault::new(code, text, "")));
         faults.extend(device_faults(&self.netlink, &self.me).await);
-        let subnets = [&self.me].into_iter().chain(&self.ipv6).map(|identity| identity.subnet).collect();
-        faults.extend(duplicate_addresses::fault(subnets).await);
+        faults.extend(self.duplicates.fault().await);
         faults.extend(conntrack_fault());
         faults.extend(replaced_binary());
         if matches!(self.exchange, Exchange::Store(_)) {

@@ -9,7 +9,7 @@ use simple_dns::{Packet, TYPE};
 
 use super::answer::{Decision, decide, should_wait_for_address, should_wait_for_list};
 use super::tests::{container, ip, lease, published, query, replica, resolve, resolve_a, services_of, table};
-use crate::catalog::table::{Origin, Table, Upstream};
+use crate::catalog::table::{Origin, Table, Upstream, Upstreams};
 
 const HOST: &str = "10.1.1.1";
 const CLIENT: &str = "10.1.1.2";
@@ -154,20 +154,20 @@ fn labels_select_the_upstream_servers() {
     let mut own = client();
     own.local.dns_servers = ["127.0.0.11", HOST, "192.0.2.1"].map(ip).into();
     let guest = Container { is_internal: true, network_of: Some(db(1).id), ..container("sidecar", &[]) };
-    let list = List { has_internal: true, ..List::new(vec![own, db(1), guest], vec![]) };
+    let list = List::new(vec![own, db(1), guest, container("plain", &["10.1.1.7"])], vec![]);
     let mut table = table(&list.containers, vec![]);
-    table.set_existing_names(&list);
-    assert_eq!(
-        [CLIENT, REPLICA, UNLISTED, HOST].map(|client| table.upstream(ip(client))),
-        [Upstream::Own(vec![ip("192.0.2.1")]), Upstream::Denied, Upstream::Denied, Upstream::Host]
-    );
+    table.set_upstreams(Upstreams::new(&list));
+    table.expected.internal = true;
 
-    table.set_local(&[lease(1).subnet], &[]);
-    table.set_list_missing();
-    assert_eq!(
-        [CLIENT, REPLICA, UNLISTED, HOST].map(|client| table.upstream(ip(client))),
-        [Upstream::Own(vec![ip("192.0.2.1")]), Upstream::Denied, Upstream::Host, Upstream::Host]
-    );
+    // Without a list, the table has no local containers.
+    for containers in [&list.containers[..], &[]] {
+        table.set_local(&[lease(1).subnet], containers);
+        assert_eq!(table.upstream(ip(CLIENT)), Upstream::Own(vec![ip("192.0.2.1")]));
+        assert_eq!(
+            [REPLICA, UNLISTED, "10.1.1.7", HOST].map(|client| table.upstream(ip(client))),
+            [Upstream::Denied, Upstream::Denied, Upstream::Host, Upstream::Host]
+        );
+    }
 }
 
 #[test]
@@ -206,6 +206,21 @@ fn unlisted_client_gets_no_guess_for_a_name_that_two_projects_use() {
 
     let alone = table(&[], vec![(3, vec![db(3)])]);
     expect(&alone, UNLISTED, "sql", "10.1.3.3");
+}
+
+#[test]
+fn unlisted_client_in_the_weft_network_gets_no_guess_for_a_name_with_one_known_user() {
+    let in_weft = "10.1.1.130";
+    let mut table = table(&[], vec![(2, vec![container("mq", &["10.1.2.2"])]), (3, vec![db(3)])]);
+    expect(&table, in_weft, "mq", "10.1.2.2");
+
+    table.has_named_network = true;
+    for (name, address) in [("mq", "10.1.2.2"), ("sql", "10.1.3.3")] {
+        assert!(should_wait_for_list(&query(name, TYPE::A), ip(in_weft), &table), "{name}");
+        expect(&table, in_weft, &format!("{name} {name}.weft-short.internal"), "ServerFailure");
+        expect(&table, UNLISTED, name, address);
+    }
+    expect(&table, in_weft, "db.shop", "10.1.3.3");
 }
 
 #[test]

@@ -6,8 +6,9 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use overlay_api::containers::file::Follower;
-use overlay_api::containers::{Runtime, Text, UNIT};
+use overlay_api::containers::{Text, UNIT};
 use overlay_api::dns::records::HostContainers;
+use overlay_api::runtimes::slices::named_range;
 use overlay_api::wire::mesh::reach::{Flow, Reply};
 use overlay_api::wire::problem::Code;
 use overlay_types::{Family, Subnet};
@@ -21,7 +22,7 @@ use super::labels;
 use super::peers::{Boots, PeerLists, known_boots};
 use super::rules::Rules;
 use crate::catalog::table::Table;
-use crate::catalog::{Catalog, LivenessChecks, LocalList, checker};
+use crate::catalog::{Catalog, ExpectedLabels, LivenessChecks, LocalList, checker};
 use crate::host::kernel::bridge_endpoints::BridgeEndpoints;
 use crate::host::kernel::container_sockets;
 use crate::host::system::file;
@@ -41,11 +42,6 @@ pub(super) struct Containers {
     /// containers.
     file: PathBuf,
     saved: Inventory,
-    /// The runtimes that may have an internal container, or `None` if this host has no such container.
-    internal_runtimes: Option<BTreeSet<Runtime>>,
-    /// The file of `internal_runtimes`. It survives a reboot, because Docker starts containers before its API
-    /// responds.
-    internal_file: PathBuf,
     started: Instant,
     /// The number of local container lists received so far.
     lists: u64,
@@ -55,7 +51,7 @@ pub(super) struct Containers {
 }
 
 impl Containers {
-    pub(super) fn new(catalog: &Catalog, list_file: PathBuf, file: PathBuf, internal_file: PathBuf) -> Self {
+    pub(super) fn new(catalog: &Catalog, list_file: PathBuf, file: PathBuf) -> Self {
         let (list, table) = catalog.subscribe();
         let saved: Inventory = file::read(&file, true)
             .ok()
@@ -74,10 +70,6 @@ impl Containers {
             hosts: BTreeMap::new(),
             file,
             saved,
-            internal_runtimes: file::read(&internal_file, true)
-                .ok()
-                .map(|json| serde_json::from_str(&json).unwrap_or_default()),
-            internal_file,
             started: Instant::now(),
             lists: 0,
             faults,
@@ -101,11 +93,9 @@ impl Containers {
 
     /// Returns whether any container may have a label that needs rules. The check is kept cheap, because most
     /// clusters have none.
-    pub(super) fn has_labels(&mut self) -> bool {
-        self.track_internal_containers();
-
+    pub(super) fn has_labels(&self) -> bool {
         if self.table.borrow().has_labelled_record()
-            || self.internal_runtimes.is_some()
+            || self.table.borrow().expected != ExpectedLabels::default()
             || self.inventory.entries().any(Entry::has_label)
         {
             return true;
@@ -113,24 +103,6 @@ impl Containers {
 
         let LocalList::Present(list) = &*self.list.borrow() else { return false };
         list.containers.iter().any(|container| container.allow.is_some())
-    }
-
-    fn track_internal_containers(&mut self) {
-        let runtimes = match &*self.list.borrow() {
-            LocalList::Present(list) => egress::internal_runtimes(self.internal_runtimes.clone(), list),
-            LocalList::Pending | LocalList::Missing => return,
-        };
-        if runtimes != self.internal_runtimes {
-            let path = &self.internal_file;
-            let written = match &runtimes {
-                Some(runtimes) => {
-                    file::persist_secret(path, &serde_json::to_string(runtimes).unwrap_or_default())
-                }
-                None => file::remove(path),
-            };
-            written.unwrap_or_else(|error| debug!("{} cannot be written: {error}", path.display()));
-            self.internal_runtimes = runtimes;
-        }
     }
 
     /// Reports the local containers with a misspelt label. Such a label may be the only one in the cluster,
@@ -152,7 +124,6 @@ impl Containers {
 
     /// Updates and saves the inventory, and reports problems with the labels of local containers.
     pub(super) fn update(&mut self, own: &[Subnet], list: LocalList, endpoints: &BridgeEndpoints) {
-        self.track_internal_containers();
         let now = Moment {
             ms: self.started.elapsed().as_millis().try_into().unwrap_or(u64::MAX),
             lists: self.lists,
@@ -204,11 +175,12 @@ impl Containers {
                 entry.containers().flat_map(|container| table.published_ports(container)).collect();
             labels::admit_hosts(&mut rules, &entry.container, &ports, &hosts);
         }
-        if self.internal_runtimes.is_some() {
-            egress::compile(rules, &self.inventory, networks)
-        } else {
-            rules
+
+        let expected = self.table.borrow().expected;
+        if expected.allow {
+            rules.reserved = rules.own.iter().filter_map(|own| named_range(*own)).collect();
         }
+        if expected.internal { egress::compile(rules, &self.inventory, networks) } else { rules }
     }
 
     /// Clears the inventory and its problems, when there is nothing to isolate.

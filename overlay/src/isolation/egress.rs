@@ -4,22 +4,10 @@
 //! An internal container may connect only to protected containers, whose own policies then decide. Any
 //! unidentified container may be internal, so its packets cannot leave the overlay until it is listed.
 
-use std::collections::BTreeSet;
-
-use overlay_api::containers::{List, Runtime};
 use overlay_types::Subnet;
 
 use super::inventory::Inventory;
 use super::rules::{Egress, Rules};
-
-/// Returns the runtimes that may have an internal container, given the previous result and a new list. The
-/// result becomes `None` only when all of those runtimes report that they have none.
-pub(super) fn internal_runtimes(before: Option<BTreeSet<Runtime>>, list: &List) -> Option<BTreeSet<Runtime>> {
-    if list.has_internal || list.containers.iter().any(|container| container.is_internal) {
-        return Some(&before.unwrap_or_default() | &list.answered);
-    }
-    before.filter(|runtimes| !runtimes.is_subset(&list.answered))
-}
 
 /// Adds the egress restrictions to `rules`.
 pub(super) fn compile(rules: Rules, inventory: &Inventory, networks: &[Subnet]) -> Rules {

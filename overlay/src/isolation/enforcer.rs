@@ -384,7 +384,11 @@ impl Enforcer {
     /// the queue their bridge port. Returns a problem message if a local container is unprotected without
     /// that.
     fn filter_bridges(&mut self, rules: &Rules) -> Option<String> {
-        if !rules.denies_unknown && rules.guards.is_empty() && rules.egress.is_none() {
+        if !rules.denies_unknown
+            && rules.reserved.is_empty()
+            && rules.guards.is_empty()
+            && rules.egress.is_none()
+        {
             return None;
         }
         if !has_bridge_filter() && !std::mem::replace(&mut self.has_tried_module, true) {

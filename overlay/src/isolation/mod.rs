@@ -110,6 +110,18 @@ pub(crate) enum NotAdmitted {
 #[derive(Clone)]
 pub(crate) struct Isolation(Arc<Shared>);
 
+/// Tells whether packets of new containers wait in the queue. The default value stands for an empty queue.
+#[derive(Clone, Default)]
+pub(crate) struct QueueState(watch::Sender<bool>);
+
+impl QueueState {
+    /// Waits until no packet is queued, but at most for [`DRAIN_TIMEOUT`]. Call this before deleting a base
+    /// chain, because the kernel then drops all queued packets.
+    pub(crate) async fn drain(&self) {
+        drop(timeout(DRAIN_TIMEOUT, self.0.subscribe().wait_for(|packets_wait| !packets_wait)).await);
+    }
+}
+
 struct Shared {
     enforcer: Arc<Mutex<Enforcer>>,
     watcher: Option<Arc<ClusterWatcher>>,
@@ -141,8 +153,7 @@ impl Isolation {
             (None, Some((catalog, options))) => {
                 let list = options.containers_file.clone();
                 let saved = config.runtime_file("separation.json");
-                let internal = config.persistent_file("internal.json");
-                Source::Containers(Box::new(Containers::new(catalog, list, saved, internal)))
+                Source::Containers(Box::new(Containers::new(catalog, list, saved)))
             }
             (None, None) => Source::Disabled,
         };
@@ -272,14 +283,14 @@ impl Isolation {
         self.0.enforcer.lock().await.datapath = datapath;
     }
 
-    /// Waits until no packet of a new container is queued, but at most for [`DRAIN_TIMEOUT`]. Call this
-    /// before deleting a base chain, because the kernel then drops all queued packets.
+    /// Like [`QueueState::drain`], but also waits for the packets that have arrived since the last review.
     pub(crate) async fn drain_queue(&self) {
-        // Read the packets that have arrived since the last review.
         self.with_enforcer(|_| ()).await;
+        self.queue_state().drain().await;
+    }
 
-        let mut packets_wait = self.0.packets_wait.subscribe();
-        drop(timeout(DRAIN_TIMEOUT, packets_wait.wait_for(|packets_wait| !packets_wait)).await);
+    pub(crate) fn queue_state(&self) -> QueueState {
+        QueueState(self.0.packets_wait.clone())
     }
 
     pub(crate) async fn answer(&self, query: ReachQuery) -> Reply {

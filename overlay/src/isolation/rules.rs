@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use overlay_api::containers::INTERNAL;
 use overlay_api::containers::allow::Ports;
@@ -79,7 +80,10 @@ pub(super) struct Rules {
     pub aliases: BTreeMap<IpAddr, IpAddr>,
     /// Whether addresses in this host's subnets are blocked if they belong to no known container.
     pub denies_unknown: bool,
-    /// The addresses that are exempt from `denies_unknown`.
+    /// The addresses at which a protected container may start. Each accepts no connection while it belongs to
+    /// no known container.
+    pub reserved: Vec<RangeInclusive<IpAddr>>,
+    /// The addresses that are exempt from `denies_unknown` and `reserved`.
     pub exempt: BTreeSet<IpAddr>,
     /// The addresses that the probe endpoints of `cli ping-mesh` may use. Runtimes assign them to containers
     /// too, so only the endpoints themselves are exempt from `denies_unknown`.
@@ -172,7 +176,8 @@ impl Rules {
         let (subject, peer) = if side == Side::Ingress { (server, client) } else { (client, server) };
         let Some(guard) = self.guards.get(&(side, subject)) else {
             let is_known = self.holders.contains_key(&subject) || self.exempt.contains(&subject);
-            let is_closed = self.denies_unknown && self.is_own(subject) && !is_known;
+            let is_reserved = self.reserved.iter().any(|range| range.contains(&subject));
+            let is_closed = (self.denies_unknown && self.is_own(subject) || is_reserved) && !is_known;
             return (is_closed || self.quarantined.contains(&subject)).then(|| Decision {
                 side,
                 is_allowed: false,

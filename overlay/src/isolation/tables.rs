@@ -403,8 +403,8 @@ fn add_guards(layout: &mut Layout, rules: &Rules, view: View) {
         // Only this host's pods have guards, and comparing an address costs less than looking it up.
         let is_here = (rules.kind == Kind::Pods).then(|| is_in(subject, *own));
         chain.rule([is_family(family)].into_iter().chain(is_here).chain([GotoBy(subject, &map)]));
+        let known = named("known", family);
         if rules.denies_unknown {
-            let known = named("known", family);
             chain.rule([
                 is_family(family),
                 is_in(subject, *own),
@@ -413,6 +413,10 @@ fn add_guards(layout: &mut Layout, rules: &Rules, view: View) {
             ]);
         } else {
             chain.rule([is_family(family), In(vec![subject], &named("doubted", family)), Goto(&closed)]);
+            for range in rules.reserved.iter().filter(|range| Family::of(*range.start()) == family) {
+                let is_reserved = Between(subject, bytes(*range.start()), bytes(*range.end()));
+                chain.rule([is_family(family), is_reserved, NotIn(vec![subject], &known), Goto(&closed)]);
+            }
         }
     }
 }

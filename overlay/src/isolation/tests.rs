@@ -15,12 +15,12 @@ use serde_json::{Value, json};
 
 use super::announcements::MAX_LOCAL;
 use super::inventory::{Inventory, MAX_COOLDOWN_MS, Moment};
+use super::labels;
 use super::node_annotation::NodeAnnotation;
 use super::objects::{ApiPod, CachedKind, Key, Namespace, NetworkPolicy};
 use super::peers::{Boots, PeerLists};
 use super::policies::Cluster;
 use super::rules::{Kind, Rules};
-use super::{egress, labels};
 use crate::catalog::table::Table;
 
 /// The label-based isolation of one host, for the model of a whole cluster.
@@ -149,15 +149,6 @@ fn a_reused_address_admits_only_the_new_owners_project() {
             assert_eq!(admitted, [true, !is_held], "{label}");
         }
     }
-}
-
-#[test]
-fn an_internal_container_is_expected_until_its_runtime_reports_none() {
-    let list = |runtime, has_internal| List { answered: [runtime].into(), has_internal, ..List::default() };
-    let before_reboot = egress::internal_runtimes(None, &list(Runtime::Docker, true));
-    let while_docker_starts = egress::internal_runtimes(before_reboot, &list(Runtime::Podman, false));
-    assert!(while_docker_starts.is_some());
-    assert_eq!(egress::internal_runtimes(while_docker_starts, &list(Runtime::Docker, false)), None);
 }
 
 #[test]

@@ -31,6 +31,7 @@ use tokio::task::JoinSet;
 pub(crate) use self::registrar::Registrar;
 use crate::catalog::Catalog;
 use crate::catalog::table::{InstalledReplicas, Origin, Table};
+use crate::isolation::QueueState;
 
 /// A handle to the tasks that maintain this host's load balancer. They do not need the store.
 pub(crate) struct Services {
@@ -43,6 +44,7 @@ impl Services {
         settings: balancer::Settings,
         catalog: Option<&Catalog>,
         saved: Option<NetworkConfig>,
+        queue: QueueState,
         tasks: &mut JoinSet<()>,
     ) -> Self {
         let (network, network_rx) = watch::channel(saved);
@@ -58,7 +60,7 @@ impl Services {
             let (_, table) = catalog.subscribe();
             tasks.spawn(report_installed(receipts.subscribe(), table, catalog.installed_reporter()).boxed());
         }
-        tasks.spawn(balancer::run_with_receipts(settings, plans_rx, receipts));
+        tasks.spawn(balancer::run_with_receipts(settings, plans_rx, receipts, queue));
         Self { network }
     }
 

@@ -15,7 +15,7 @@ use futures_util::future::OptionFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::StatusCode;
 use overlay_api::containers::{
-    INTERNAL, Name, OWN_DNS, Runtime, crashes,
+    ALLOW, INTERNAL, Name, OWN_DNS, Runtime, crashes,
     engine::{self, ApiVersion, FullId, Running},
 };
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
@@ -33,8 +33,8 @@ const EVENTS: &str = "events?filters=%7B%22type%22%3A%5B%22container%22%2C%22net
 /// `{"label":["com.docker.compose.service"]}`.
 const COMPOSE_CONTAINERS: &str =
     "containers/json?all=1&filters=%7B%22label%22%3A%5B%22com.docker.compose.service%22%5D%7D";
-/// The boolean labels of which overlayd must know before their container starts.
-const FLAGS: [&str; 2] = [INTERNAL, OWN_DNS];
+/// The labels of which overlayd must know before their container starts.
+const FLAGS: [&str; 3] = [ALLOW, INTERNAL, OWN_DNS];
 const MAX_CONCURRENT_INSPECTIONS: usize = 4;
 /// The delay before the containers are listed again. Runtimes acknowledge a subscription shortly before it
 /// takes effect, so early events can be missed.
@@ -284,8 +284,7 @@ impl RuntimeWatcher<'_> {
             services: self.services.clone(),
             stopped,
             restarting: self.restarting.values().cloned().collect(),
-            has_internal: self.flags.contains(INTERNAL),
-            has_own_dns: self.flags.contains(OWN_DNS),
+            flags: self.flags.clone(),
             is_unreachable,
         });
     }

@@ -33,7 +33,10 @@ use cli_protocol::cluster::files::OVERLAYD_ENV;
 use nix::time::ClockId;
 use overlay_api::{
     config::DEFAULT_CONTAINER_LIST,
-    containers::{Container, List, ListVersion, Name, Runtime, Text, discovery::Metadata, file::Writer},
+    containers::{
+        ALLOW, Container, INTERNAL, List, ListVersion, Name, OWN_DNS, Runtime, Text, discovery::Metadata,
+        file::Writer,
+    },
     services::{backups::Statuses, domains::Report},
 };
 use tokio::{
@@ -81,7 +84,6 @@ pub struct WatchContainersArgs {
 
 /// The last known state of one runtime.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "each flag is an independent fact")]
 struct RuntimeState {
     containers: Vec<Container>,
     /// The labels and ports of the containers, by ID.
@@ -96,10 +98,8 @@ struct RuntimeState {
     stopped: BTreeSet<Name>,
     /// The Compose service of each container that waits to be restarted.
     restarting: Vec<Name>,
-    /// Whether a container in any state has the label `weft.internal`.
-    has_internal: bool,
-    /// Whether a container in any state has the label `weft.dns`.
-    has_own_dns: bool,
+    /// The labels of which overlayd must know in advance, and that a container in any state has.
+    flags: BTreeSet<&'static str>,
     is_unreachable: bool,
 }
 
@@ -219,12 +219,14 @@ fn merge(states: &RuntimeStates) -> List {
         .zip(states)
         .filter(|(_, state)| state.as_ref().is_none_or(|state| state.is_unreachable));
     let list = List::new(containers, unreachable.map(|(runtime, _)| runtime).collect());
-    let has_internal = states.iter().flatten().any(|state| state.has_internal);
-    let has_own_dns = states.iter().flatten().any(|state| state.has_own_dns);
+    let [has_protected, has_internal, has_own_dns] = [ALLOW, INTERNAL, OWN_DNS]
+        .map(|label| states.iter().flatten().any(|state| state.flags.contains(label)));
     let is_complete = |state: &RuntimeState| state.services.is_some() && !state.is_partial;
     let answered =
         RUNTIMES.into_iter().zip(states).filter(|(_, state)| state.as_ref().is_some_and(is_complete));
-    List { has_internal, has_own_dns, answered: answered.map(|(runtime, _)| runtime).collect(), ..list }
+    let answered = answered.map(|(runtime, _)| runtime).collect();
+
+    List { has_internal, has_protected, has_own_dns, answered, ..list }
         .with_services(states.iter().flatten().flat_map(|state| state.services.iter().flatten().cloned()))
         .with_restarting(states.iter().flatten().flat_map(|state| state.restarting.iter().cloned()))
         .with_stopped(states.iter().flatten().flat_map(|state| state.stopped.iter().cloned()))

@@ -153,9 +153,10 @@ pub fn lists_with_flag(json: &[u8], label: &str) -> Result<bool, InvalidResponse
         .any(|labels| has_flag(&labels, label)))
 }
 
-/// Any value but `false` counts, so that a typing error does not grant egress.
+/// Any value but `false` counts, so that a typing error does not grant egress. In [`ALLOW`], `false` is a
+/// name.
 fn has_flag(labels: &BTreeMap<String, String>, label: &str) -> bool {
-    labels.get(label).is_some_and(|value| !value.eq_ignore_ascii_case("false"))
+    labels.get(label).is_some_and(|value| label == ALLOW || !value.eq_ignore_ascii_case("false"))
 }
 
 fn created_labels(line: &[u8]) -> BTreeMap<String, String> {

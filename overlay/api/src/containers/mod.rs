@@ -77,6 +77,7 @@ pub(crate) const MAX_FILE_BYTES: usize = MAX_LIST_BYTES + discovery::MAX_HOST_BY
 
 /// All running containers of a host. Fields that a later version adds are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent fields of a stored record")]
 pub struct List {
     pub containers: Vec<Container>,
     /// Releases up to 0.4.0 give their lists no version.
@@ -117,6 +118,10 @@ pub struct List {
     /// is listed.
     #[serde(default, skip_serializing_if = "is_default")]
     pub has_internal: bool,
+    /// Whether a container in any state has the [`ALLOW`] label. It may start, and accept connections, before
+    /// it is listed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_protected: bool,
     /// Whether a container in any state has the [`OWN_DNS`] label.
     #[serde(default, skip_serializing_if = "is_default")]
     pub has_own_dns: bool,

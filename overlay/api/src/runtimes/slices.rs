@@ -11,6 +11,7 @@
 //! | podman | | | second half |
 
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use overlay_types::{Subnet, number};
 
@@ -132,6 +133,13 @@ pub(crate) fn has_size_of_slice(network: Subnet, len: u8) -> bool {
 /// `subnet`.
 pub fn is_named_bridge(name: &str, addresses: &[IpAddr], subnet: Subnet) -> bool {
     [NAMED_BRIDGE, PODMAN_BRIDGE].contains(&name) && addresses.iter().any(|address| subnet.contains(*address))
+}
+
+/// Returns the addresses that containers can have in the `weft` network in the second half of `subnet`.
+pub fn named_range(subnet: Subnet) -> Option<RangeInclusive<IpAddr>> {
+    let [_, second] = halves(subnet)?;
+    let [first, last] = Slice::new(second)?.widened().automatic_range();
+    Some(first..=last)
 }
 
 /// The gateway of the slice that has the last addresses of `subnet`.

@@ -9,6 +9,7 @@ use overlay_api::containers::health_check::OwnName;
 use overlay_api::containers::{Name, Text};
 use overlay_api::dns::known::project_of;
 use overlay_api::dns::{ZONE, strip_domain};
+use overlay_api::runtimes::slices::named_range;
 
 use super::scopes::TASKS;
 use super::{LocalClient, Table, Target};
@@ -225,23 +226,36 @@ impl Table {
             return false;
         }
 
-        let needs_overlay_address = !self.is_own(client) && self.find(name, client).is_some();
-        if needs_overlay_address || self.private.has(name) || self.belongs_to_a_project(name) {
+        let needs_entry = !self.is_own(client) || self.may_be_in_project(name, client);
+        if needs_entry && self.find(name, client).is_some() {
+            return true;
+        }
+        if self.private.has(name) || self.belongs_to_a_project(name) {
             return true;
         }
 
         self.projects_that_qualify(name.strip_prefix(TASKS).unwrap_or(name)).next().is_some()
     }
 
+    /// Returns whether an unlisted client probably has a project, whose equally unlisted containers may use
+    /// `name`.
+    fn may_be_in_project(&self, name: &str, client: IpAddr) -> bool {
+        let mut ranges = self.own_subnets.iter().filter_map(|subnet| named_range(*subnet));
+        self.has_named_network && !name.contains('.') && ranges.any(|range| range.contains(&client))
+    }
+
     /// Returns whether `name` has addresses for an unlisted container in the overlay, although they could
-    /// belong to another project than its own. That is the case if a second project, or a container without
-    /// one, uses the name.
+    /// belong to another project than its own. That is the case if the container is in the network for
+    /// Compose projects, or if a second project, or a container without one, uses the name.
     pub fn is_ambiguous(&self, name: &str, client: IpAddr) -> bool {
         if !self.is_own(client) || !self.is_unknown(client) {
             return false;
         }
         if self.lookup(name, client).is_none_or(|found| found.addresses.is_empty()) {
             return false;
+        }
+        if self.may_be_in_project(name, client) {
+            return true;
         }
 
         let of_aliases = self.known.owners(name).map(|(service, _)| project_of(service.as_str()));

@@ -41,8 +41,8 @@ use self::lookup::{Precedence, Resolution};
 pub(crate) use self::scopes::TASKS;
 use self::services::ServiceRecords;
 pub(crate) use self::services::{InstalledReplicas, Origin};
-pub(crate) use self::upstreams::Upstream;
-use self::upstreams::Upstreams;
+pub(crate) use self::upstreams::{Upstream, Upstreams};
+use super::ExpectedLabels;
 use super::private::{NetworkId, PrivateNames};
 
 /// Top-level domains that a Compose project of the same name must not shadow. Otherwise the service `github`
@@ -50,6 +50,7 @@ use super::private::{NetworkId, PrivateNames};
 const PUBLIC_DOMAINS: [&str; 6] = ["com", "edu", "gov", "io", "net", "org"];
 
 #[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "each flag is an independent fact")]
 pub struct Table {
     /// This host's subnets.
     own_subnets: Vec<Subnet>,
@@ -60,6 +61,9 @@ pub struct Table {
     local: Index,
     private: PrivateNames,
     upstreams: Upstreams,
+    pub(crate) expected: ExpectedLabels,
+    /// Whether this host has Docker's `weft` network, which is for Compose projects.
+    pub(crate) has_named_network: bool,
     /// The names of the local containers' networks, in lower case.
     networks: BTreeSet<String>,
     /// The overlay addresses of the local containers that have an explicit host name, by that name.
@@ -165,7 +169,6 @@ impl Table {
     pub fn set_existing_names(&mut self, list: &List) {
         self.local_services.clone_from(&list.services);
         self.stopped.clone_from(&list.stopped);
-        self.upstreams = Upstreams::new(list);
         self.has_list = true;
         self.own_boot = list.version.map(|version| version.boot);
 
@@ -173,13 +176,6 @@ impl Table {
         if list.left_out == 0 && list.unreachable.is_empty() {
             self.complete_runtimes.extend(&list.answered);
         }
-    }
-
-    /// Records that this host has no list. Its containers may still run, so they keep their upstream servers.
-    pub(crate) fn set_list_missing(&mut self) {
-        let upstreams = std::mem::take(&mut self.upstreams).without_list();
-        self.set_existing_names(&List::default());
-        self.upstreams = upstreams;
     }
 
     /// Loads records that were saved before a reboot. Container records are marked as stale, because their

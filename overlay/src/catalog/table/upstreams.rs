@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use overlay_api::containers::List;
+use serde::{Deserialize, Serialize};
 
 use super::Table;
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum Upstream {
     /// The host's name servers.
     Host,
@@ -17,46 +19,57 @@ pub(crate) enum Upstream {
     Denied,
 }
 
-#[derive(Debug, Default)]
-pub(super) struct Upstreams {
-    /// The containers that do not use the host's name servers, by address.
-    exceptions: BTreeMap<IpAddr, Upstream>,
-    has_internal: bool,
+/// The upstream servers according to the last container list. They stay valid while there is no list.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Upstreams {
+    by_address: BTreeMap<IpAddr, Upstream>,
     has_own_dns: bool,
 }
 
 impl Upstreams {
-    pub(super) fn new(list: &List) -> Self {
-        let with_servers = list.containers.iter().filter(|container| !container.local.dns_servers.is_empty());
-        let own =
-            with_servers.map(|container| (container, Upstream::Own(container.local.dns_servers.clone())));
+    pub(crate) fn new(list: &List) -> Self {
+        let configured = list.containers.iter().map(|container| match &container.local.dns_servers[..] {
+            [] => (container, Upstream::Host),
+            servers => (container, Upstream::Own(servers.to_vec())),
+        });
         let members = list.containers.iter().map(|container| (container, container)).chain(list.guests());
         let denied =
             members.filter(|(_, member)| member.is_internal).map(|(owner, _)| (owner, Upstream::Denied));
-        let mut exceptions = BTreeMap::new();
-        for (container, upstream) in own.chain(denied) {
-            exceptions.extend(container.addresses().map(|address| (address, upstream.clone())));
-        }
-        Self { exceptions, has_internal: list.has_internal, has_own_dns: list.has_own_dns }
-    }
 
-    /// Keeps only the known exceptions. Without a list all containers are unknown, and must neither wait nor
-    /// be denied.
-    pub(super) fn without_list(self) -> Self {
-        Self { exceptions: self.exceptions, ..Self::default() }
+        let mut by_address = BTreeMap::new();
+        for (container, upstream) in configured.chain(denied) {
+            for address in container.addresses() {
+                // Two runtimes may report one container, and only one of them knows its labels.
+                if upstream != Upstream::Host || !by_address.contains_key(&address) {
+                    by_address.insert(address, upstream.clone());
+                }
+            }
+        }
+
+        // Most hosts have neither label, and need not save anything when their containers change.
+        let has_label = list.has_internal || list.has_own_dns;
+        if !has_label && by_address.values().all(|upstream| *upstream == Upstream::Host) {
+            return Self::default();
+        }
+        Self { by_address, has_own_dns: list.has_own_dns }
     }
 }
 
 impl Table {
+    pub(crate) fn set_upstreams(&mut self, upstreams: Upstreams) {
+        self.upstreams = upstreams;
+    }
+
     /// Returns whether `client` may be a new container that must not use the host's name servers.
     pub(crate) fn is_upstream_unknown(&self, client: IpAddr) -> bool {
-        (self.upstreams.has_internal || self.upstreams.has_own_dns)
+        (self.expected.internal || self.upstreams.has_own_dns)
             && self.is_own(client)
             && self.is_unknown(client)
+            && !self.upstreams.by_address.contains_key(&client)
     }
 
     pub(crate) fn upstream(&self, client: IpAddr) -> Upstream {
-        match self.upstreams.exceptions.get(&client).cloned() {
+        match self.upstreams.by_address.get(&client).cloned() {
             Some(Upstream::Own(mut servers)) => {
                 // The container's loopback address is not the host's, and overlayd must not query itself.
                 servers.retain(|address| {
@@ -66,7 +79,7 @@ impl Table {
                 if servers.is_empty() { Upstream::Host } else { Upstream::Own(servers) }
             }
             Some(upstream) => upstream,
-            None if self.upstreams.has_internal && self.is_upstream_unknown(client) => Upstream::Denied,
+            None if self.expected.internal && self.is_upstream_unknown(client) => Upstream::Denied,
             None => Upstream::Host,
         }
     }

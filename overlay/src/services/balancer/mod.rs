@@ -38,6 +38,7 @@ use self::installer::{Installer, SharedInstaller};
 pub use self::plan::{Plan, PublishedPort, Range, Service};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::nftables::table::{NetlinkTable, is_missing};
+use crate::isolation::QueueState;
 use crate::netfilter::firewall::services as docker_rules;
 use crate::netfilter::reconciler;
 
@@ -59,7 +60,7 @@ impl From<&Config> for Settings {
 /// Applies each plan to the kernel, until the sender is dropped. The kernel's state is left alone while the
 /// plan is `None`, and after this future has ended.
 pub fn run(settings: Settings, plans: watch::Receiver<Option<Plan>>) -> BoxFuture<'static, ()> {
-    run_with_receipts(settings, plans, watch::Sender::default())
+    run_with_receipts(settings, plans, watch::Sender::default(), QueueState::default())
 }
 
 /// The plan that each address family has last applied, or has failed to apply.
@@ -70,8 +71,9 @@ pub(crate) fn run_with_receipts(
     settings: Settings,
     plans: watch::Receiver<Option<Plan>>,
     receipts: watch::Sender<Receipts>,
+    queue: QueueState,
 ) -> BoxFuture<'static, ()> {
-    let run = move |family| run_family(family, settings, plans.clone(), receipts.clone());
+    let run = move |family| run_family(family, settings, plans.clone(), receipts.clone(), queue.clone());
     join_all(Family::ALL.map(run)).map(drop).boxed()
 }
 
@@ -80,6 +82,7 @@ async fn run_family(
     settings: Settings,
     mut plans: watch::Receiver<Option<Plan>>,
     receipts: watch::Sender<Receipts>,
+    queue: QueueState,
 ) {
     // The VNI, and whether the family needs a load balancer.
     let demand = |plan: &Option<Plan>| plan.as_ref().map(|plan| (plan.vni, plan.uses(family)));
@@ -108,6 +111,14 @@ async fn run_family(
         }
         receipts.send_modify(|all| drop(all.remove(&family)));
         installer.with(Installer::withdraw).await;
+
+        // A new service must not wait for the queue. It takes the table over.
+        let is_needed = async { plans.wait_for(|plan| demand(plan) == current).await.is_ok() };
+        tokio::select! {
+            biased;
+            () = queue.drain() => {}
+            true = is_needed => continue,
+        }
         remove(family, vni).await;
     }
 }

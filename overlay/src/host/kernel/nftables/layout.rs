@@ -104,6 +104,14 @@ impl Layout {
         self.sets.insert(name.to_owned(), Set { key: vec![key], kind: SetKind::WithChains, elements });
     }
 
+    /// Adds those base chains of `old` that this layout lacks, without their rules. Deleting a base chain
+    /// would make the kernel drop all packets that wait in a netfilter queue.
+    fn keep_base_chains(&mut self, old: &Self) {
+        for (name, chain) in old.chains.iter().filter(|(_, chain)| chain.hook.is_some()) {
+            self.chains.entry(name.clone()).or_insert(Chain { hook: chain.hook, rules: Vec::new() });
+        }
+    }
+
     /// Returns the changes that turn `old` into this layout. Objects are created before anything refers to
     /// them, and deleted after their last reference. Assumes that a chain never changes its hook, and that a
     /// set never changes its key type.
@@ -207,8 +215,9 @@ impl ManagedTable {
 
     /// Applies the difference from the last written layout. If there is no such layout or the update fails,
     /// replaces the whole table. Returns whether the kernel was changed.
-    pub(crate) fn write(&mut self, wanted: Layout) -> io::Result<bool> {
+    pub(crate) fn write(&mut self, mut wanted: Layout) -> io::Result<bool> {
         let changed = self.written.take().and_then(|old| {
+            wanted.keep_base_chains(&old);
             let changes = wanted.changes_since(&old);
             (changes.is_empty() || self.table.change(&changes).is_ok()).then_some(!changes.is_empty())
         });
