@@ -1,7 +1,6 @@
 //! A host's files about scheduled backups.
 //!
-//! The schedules are below `/etc/weft`, so a host that leaves its cluster stops making backups, and loses the
-//! credentials with its other keys.
+//! The schedules are below `/etc/weft`, so a host that leaves its cluster stops making backups.
 
 use std::{
     fs::{self, DirBuilder},
@@ -19,7 +18,7 @@ use overlay_api::{
 
 use super::Assignment;
 
-const SCHEDULES: &str = "/etc/weft/backups";
+pub const SCHEDULES: &str = "/etc/weft/backups";
 /// The states are apart from the secrets, because `cli watch-containers` publishes them.
 pub const STATUSES: &str = "/var/lib/weft/backups";
 
