@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, Result};
-use nix::unistd::{AccessFlags, access};
 
 use crate::connect::own_cluster::member_binary;
 
@@ -37,10 +36,8 @@ pub fn run_store(args: &[OsString], stderr: Stdio) -> Result<Output> {
 
 fn program() -> PathBuf {
     let sibling = env::current_exe().ok().and_then(|cli| Some(cli.parent()?.join("store")));
-    let search_path = env::var_os("PATH").unwrap_or_default();
-    let in_path = env::split_paths(&search_path).map(|dir| dir.join("store"));
-    let is_executable = |path: &PathBuf| path.is_file() && access(path, AccessFlags::X_OK).is_ok();
-    let installed = sibling.into_iter().chain(in_path).find(is_executable);
+    let installed =
+        sibling.into_iter().chain([PathBuf::from("store")]).find_map(|path| which::which(path).ok());
     installed.or_else(member_binary).unwrap_or_else(|| PathBuf::from("store"))
 }
 

@@ -1,9 +1,6 @@
 //! Checks that this host has restic, and that a repository is outside it.
 
-use std::{
-    env,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_protocol::cluster::packages::{PackageManager, Software};
@@ -15,9 +12,7 @@ const REMOTE_FILE_SYSTEMS: [i128; 6] =
 
 /// Returns the path of this host's restic, or fails with the command that installs it.
 pub fn require_installed() -> Result<PathBuf> {
-    let path = env::var_os("PATH").unwrap_or_default();
-    let mut candidates = env::split_paths(&path).map(|directory| directory.join("restic"));
-    if let Some(program) = candidates.find(|program| program.is_file()) {
+    if let Ok(program) = which::which("restic") {
         return Ok(program);
     }
 

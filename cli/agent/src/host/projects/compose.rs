@@ -64,11 +64,7 @@ impl Compose {
     fn command(self) -> Command {
         // The program is looked up here, because a project may hide `PATH`.
         let name = self.command_line[0];
-        let search_path = env::var_os("PATH").unwrap_or_default();
-        let program =
-            env::split_paths(&search_path).map(|directory| directory.join(name)).find(|path| path.is_file());
-
-        let mut command = Command::new(program.unwrap_or_else(|| name.into()));
+        let mut command = Command::new(which::which(name).unwrap_or_else(|_| name.into()));
         command.args(&self.command_line[1..]).stdin(Stdio::null());
         hide_variables(&mut command, |name| name.starts_with("COMPOSE_") && !HOST_VARIABLES.contains(&name));
         command

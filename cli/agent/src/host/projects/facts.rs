@@ -1,6 +1,6 @@
 //! Describes a host to `cli deploy`: its cluster, and whether it can run a project's containers.
 
-use std::{env, fs, net::IpAddr, path::Path};
+use std::{fs, net::IpAddr, path::Path};
 
 use anyhow::Result;
 use cli_common::{hosts, output::with_causes};
@@ -57,8 +57,7 @@ fn ip_address(address: &SockaddrStorage) -> Option<IpAddr> {
 }
 
 fn is_docker_installed() -> bool {
-    let path = env::var_os("PATH").unwrap_or_default();
-    Path::new(SOCKET).exists() || env::split_paths(&path).any(|directory| directory.join("dockerd").exists())
+    Path::new(SOCKET).exists() || which::which("dockerd").is_ok()
 }
 
 async fn docker_facts(docker: &Docker<'_>, compose: &Result<Compose>) -> Result<DockerFacts> {
