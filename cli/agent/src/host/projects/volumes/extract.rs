@@ -5,18 +5,21 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, Permissions},
-    io::{self, Read},
-    os::unix::fs::{PermissionsExt as _, lchown, symlink},
+    fs::{self, File, Permissions},
+    io::{self, Read, Write as _},
+    os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, fchown, lchown, symlink},
     path::{Component, Path, PathBuf},
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_protocol::projects::{paths::join, section};
-use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, makedev, mknodat, utimensat};
+use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, futimens, makedev, mknodat, utimensat};
 use tar::{Entry, EntryType, Header};
 
-use super::attributes::{self, Records};
+use super::{
+    BUFFER_BYTES,
+    attributes::{self, Records},
+};
 
 const OUTSIDE: &str = "it is outside its volume, so the archive is damaged or not from Weft";
 
@@ -29,6 +32,7 @@ struct Extractor<'a> {
     elsewhere: &'a Elsewhere,
     /// The directories around the last entry. They get their attributes after their contents.
     open: Vec<Created>,
+    buffer: Vec<u8>,
 }
 
 struct Created {
@@ -41,7 +45,8 @@ struct Created {
 
 /// Creates `root`, whose path must have no symbolic links, from the entries below `prefix`.
 pub(super) fn extract(input: &mut dyn Read, prefix: &Path, root: &Path, elsewhere: &Elsewhere) -> Result<()> {
-    let mut extractor = Extractor { root, prefix, elsewhere, open: Vec::new() };
+    let mut extractor =
+        Extractor { root, prefix, elsewhere, open: Vec::new(), buffer: Vec::with_capacity(BUFFER_BYTES) };
     section::read(input, &mut io::sink(), |mut entry| {
         let name = entry.path()?.into_owned();
         extractor.add(&name, &mut entry).with_context(|| format!("cannot create {}", name.display()))
@@ -93,9 +98,9 @@ impl Extractor<'_> {
                 return Ok(fs::hard_link(first, path)?);
             }
             // The `tar` crate takes such a name for a directory, and would accept an existing link to one.
-            EntryType::Regular | EntryType::GNUSparse if !entry.path_bytes().ends_with(b"/") => {
-                drop(entry.unpack(path)?);
-            }
+            _ if entry.path_bytes().ends_with(b"/") => bail!(OUTSIDE),
+            EntryType::Regular => return self.add_file(&created, entry),
+            EntryType::GNUSparse => drop(entry.unpack(path)?),
             EntryType::Symlink => symlink(entry.link_name()?.context("the link has no target")?, path)?,
             EntryType::Fifo => created.make_node(FileType::Fifo)?,
             EntryType::Char => created.make_node(FileType::CharacterDevice)?,
@@ -103,6 +108,25 @@ impl Extractor<'_> {
             _ => bail!("it has an unknown type"),
         }
         created.finish()
+    }
+
+    /// The `tar` crate would write 8 KiB at a time, and each attribute would need a lookup of the path.
+    fn add_file(&mut self, created: &Created, contents: &mut impl Read) -> Result<()> {
+        let Created { path, header, records, .. } = created;
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+        loop {
+            self.buffer.clear();
+            if contents.take(BUFFER_BYTES as u64).read_to_end(&mut self.buffer)? == 0 {
+                break;
+            }
+            file.write_all(&self.buffer)?;
+        }
+
+        // The order is that of `Created::finish`.
+        fchown(&file, Some(header.uid()?.try_into()?), Some(header.gid()?.try_into()?))?;
+        attributes::write(path, records)?;
+        file.set_permissions(created.permissions()?)?;
+        Ok(futimens(&file, &created.times()?)?)
     }
 }
 
@@ -120,11 +144,17 @@ impl Created {
         lchown(path, Some(header.uid()?.try_into()?), Some(header.gid()?.try_into()?))?;
         attributes::write(path, records)?;
         if header.entry_type() != EntryType::Symlink {
-            fs::set_permissions(path, Permissions::from_mode(header.mode()? & 0o7777))?;
+            fs::set_permissions(path, self.permissions()?)?;
         }
+        Ok(utimensat(CWD, path, &self.times()?, AtFlags::SYMLINK_NOFOLLOW)?)
+    }
 
-        let time = Timespec { tv_sec: header.mtime()?.cast_signed(), tv_nsec: 0 };
-        let times = Timestamps { last_access: time, last_modification: time };
-        Ok(utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+    fn permissions(&self) -> Result<Permissions> {
+        Ok(Permissions::from_mode(self.header.mode()? & 0o7777))
+    }
+
+    fn times(&self) -> Result<Timestamps> {
+        let time = Timespec { tv_sec: self.header.mtime()?.cast_signed(), tv_nsec: 0 };
+        Ok(Timestamps { last_access: time, last_modification: time })
     }
 }
