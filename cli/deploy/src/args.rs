@@ -149,12 +149,15 @@ pub struct DeployArgs {
     #[arg(long, value_name = "SERVICE", value_delimiter = ',')]
     pub(crate) recreate: Vec<String>,
     /// Start this service with the data that its host has, even if that is empty or a copy, and move none.
-    /// Repeatable
-    #[arg(long, value_name = "SERVICE", value_delimiter = ',')]
+    /// A path lets services move away from that system directory. Repeatable
+    #[arg(long, value_name = "SERVICE|PATH", value_delimiter = ',')]
     pub(crate) accept_data: Vec<String>,
     /// Keep the release even if a domain that has worked responds with errors, as a maintenance page does
     #[arg(long)]
     pub(crate) accept_errors: bool,
+    /// Make no backup before a job runs, or before a service with data gets another image
+    #[arg(long, conflicts_with = "rollback")]
+    pub(crate) no_backup: bool,
     /// Read only this Compose file. Repeatable [default: the files that `docker compose` would read]
     #[arg(long, short, value_name = "FILE")]
     pub(crate) file: Vec<PathBuf>,

@@ -88,6 +88,20 @@ pub(crate) fn require_usable(cluster: &Cluster, mut problems: Vec<String>) -> Re
     if problems.is_empty() { Ok(()) } else { Err(Refusal(problems)) }
 }
 
+/// Locks a project on all hosts that respond, and returns their copies of its history.
+async fn lock_all(cluster: &Cluster, project: &Name) -> Result<Vec<History>> {
+    let lock = async |host: &Host| host.request(knowledge::lock_request(project)).await;
+    let hosts: Vec<&Host> = cluster.docker_hosts().collect();
+    let (first, others) = hosts.split_first().ok_or_else(|| anyhow!("no host of the cluster has Docker"))?;
+
+    // If all locks were taken at once, two commands could each get some, and both fail.
+    let mut copies = vec![lock(first).await?];
+    for copy in join_all(others.iter().map(|host| lock(host))).await {
+        copies.push(copy?);
+    }
+    Ok(copies)
+}
+
 /// A project that this command has locked.
 pub(crate) struct Session<'a> {
     pub(crate) cluster: Cluster,
@@ -112,17 +126,7 @@ pub(crate) struct Session<'a> {
 impl<'a> Session<'a> {
     /// Locks the project on all hosts that respond, and reads its history.
     pub(crate) async fn lock(mut cluster: Cluster, screen: &'a Screen, project: Name) -> Result<Self> {
-        let lock = async |host: &Host| host.request(knowledge::lock_request(&project)).await;
-        let hosts: Vec<&Host> = cluster.docker_hosts().collect();
-        let (first, others) =
-            hosts.split_first().ok_or_else(|| anyhow!("no host of the cluster has Docker"))?;
-
-        // If all locks were taken at once, two commands could each get some, and both fail.
-        let mut copies = vec![lock(first).await?];
-        for copy in join_all(others.iter().map(|host| lock(host))).await {
-            copies.push(copy?);
-        }
-
+        let copies = lock_all(&cluster, &project).await?;
         if copies.iter().any(History::has_extended_domains) {
             cluster.require_extended_domains()?;
         }
@@ -152,6 +156,32 @@ impl<'a> Session<'a> {
     pub(crate) async fn unlock(self) -> Result<Cluster> {
         all(self.cluster.docker_hosts().map(|host| host.request(requests::Unlock))).await?;
         Ok(self.cluster)
+    }
+
+    /// Releases the locks while `work` runs. Fails if another command has changed the project meanwhile.
+    pub(crate) async fn without_locks(
+        &mut self,
+        work: impl AsyncFnOnce(&Cluster) -> Result<()>,
+    ) -> Result<()> {
+        let before = self.read_record().await?;
+        all(self.cluster.docker_hosts().map(|host| host.request(requests::Unlock))).await?;
+        work(&self.cluster).await?;
+
+        let copies = lock_all(&self.cluster, &self.project).await?;
+        let has_same_history = copies.iter().all(|copy| copy.generation <= self.history.generation);
+        ensure!(
+            has_same_history && self.read_record().await? == before,
+            "another command has changed {} meanwhile: run this one again",
+            self.project
+        );
+        Ok(())
+    }
+
+    async fn read_record(&mut self) -> Result<Option<Deployment>> {
+        self.cluster.read_store().await?;
+        let registry =
+            self.cluster.registry.as_ref().map_err(|why| anyhow!("the store cannot be read: {why}"))?;
+        Ok(registry.deployments.get(&self.project).cloned())
     }
 
     pub(crate) fn require_complete_restore(&self) -> Result<()> {

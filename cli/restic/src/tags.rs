@@ -12,6 +12,9 @@ const BYTES: &str = "weft-bytes:";
 const DEPLOYED: &str = "weft-deployed:";
 const IMAGE: &str = "weft-image:";
 const DATA: &str = "weft-data:";
+const FOLLOWS: &str = "weft-follows:";
+/// The suffix of the host name of a snapshot with live copies. restic applies a retention to each host name.
+const LIVE: &str = ":live";
 /// restic splits a tag at each comma, and trims its spaces.
 const RESERVED: &AsciiSet = &CONTROLS.add(b',').add(b' ').add(b'%');
 
@@ -27,6 +30,19 @@ struct Listed {
 
 pub(crate) fn of_order(order: Order) -> String {
     format!("{ORDER}{}.{}", order.schedule, order.ledger)
+}
+
+/// Returns the host names of a host's snapshots, and of those with only its live copies.
+pub(crate) fn host_names(host: &str) -> [String; 2] {
+    [host.to_owned(), format!("{host}{LIVE}")]
+}
+
+/// Returns the options that give a snapshot its [`Snapshot::host`] and its [`Snapshot::follows_s`].
+pub(crate) fn of_origin(host: &str, follows_s: Option<i64>) -> Vec<String> {
+    match follows_s {
+        None => vec![format!("--host={host}")],
+        Some(follows_s) => vec![format!("--host={host}{LIVE}"), format!("--tag={FOLLOWS}{follows_s}")],
+    }
 }
 
 pub(crate) fn of_contents(contents: &Contents) -> Vec<String> {
@@ -72,6 +88,8 @@ impl Listed {
     fn into_snapshot(self) -> Result<Snapshot> {
         let time = OffsetDateTime::parse(&self.time, &Rfc3339).context("a snapshot has an invalid time")?;
         let (order, contents) = (self.order().unwrap_or_default(), self.contents());
-        Ok(Snapshot { id: self.id, host: self.hostname, time_s: time.unix_timestamp(), order, contents })
+        let follows_s = self.values(FOLLOWS).find_map(|value| value.parse().ok());
+        let host = self.hostname.strip_suffix(LIVE).unwrap_or(&self.hostname).to_owned();
+        Ok(Snapshot { id: self.id, host, time_s: time.unix_timestamp(), order, contents, follows_s })
     }
 }

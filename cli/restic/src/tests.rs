@@ -50,6 +50,7 @@ macro_rules! with_each_release {
 with_each_release!(
     repository_is_created_only_where_there_is_none,
     retention_deletes_only_the_old_snapshots_of_one_host_and_project,
+    retention_covers_live_copies_and_former_hosts,
     unreadable_snapshot_is_reported_and_stops_the_retention,
     upload_begins_only_with_the_lock,
     stalled_transfers_end_and_leave_no_snapshot,
@@ -108,7 +109,7 @@ impl Site {
     /// Makes a snapshot as the product does, and returns it.
     fn back_up(&self, data: &[u8]) -> Result<Snapshot> {
         let restic = self.restic();
-        let mut upload = restic.upload("web1", ORDER, &Contents::default(), b"head")?;
+        let mut upload = restic.upload("web1", ORDER, None, &Contents::default(), b"head")?;
         upload.input.write_all(data)?;
         upload.commit()?;
         self.snapshots()?.pop().context("there is no snapshot")
@@ -245,6 +246,27 @@ fn retention_deletes_only_the_old_snapshots_of_one_host_and_project(program: Pat
     site.by_hand(&["check", "--read-data"])
 }
 
+fn retention_covers_live_copies_and_former_hosts(program: PathBuf) -> Result<()> {
+    let site = Site::with_repository(program)?;
+    for (hour, host, ledger) in [
+        ("01-01 12", "former", 1),
+        ("01-02 12", "down", 1),
+        ("01-03 12", "successor", 3),
+        ("01-04 12", "web1:live", 2),
+        ("03-29 12", "recent", 1),
+        ("03-31 12", "web1", 2),
+        ("03-31 13", "web1:live", 2),
+    ] {
+        site.back_up_on(hour, host, "shop", ledger, 1)?;
+    }
+
+    site.restic().forget_abandoned("web1", &["web1", "down"].map(str::to_owned).into(), ONE_DAY)?;
+    site.restic().forget("web1", ONE_DAY)?;
+    let hosts: Vec<String> = site.snapshots()?.into_iter().map(|snapshot| snapshot.host).collect();
+    ensure!(hosts == ["down", "successor", "recent", "web1", "web1"], "{hosts:?}");
+    Ok(())
+}
+
 fn unreadable_snapshot_is_reported_and_stops_the_retention(program: PathBuf) -> Result<()> {
     let site = Site::with_repository(program)?;
     for hour in ["01-01 03", "02-01 03", "03-01 03"] {
@@ -274,7 +296,7 @@ fn upload_begins_only_with_the_lock(program: PathBuf) -> Result<()> {
         images: ["postgres:17".to_owned()].into(),
         data: ["./a, b%20 é".to_owned(), "shop_data".to_owned()].into(),
     };
-    let upload = restic.upload("web1", ORDER, &contents, &vec![1; 1 << 20])?;
+    let upload = restic.upload("web1", ORDER, None, &contents, &vec![1; 1 << 20])?;
     ensure!(site.files("locks")?.len() == 1);
 
     // Another host's upload delays only the deletion.
@@ -290,7 +312,11 @@ fn upload_begins_only_with_the_lock(program: PathBuf) -> Result<()> {
     wait_for("the lock", TIMEOUT, || site.files("locks")?.pop_first().context("there is none"))?;
 
     expect_error(restic.prepare(), &format!("locked by PID {} on weft-", check.child.id()))?;
-    ensure!(restic.upload("web1", ORDER, &Contents::default(), b"head").is_err_and(|why| why.is::<Locked>()));
+    ensure!(
+        restic
+            .upload("web1", ORDER, None, &Contents::default(), b"head")
+            .is_err_and(|why| why.is::<Locked>())
+    );
     ensure!(site.snapshots()?.len() == 2);
 
     drop(check);
@@ -301,14 +327,14 @@ fn stalled_transfers_end_and_leave_no_snapshot(program: PathBuf) -> Result<()> {
     let site = Site::with_repository(program)?;
     let snapshot = site.back_up(b"row")?;
     let restic = site.restic();
-    let upload = restic.upload("web1", ORDER, &Contents::default(), b"head")?;
+    let upload = restic.upload("web1", ORDER, None, &Contents::default(), b"head")?;
 
     site.server.signal(Signal::SIGSTOP)?;
     drop(upload);
     let hasty = Restic { brief_timeout: SHORT, stall_timeout: SHORT, ..site.restic() };
     expect_error(hasty.list(), "no answer within 2 s")?;
     expect_error(hasty.create(), "no answer within 2 s")?;
-    expect_error(hasty.upload("web1", ORDER, &Contents::default(), b"head"), "has not opened")?;
+    expect_error(hasty.upload("web1", ORDER, None, &Contents::default(), b"head"), "has not opened")?;
 
     let (cancel, operator) = io::pipe()?;
     expect_error(hasty.read(&snapshot.id, cancel.as_fd(), read_all), "timed out")?;

@@ -11,7 +11,7 @@ use crate::{Restic, messages::Ended, tags};
 pub const DATA_PARTS: u8 = 30;
 /// The snapshots of this period before the newest one always stay. A backup right after an accident would
 /// otherwise replace that day's good snapshot.
-const KEEP_WITHIN: &str = "2d";
+const KEEP_WITHIN_DAYS: i64 = 2;
 
 impl Restic<'_> {
     /// Checks that the repository has every file that its snapshots need, and reads one of the
@@ -19,8 +19,17 @@ impl Restic<'_> {
     /// depend on a file that is long lost.
     pub fn check(&self, part: Option<u8>) -> Result<()> {
         let subset = part.map(|part| format!("--read-data-subset={}/{DATA_PARTS}", part % DATA_PARTS + 1));
+        self.check_with(subset.as_deref())
+    }
+
+    /// Works like [`Self::check`], but reads all data.
+    pub fn check_all(&self) -> Result<()> {
+        self.check_with(Some("--read-data"))
+    }
+
+    fn check_with(&self, option: Option<&str>) -> Result<()> {
         let mut arguments = vec!["check", "--quiet", "--no-cache"];
-        arguments.extend(subset.as_deref());
+        arguments.extend(option);
 
         // A lock would keep all other hosts from beginning their backups. Without one, the files that
         // another host is pruning look lost, so only a failure is repeated with the lock.
@@ -46,6 +55,24 @@ impl Restic<'_> {
         self.delete(&["prune", "--quiet"])
     }
 
+    /// Deletes the snapshots to which no host's retention applies any more, once they are older than any that
+    /// `retention` keeps. They are those of hosts other than the `data_hosts`, and this host's of a kind that
+    /// it no longer makes. [`Self::forget`] then deletes their data.
+    pub fn forget_abandoned(
+        &self,
+        host: &str,
+        data_hosts: &BTreeSet<String>,
+        retention: Retention,
+    ) -> Result<()> {
+        self.remove_stale_locks()?;
+        let snapshots = self.list_with(&[])?.complete()?;
+        let ids = abandoned(&snapshots, host, data_hosts, retention);
+        if ids.is_empty() {
+            return Ok(());
+        }
+        self.delete(&[&["forget", "--quiet"], &ids[..]].concat())
+    }
+
     /// Works like [`Self::forget`] in a repository that may be full, and that no check has just passed.
     pub fn make_room(&self, host: &str, retention: Retention) -> Result<()> {
         self.prepare()?;
@@ -67,13 +94,14 @@ impl Restic<'_> {
 
         let Retention { daily, weekly, monthly } = retention;
         let mut policy = vec![
-            format!("--host={host}"),
             self.tag(),
-            format!("--keep-within={KEEP_WITHIN}"),
+            format!("--keep-within={KEEP_WITHIN_DAYS}d"),
             format!("--keep-daily={daily}"),
             format!("--keep-weekly={weekly}"),
             format!("--keep-monthly={monthly}"),
         ];
+
+        policy.extend(tags::host_names(host).map(|name| format!("--host={name}")));
 
         // restic keeps a day's last snapshot, even if a replaced host of the same name has made that one.
         let protected = overtaken_orders(&snapshots, host).into_iter().map(tags::of_order);
@@ -102,6 +130,31 @@ impl Restic<'_> {
     }
 }
 
+/// Returns the IDs for [`Restic::forget_abandoned`]. `snapshots` begins with the oldest.
+fn abandoned<'a>(
+    snapshots: &'a [Snapshot],
+    host: &str,
+    data_hosts: &BTreeSet<String>,
+    retention: Retention,
+) -> Vec<&'a str> {
+    let Some(own) = snapshots.iter().rfind(|snapshot| snapshot.host == host) else { return Vec::new() };
+    let [daily, weekly, monthly] = [retention.daily, retention.weekly, retention.monthly].map(i64::from);
+    let horizon_s = own.time_s - (daily.max(7 * weekly).max(31 * monthly) + KEEP_WITHIN_DAYS) * 24 * 3600;
+
+    // A host that has been replaced does not know its successor, whose snapshots have a higher order.
+    let kind = |snapshot: &'a Snapshot| (&snapshot.host, snapshot.follows_s.is_some());
+    let is_needed = |snapshot: &&Snapshot| {
+        let is_another_hosts = snapshot.host != host && data_hosts.contains(&snapshot.host);
+        is_another_hosts || snapshot.time_s >= horizon_s || snapshot.order > own.order
+    };
+    let needed: BTreeSet<_> = snapshots.iter().filter(is_needed).map(kind).collect();
+    snapshots
+        .iter()
+        .filter(|snapshot| !needed.contains(&kind(snapshot)))
+        .map(|snapshot| &*snapshot.id)
+        .collect()
+}
+
 /// Returns the orders of a host's snapshots that are followed by one with more outdated data.
 fn overtaken_orders(snapshots: &[Snapshot], host: &str) -> BTreeSet<Order> {
     let own = || snapshots.iter().filter(|snapshot| snapshot.host == host);
@@ -121,7 +174,14 @@ mod tests {
             let mut snapshots = Vec::new();
             for (time_s, &(host, ledger)) in (0..).zip(history) {
                 let (host, order) = (host.to_owned(), Order { schedule: 1, ledger });
-                snapshots.push(Snapshot { id: String::new(), host, time_s, order, contents: None });
+                snapshots.push(Snapshot {
+                    id: String::new(),
+                    host,
+                    time_s,
+                    order,
+                    contents: None,
+                    follows_s: None,
+                });
             }
             overtaken_orders(&snapshots, "web1").iter().map(|order| order.ledger).collect::<Vec<_>>()
         };

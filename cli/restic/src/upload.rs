@@ -35,21 +35,29 @@ impl<'a> Restic<'a> {
         &'a self,
         host: &str,
         order: Order,
+        follows_s: Option<i64>,
         contents: &Contents,
         head: &[u8],
     ) -> Result<Upload<'a>> {
-        let mut upload = self.start_upload(host, order, contents)?;
+        let mut upload = self.start_upload(host, order, follows_s, contents)?;
         match upload.begin(head) {
             Ok(()) => Ok(upload),
             Err(error) => Err(upload.abort(error)),
         }
     }
 
-    fn start_upload(&'a self, host: &str, order: Order, contents: &Contents) -> Result<Upload<'a>> {
+    fn start_upload(
+        &'a self,
+        host: &str,
+        order: Order,
+        follows_s: Option<i64>,
+        contents: &Contents,
+    ) -> Result<Upload<'a>> {
         let (reader, writer) = io::pipe()?;
         let mut command = self.command(&self.program);
         command.args(["backup", "--quiet", "--stdin", &format!("--stdin-filename={}", self.file_name())]);
-        command.args([format!("--host={host}"), self.tag(), format!("--tag={}", tags::of_order(order))]);
+        command.args(tags::of_origin(host, follows_s));
+        command.args([self.tag(), format!("--tag={}", tags::of_order(order))]);
         command.args(tags::of_contents(contents).iter().map(|tag| format!("--tag={tag}")));
         let process = Process::spawn(command.stdin(reader))?;
 

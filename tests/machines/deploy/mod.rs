@@ -14,6 +14,7 @@ pub(crate) mod https;
 mod image_stores;
 mod inputs;
 mod losses;
+mod no_outage;
 mod operator;
 mod projects;
 mod restic;
@@ -129,7 +130,7 @@ impl<'f> Site<'f> {
              | sort"
         );
         let mut all = Vec::new();
-        for host in (0..3).filter(|host| self.machine(*host).is_ok()) {
+        for host in (0..self.fabric().hosts.len()).filter(|host| self.machine(*host).is_ok()) {
             all.extend(self.on(host, &script)?.lines().map(str::to_owned));
         }
         Ok(all)

@@ -105,8 +105,12 @@ fn killed_backup(site: &Site<'_>) -> Result<()> {
 }
 
 fn timer_without_the_store(site: &mut Site<'_>) -> Result<()> {
-    let time = site.ok("date -u -d '+130 seconds' +%H:%M")?;
-    site.ok(&format!("cli volume schedule shop --at {} --yes", time.trim()))?;
+    site.ok("cli volume schedule shop --yes")?;
+    await_end(site)?;
+
+    let (time, running) = (site.ok("date -u -d '+110 seconds' +%H:%M")?, site.containers("shop")?);
+    site.expect(&format!("cli volume schedule shop --at {} --yes", time.trim()), 0, "To make a backup now")?;
+    ensure!(site.containers("shop")? == running, "a change of the time has stopped a service");
     expect_health(site, 0, "scheduled for 1 of 1 project, no problems")?;
 
     site.cut_power(1)?;

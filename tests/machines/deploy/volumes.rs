@@ -25,7 +25,7 @@ services:
     restart: unless-stopped
     depends_on: {db: {condition: service_healthy}}
     environment: {PGHOST: db, PGUSER: postgres, PGCONNECT_TIMEOUT: 2}
-    volumes: [./notes:/notes, './notes/conf:/conf:ro', /anonymous, ./file:/file, /var/log/app:/log]
+    volumes: [./notes:/notes, './notes/conf:/conf:ro', /anonymous, ./file:/file]
     healthcheck: {test: test -s /notes/rows, interval: 1s, retries: 60}
     command:
       - sh
@@ -86,6 +86,7 @@ fn data_is_saved_restored_and_moved_as_documented() -> Result<()> {
     deploy(site)?;
     site.play(&[
         ("bad archives", bad_archives),
+        ("a system directory", system_directory),
         ("a restore", restore),
         ("immutable files", immutable_files),
         ("a full disk", full_disk),
@@ -94,9 +95,27 @@ fn data_is_saved_restored_and_moved_as_documented() -> Result<()> {
     ])
 }
 
+fn system_directory(site: &Site<'_>) -> Result<()> {
+    let project = r"
+services:
+  web:
+    {image: busybox, init: true, command: [sleep, 1d], x-hosts: '${HOST:-web2}',
+     healthcheck: {test: 'true', interval: 1s}, volumes: [/usr/share/html:/html, /run/lock:/lock, /cache]}";
+    site.write("pages/compose.yaml", project)?;
+    site.ok("cli deploy pages --yes")?;
+
+    for (command, option) in [
+        ("cli volume backup pages pages.tar --yes", "--exclude /usr/share/html"),
+        ("HOST=web3 cli deploy pages --yes", "--accept-data /usr/share/html"),
+    ] {
+        site.expect(command, 3, option)?;
+        site.expect(&format!("{command} {option}"), 0, "web:/cache from web2")?;
+    }
+    site.ok("cli undeploy pages --yes; cli volume prune pages --yes").map(drop)
+}
+
 fn bad_archives(site: &Site<'_>) -> Result<()> {
     let running = site.containers("shop")?;
-    site.expect("cli volume backup shop other.tar", 3, "/var/log/app on web3 is not copied")?;
     for (archive, why) in [
         ("head -c 9000000 shop.tar", "damaged or incomplete"),
         ("head -c -1024 shop.tar", "damaged or incomplete"),

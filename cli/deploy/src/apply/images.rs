@@ -69,6 +69,13 @@ pub(crate) async fn fetch_missing(
                 continue;
             }
 
+            if let Some(digest) = &plan.images[service].lost {
+                pull_lost(session, host, &project.services[service], digest)
+                    .await
+                    .context(failed(service))?;
+                continue;
+            }
+
             match fetch(session, host, &project.services[service], pulls).await {
                 // The host may have no way to reach the registry.
                 Err(_) if how == Fetch::Pull && own_image(name, host).is_some() && !pulls => {
@@ -129,6 +136,15 @@ fn with_tag(name: &str) -> String {
     let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
     let is_id = name.len() >= SHORT_ID_LENGTH && name.chars().all(|digit| digit.is_ascii_hexdigit());
     if has_tag || is_id { name.to_owned() } else { format!("{name}:latest") }
+}
+
+/// Pulls the image that a service has run, and gives it the name in the Compose file.
+async fn pull_lost(session: &Session<'_>, host: &Host, draft: &Draft, digest: &str) -> Result<()> {
+    let pulled = pull(session, host, draft, digest).await;
+    pulled.context(
+        "no host has the deployed image any more. To pull its tag, which may be newer, add --pull",
+    )?;
+    host.request(requests::Tag { image: digest.to_owned(), tag: with_tag(&draft.image) }).await.map(drop)
 }
 
 /// Builds or pulls a service's image.

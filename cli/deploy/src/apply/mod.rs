@@ -5,7 +5,8 @@
 //! | [`images`], `logins` | Pull and build images |
 //! | `layers`, `uploads`, [`transfer`] | Copy the parts of images and files that a host lacks |
 //! | [`data`], [`suspension`] | Move data, and stop its users meanwhile |
-//! | [`schedules`] | Keeps the backup schedule where the data is |
+//! | [`schedules`] | Keeps the backup schedule where the data is, and starts a backup |
+//! | [`dumps`] | Loads restored dumps |
 //! | [`ports`] | Publishes the ports of `x-publish` |
 //! | [`domains`] | Shows and checks the URLs of `x-domains` |
 //! | [`prepare`] | Gives the hosts everything else that the new replicas need, without touching a container |
@@ -18,6 +19,7 @@
 pub(crate) mod data;
 pub(crate) mod domains;
 mod drain;
+pub(crate) mod dumps;
 pub(crate) mod images;
 mod layers;
 mod logins;

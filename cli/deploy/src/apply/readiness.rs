@@ -113,6 +113,16 @@ fn judge_without_check(container: &Container, expected: &Expectation, waited: Du
     }
 }
 
+/// Judges whether a replica that is ready can read its dump. The images of databases initialize empty data
+/// with a temporary server, which passes many health checks, but does not listen on the network.
+pub(super) fn judge_for_dump(container: &Container, expected: &Expectation, waited: Duration) -> Verdict {
+    let is_server = !container.exposed.is_empty() || !expected.listening.is_empty();
+    if is_server && container.listening.is_empty() && waited < expected.port_timeout {
+        return Verdict::Pending("it to listen on a port".to_owned());
+    }
+    Verdict::Ready
+}
+
 /// Judges a replica by its answers for the domains that have worked before the deployment.
 pub(super) fn judge_answers(
     answers: &BTreeMap<Location, Answer>,

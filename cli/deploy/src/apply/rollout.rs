@@ -20,14 +20,14 @@ use tokio::time::sleep;
 
 use super::{
     drain::drain,
-    readiness::{Expectation, Verdict, judge},
+    readiness::{Expectation, Verdict, judge, judge_for_dump},
     responses,
 };
 use crate::{
     args::Timing,
     cluster::{Host, all},
     planning::{
-        World, adoption, ledger, moves,
+        World, adoption, dumps, ledger, moves,
         stage::{Action, Stage, Step},
         steps,
     },
@@ -63,6 +63,7 @@ struct Pending<'a> {
     expected: Expectation,
     /// The time at which a request has last been answered.
     last_request: Cell<Option<Instant>>,
+    has_loaded_dumps: Cell<bool>,
 }
 
 pub(crate) struct Failure<'a> {
@@ -218,6 +219,7 @@ impl<'a> Rollout<'a> {
             is_held: hold != Hold::None,
             expected: self.expectation(&step.service, is_new),
             last_request: Cell::new(None),
+            has_loaded_dumps: Cell::new(false),
         };
 
         match &step.action {
@@ -315,6 +317,14 @@ impl<'a> Rollout<'a> {
         let subject = format!("{}: {}", host.name(), container.name);
 
         let mut verdict = judge(&container, &replica.expected, replica.began.elapsed());
+        let dumps = dumps::pending(service, &self.release.services[service], host.name(), self.world);
+        if verdict == Verdict::Ready && !dumps.is_empty() {
+            verdict = judge_for_dump(&container, &replica.expected, replica.began.elapsed());
+        }
+        if verdict == Verdict::Ready && !replica.has_loaded_dumps.get() {
+            super::dumps::load(self.session, host, &container, &dumps).await?;
+            replica.has_loaded_dumps.set(true);
+        }
         if verdict == Verdict::Ready && container.health == Health::Unchecked {
             if replica.last_request.get().is_some_and(|time| time.elapsed() < responses::RETRY_INTERVAL) {
                 return Ok(false);

@@ -1,18 +1,21 @@
-//! Keeps a project's backup schedule on the hosts that have its data.
+//! Keeps a project's backup schedule on the hosts that have its data, and starts its backups.
 //!
 //! The store hosts have a copy too, so that the schedule outlives a host with data. It contains secrets, so
 //! no other host gets it, and neither does the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::Result;
-use cli_common::output::with_causes;
+use anyhow::{Result, bail, ensure};
+use cli_common::output::{to_line, with_causes};
 use cli_protocol::projects::{
-    backups::{Assignment, Versioned},
+    backups::{Assignment, REVISION, Versioned},
     release::Release,
     requests,
 };
+use cli_ssh::screen::Screen;
+use futures_util::future::join_all;
 use overlay_api::{containers::Name, services::backups::Status};
+use tokio::sync::watch;
 
 use crate::{
     cluster::{Cluster, Host, all},
@@ -108,4 +111,53 @@ pub(crate) async fn follow(session: &Session<'_>, upcoming: Option<&Release>) {
         )
     };
     session.print_notes(&obstacles.iter().map(note).collect::<Vec<_>>());
+}
+
+/// Makes a backup on these hosts as their timers do, and returns the failures. The project must not be
+/// locked. After a failure, the connections to the hosts are of no further use.
+pub(crate) async fn back_up_now(
+    cluster: &Cluster,
+    screen: &Screen,
+    project: &Name,
+    hosts: &[String],
+) -> Vec<String> {
+    screen.progress("making a backup, which goes on even if you interrupt this command");
+    let has_failed = watch::Sender::new(false);
+    let back_up = async |name: &String| {
+        let (host, project) = (cluster.host(name)?, project.clone());
+        let mut status =
+            host.request(requests::BackUpNow { project: project.clone(), reports_wait: true }).await?;
+        if let Some(why) = &status.waiting {
+            screen.step(&format!("{name} is waiting, because {}", to_line(why.as_str())));
+
+            // A host with live copies would wait an hour for one that has failed.
+            let mut failure = has_failed.subscribe();
+            let ended = host.request(requests::AwaitBackup { project, attempts: status.attempts });
+            status = tokio::select! {
+                status = ended => status?,
+                _ = failure.wait_for(|has_failed| *has_failed) => return Ok(()),
+            };
+        }
+
+        let why = status.failure.as_ref().map(|why| to_line(why.as_str()));
+        ensure!(why.is_none(), "{name}: {}", why.unwrap_or_default());
+        screen.step(&format!("{name} has completed its backup"));
+        Ok(())
+    };
+
+    let backups = hosts.iter().map(async |name| {
+        let error = back_up(name).await.err()?;
+        has_failed.send_replace(true);
+        Some(with_causes(&error))
+    });
+    join_all(backups).await.into_iter().flatten().collect()
+}
+
+/// Fails if a host's agent would drop the release's `x-backup` from its history.
+pub(crate) fn require_methods(cluster: &Cluster, release: &Release) -> Result<()> {
+    let old = cluster.docker_hosts().find(|host| host.facts.backup_revision < REVISION);
+    match old {
+        Some(host) if release.backup_methods().next().is_some() => bail!(too_old(host)),
+        _ => Ok(()),
+    }
 }

@@ -31,10 +31,6 @@ pub(crate) struct Users {
     release: Release,
 }
 
-pub(crate) fn is_active(container: &Container) -> bool {
-    !matches!(container.state, State::Created | State::Exited)
-}
-
 /// Runs `work`, and keeps the hosts that have no part in it from ending their suspensions.
 pub(crate) async fn with_heartbeats<T>(agents: &impl Agents, work: impl Future<Output = T>) -> T {
     let (running, ended) = watch::channel(());
@@ -92,7 +88,7 @@ impl Users {
     }
 
     pub(crate) fn active(&self) -> Self {
-        self.only(|_, container| is_active(container))
+        self.only(|_, container| container.is_active())
     }
 
     pub(crate) fn services(&self) -> BTreeSet<String> {

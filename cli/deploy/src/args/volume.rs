@@ -24,7 +24,8 @@ Examples:
   cli volume backup shop shop.tar
   cli volume backup shop --yes | gzip >shop.tar.gz
 
-The services that write to the data stop while their hosts copy it. See `cli help volumes`.
+The services that write to the data stop while their hosts copy it, unless their x-backup names a dump or a \
+live copy. See `cli help volumes`.
 
 Exit codes: 0 success; 1 the backup or a restart has failed; 2 usage; 3 nothing was saved or stopped")]
     Backup(BackupArgs),
@@ -32,7 +33,7 @@ Exit codes: 0 success; 1 the backup or a restart has failed; 2 usage; 3 nothing 
     #[command(after_help = "\
 Examples:
   cli volume schedule shop --restic-env restic.env
-  cli volume schedule shop --at 02:30,14:30 --keep-daily 14
+  cli volume schedule shop --at 02:30,14:30 --keep-daily 14      change the settings, and stop nothing
   cli volume schedule shop      make a backup now
   cli volume schedule shop --off
 

@@ -3,8 +3,8 @@
 //! 1. The project is locked on all hosts, and inspected.
 //! 2. After the confirmation, the hosts get the missing images. The plan is then computed again, because an
 //!    image can turn out to be unchanged, or to have volumes.
-//! 3. The hosts get the files and definitions. Data that moves is copied last, because its services are down
-//!    from then on. The history is marked as unfinished.
+//! 3. The hosts get the files and definitions, and may make a backup. Data that moves is copied last, because
+//!    its services are down from then on. The history is marked as unfinished.
 //! 4. The replicas are replaced. If one fails, the current release of the history is restored, as far as
 //!    that is safe for the data.
 //! 5. The history and the store record the release.
@@ -18,7 +18,10 @@ use cli_protocol::projects::{Config, Resolved, requests};
 use cli_ssh::{screen::Screen, ssh::Ssh};
 use overlay_api::{containers::Name, services::domains::INGRESS};
 
-use super::release::{Settings, finish_without_steps, roll_out};
+use super::{
+    release::{Settings, finish_without_steps, roll_out},
+    safeguard::Safeguard,
+};
 use crate::{
     apply::{
         data, domains, images, merges::Merges, ports, prepare, responses, schedules,
@@ -81,7 +84,7 @@ async fn lock<'a>(
 ) -> Result<Session<'a>> {
     ensure!(project.as_str() != INGRESS, "the project {INGRESS} is changed only with `cli ingress up`");
     let mut session = Session::lock(cluster, screen, project).await?;
-    if session.history.is_restoring && !args.accept_data.is_empty() {
+    if session.history.is_restoring && args.accept_data.iter().any(|name| !name.starts_with('/')) {
         // An unfinished history is saved even if no container changes.
         session.history.is_restoring = false;
         session.history.is_unfinished |= !args.rollback;
@@ -216,6 +219,10 @@ pub(super) async fn deploy(
         return Ok(finish_without_steps(session, plan.release, &merges, &world).await);
     }
 
+    if !args.no_backup && Safeguard::plan(session, &planned.plan, &planned.world).await?.run(session).await? {
+        planned.replan(session, project, &data, &options).await?;
+    }
+
     if session.history.current.is_none()
         && let Some(adopted) = records::adopted(&planned.world, &planned.plan.release, &project.disabled)
     {
@@ -281,6 +288,7 @@ async fn confirm(
     project: Option<&Project>,
     args: &DeployArgs,
 ) -> Result<bool, Refusal> {
+    schedules::require_methods(&session.cluster, &plan.release)?;
     let preview = merges.preview(session, world, &short_names(session, &args.accept_data)).await?;
     if !preview.problems.is_empty() {
         return Err(Refusal(preview.problems));
@@ -303,6 +311,8 @@ async fn confirm(
     if project.is_none() {
         let name = session.project.as_str();
         text.insert_str(0, &rollback::describe_target(name, &plan.release, world.current.as_ref()));
+    } else if !args.no_backup {
+        text.insert_str(0, &Safeguard::plan(session, plan, world).await?.describe(&mut notes));
     }
     Ok(session.confirm(&args.change, &text, &notes)?)
 }

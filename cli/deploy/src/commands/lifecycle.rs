@@ -18,7 +18,7 @@ use crate::{
         merges::Merges,
         responses,
         rollout::Rollout,
-        suspension::{Users, is_active},
+        suspension::Users,
     },
     args::{ClusterArgs, RestartArgs, StartArgs, StopArgs, Timing},
     planning::{
@@ -121,7 +121,7 @@ async fn one_off_notes(session: &Session<'_>, stopped: &Names, world: &World) ->
     let found = replicas::find_one_offs(&session.cluster, Some(&session.project)).await;
     let mut notes = found.unlisted_one_offs(&session.cluster);
 
-    for (host, one_off) in found.replicas.iter().filter(|(_, container)| is_active(container)) {
+    for (host, one_off) in found.replicas.iter().filter(|(_, container)| container.is_active()) {
         let Container { name, service, .. } = one_off;
         let mut data = volumes::items(&world.ledger);
         data.retain(|item| {

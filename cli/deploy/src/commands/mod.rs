@@ -12,6 +12,7 @@ mod ps;
 mod release;
 mod replicas;
 mod restore;
+mod safeguard;
 mod undeploy;
 mod volume;
 

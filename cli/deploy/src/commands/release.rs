@@ -14,7 +14,7 @@ use time::OffsetDateTime;
 
 use super::restore::restore;
 use crate::{
-    apply::{merges::Merges, ports, rollout::Rollout, schedules, suspension::Users},
+    apply::{dumps, merges::Merges, ports, rollout::Rollout, schedules, suspension::Users},
     args::Timing,
     planning::{
         Plan, World,
@@ -54,6 +54,7 @@ pub(super) async fn roll_out(
     // The data may arrive on a new host even if this command is interrupted.
     schedules::follow(session, Some(&plan.release)).await;
     ports::take_over(session, &plan.release, world).await?;
+    dumps::delete_given_up(session, &plan.release, world).await?;
 
     let timing = settings.timing;
     let model = if settings.is_rollback { Some(&plan.release) } else { session.history.current.as_ref() };
@@ -149,8 +150,12 @@ pub(super) async fn finish_without_steps(
         ports::changes(session, &release).is_ok_and(|changes| changes.iter().any(|ports| !ports.is_empty()));
     let changes_routes =
         domains::of_release(&session.project, &release, world).is_ok_and(|routes| routes != session.routes());
+    let changes_backups =
+        world.current.as_ref().is_some_and(|current| !current.backup_methods().eq(release.backup_methods()));
     let outcome = match merges.apply(session).await {
-        Ok(applied) if applied.has_changes || changes_ports || changes_routes => "is deployed",
+        Ok(applied) if applied.has_changes || changes_ports || changes_routes || changes_backups => {
+            "is deployed"
+        }
         Ok(_) => "is up to date",
         Err(error) => {
             session.screen.fail(&with_causes(&error));

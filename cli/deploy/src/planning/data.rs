@@ -13,7 +13,7 @@ use cli_protocol::projects::{
 use overlay_api::services::deployment::CopyIdentity;
 
 use super::{
-    HostState, Problems, World,
+    HostState, Problems, World, dumps,
     homes::homes,
     ledger::{self, Presence},
     moves::{self, Move},
@@ -41,7 +41,7 @@ pub(super) fn check(
     let services = &release.services;
     let usages = Usages::new(services);
 
-    let (mut problems, mut moves) = (Problems::new(), Vec::new());
+    let (mut problems, mut moves) = (dumps::check(release, world, accepted), Vec::new());
     for group in usages.groups() {
         let is_accepted = group.iter().any(|name| accepted.contains(*name));
         let mut names: Vec<&str> =

@@ -11,7 +11,7 @@ use cli_protocol::projects::{
 use overlay_api::services::deployment::{DataKey, is_within};
 
 use super::{
-    Plan, World,
+    Plan, World, dumps,
     images::Fetch,
     ledger,
     moves::Move,
@@ -30,7 +30,7 @@ pub(crate) fn describe(plan: &Plan, world: &World, project: Option<&Project>) ->
     for (name, image) in &plan.images {
         let (host, shown) = (&image.host, project.map_or("", |project| &project.services[name].shown_image));
         let line = match image.fetch.filter(|_| fetched.insert(&image.pinned.name)) {
-            Some(Fetch::Pull) => format!("pull {shown} on {host}"),
+            Some(Fetch::Pull) => format!("pull {} on {host}", image.lost.as_deref().unwrap_or(shown)),
             Some(Fetch::Build) => format!("build {shown} on {host}"),
             Some(Fetch::Copy) => {
                 let mut hosts = plan.hosts_starting(|other| other.name == image.pinned.name);
@@ -54,6 +54,8 @@ pub(crate) fn describe(plan: &Plan, world: &World, project: Option<&Project>) ->
             english_list(data)
         );
     }
+
+    text += &dumps::describe(&plan.release, world);
 
     let mut described = BTreeSet::new();
     for step in plan.stages.iter().flatten() {
@@ -188,10 +190,6 @@ pub(crate) fn notes(project: &Project, plan: &Plan, world: &World) -> Vec<String
     notes.extend(project.warnings.iter().cloned());
     notes.extend(project.services.values().flat_map(|draft| draft.files.notes.iter().cloned()));
     notes.extend(new_data(project, plan, world));
-    for (name, service) in &plan.release.services {
-        let leaving = world.replicas(name).filter(|(host, _)| !service.replicas.contains_key(*host));
-        notes.extend(leaving.flat_map(|(host, container)| volumes::omission_notes(host, container)));
-    }
     notes.extend(plan.moves.iter().flat_map(|moving| moving.notes(&plan.stages, world)));
     notes.extend(routes::notes(project, plan, world));
     notes.extend(separate_copies(project, plan));

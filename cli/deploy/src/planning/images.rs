@@ -4,9 +4,10 @@
 //! |---|---|
 //! | 1 | The one that `--pull` or `pull_policy: always` fetches, or a build that must be [repeated](builds) |
 //! | 2 | The one in the operator's Docker, if it was built there |
-//! | 3 | The newest of the running image, the tag on the service's hosts, and builds of it elsewhere |
-//! | 4 | The tag on any other host |
-//! | 5 | The one that a host pulls or builds, or else the operator's |
+//! | 3 | The current release's image by its digest, if no host has it any more |
+//! | 4 | The newest of the running image, the tag on the service's hosts, and builds of it elsewhere |
+//! | 5 | The tag on any other host |
+//! | 6 | The one that a host pulls or builds, or else the operator's |
 //!
 //! A stale tag on a host therefore never downgrades a service, and a pull elsewhere never upgrades it.
 //! An image of unknown origin counts as pulled, and the plan has a note if it is not chosen.
@@ -20,7 +21,7 @@ mod tests;
 use std::collections::BTreeSet;
 
 use cli_protocol::projects::{
-    image::{Image, pinned_tag},
+    image::{Image, full_name, pinned_tag},
     release::{PinnedImage, Revision, Service},
 };
 
@@ -37,6 +38,8 @@ pub(crate) struct ImagePlan {
     pub(crate) image: Option<Image>,
     /// The way in which `host` must get the image, if no host has it.
     pub(crate) fetch: Option<Fetch>,
+    /// The reference with a digest that the host pulls instead of the tag.
+    pub(crate) lost: Option<String>,
     /// The image to keep if the fetch fails.
     pub(crate) fallback: Option<Image>,
     /// The first of the service's hosts.
@@ -76,6 +79,7 @@ struct Candidates<'a> {
 struct Choice<'a> {
     image: Option<&'a Image>,
     fetch: Option<Fetch>,
+    lost: Option<&'a String>,
     was_copied: bool,
 }
 
@@ -118,6 +122,7 @@ pub(super) fn choose(
     let pinned = PinnedImage {
         name: draft.image.clone(),
         was_copied: choice.was_copied || deployed.is_some_and(|image| image.was_copied && image.tag == tag),
+        digest: candidates.digest_to_record(&choice, &tag),
         base_images: candidates.base_images_to_record(choice.image),
         tag,
     };
@@ -127,6 +132,7 @@ pub(super) fn choose(
         pinned,
         image: choice.image.cloned(),
         fetch: choice.fetch,
+        lost: choice.lost.cloned(),
         fallback,
         host: host.clone(),
         notes,
@@ -139,7 +145,11 @@ impl<'a> Candidates<'a> {
         let name = &draft.image;
         if let Some(fetched) = options.fetched.get(name) {
             let image = self.confirmed_by(&fetched.image).unwrap_or(&fetched.image);
-            return Ok(Choice { image: Some(image), fetch: None, was_copied: fetched.how == Fetch::Copy });
+            return Ok(Choice {
+                image: Some(image),
+                was_copied: fetched.how == Fetch::Copy,
+                ..Choice::default()
+            });
         }
 
         let own = world.own_images.get(name).filter(|image| self.fits(image));
@@ -148,7 +158,7 @@ impl<'a> Candidates<'a> {
         let follows_own = self.deployed.is_some_and(|deployed| deployed.was_copied);
         if let Some(image) = own.filter(|image| image.digests.is_empty() || follows_own) {
             let fetch = if holder(world, image).is_some() { None } else { Some(Fetch::Copy) };
-            return Ok(Choice { image: Some(image), fetch, was_copied: true });
+            return Ok(Choice { image: Some(image), fetch, lost: None, was_copied: true });
         }
 
         let policy = draft.settings.pull_policy;
@@ -162,11 +172,22 @@ impl<'a> Candidates<'a> {
             return Ok(fetching);
         }
 
+        // The tag may mean a newer image by now, which could convert the restored data.
+        let digest = self.deployed.and_then(|deployed| deployed.digest.as_ref());
+        if let Some(digest) = digest.filter(|_| fetch == Fetch::Pull && may_fetch && self.is_lost()) {
+            return Ok(match self.tagged().find(|(_, image)| image.digests.contains(digest)) {
+                Some((_, image)) => Choice { image: Some(image), ..Choice::default() },
+                None => Choice { lost: Some(digest), ..fetching },
+            });
+        }
+
         let anywhere = || self.tagged().map(|(_, image)| image).max_by_key(|image| image.created);
         match self.newest_nearby().or_else(anywhere) {
             Some(image) => Ok(Choice { image: Some(image), ..Choice::default() }),
             None if may_fetch => Ok(fetching),
-            None if own.is_some() => Ok(Choice { image: own, fetch: Some(Fetch::Copy), was_copied: true }),
+            None if own.is_some() => {
+                Ok(Choice { image: own, fetch: Some(Fetch::Copy), lost: None, was_copied: true })
+            }
             None => Err(format!(
                 "no host has the image {name}, and its pull_policy is never: build or load it first"
             )),
@@ -182,6 +203,28 @@ impl<'a> Candidates<'a> {
         let hosts = self.world.hosts.iter();
         let all = hosts.filter_map(|(host, state)| Some((host, state.survey.images.get(&self.draft.image)?)));
         all.filter(|(_, image)| self.fits(image))
+    }
+
+    /// Returns whether no host has the image of the current release.
+    fn is_lost(&self) -> bool {
+        let has = |state: &HostState, deployed: &PinnedImage| state.survey.images.contains_key(&deployed.tag);
+        self.deployed.is_some_and(|deployed| !self.world.hosts.values().any(|state| has(state, deployed)))
+    }
+
+    /// Returns the reference under which the chosen image can be pulled again.
+    fn digest_to_record(&self, choice: &Choice<'_>, tag: &str) -> Option<String> {
+        // A copy from another host has lost its digests, or has made-up ones.
+        let known =
+            self.deployed.filter(|deployed| deployed.tag == tag).and_then(|image| image.digest.clone());
+        let is_pulled = self.draft.build.is_none() && !choice.was_copied && !self.draft.image.contains('@');
+        let image = choice.image.filter(|image| is_pulled && !image.is_origin_unknown);
+
+        let name = full_name(&self.draft.image);
+        let is_own = |digest: &&String| {
+            let repository = full_name(digest.split('@').next().unwrap_or_default());
+            name.strip_prefix(&repository).is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
+        };
+        known.or_else(|| image?.digests.iter().find(is_own).cloned())
     }
 
     fn running(&self) -> Option<&'a Image> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cli_protocol::projects::{Measurement, Parcel, listing::Listing};
+use cli_protocol::projects::{CopyMode, Measurement, Parcel, listing::Listing};
 use overlay_api::services::deployment::DataKey;
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +18,8 @@ pub(crate) struct Item {
     pub(crate) measurement: Measurement,
     /// The operator's files inside it as the host had received them, by the paths of their mounts.
     pub(crate) received: BTreeMap<String, Listing>,
+    #[serde(default, skip_serializing_if = "CopyMode::is_offline")]
+    pub(crate) mode: CopyMode,
 }
 
 impl Item {
@@ -28,6 +30,7 @@ impl Item {
             name: name.to_owned(),
             prefix: format!("{}{kind}{}", self.host, self.name),
             measurement: self.measurement.clone(),
+            mode: self.mode,
         }
     }
 

@@ -10,6 +10,8 @@
 //! | `homes` | Which hosts have a service's current data |
 //! | `data` | Whether a service would start without its data |
 //! | [`moves`], [`volumes`], [`item`] | Which data a move, a backup or a restore copies |
+//! | [`backups`] | How each piece of data is backed up, and whether a deployment begins with a backup |
+//! | [`dumps`] | Which service loads a restored dump, and that it does so first |
 //! | [`snapshots`], [`restored`] | Which snapshots a restore reads, and which release runs afterwards |
 //! | [`unused`] | Which data may be deleted |
 //! | [`stage`] | What a step can do to a container |
@@ -26,9 +28,11 @@
 //! | [`records`] | What the history and the store say afterwards |
 
 pub(crate) mod adoption;
+pub(crate) mod backups;
 mod data;
 pub(crate) mod describe;
 pub(crate) mod domains;
+pub(crate) mod dumps;
 mod existing;
 mod groups;
 mod homes;
@@ -110,7 +114,8 @@ pub(crate) struct Plan {
 
 /// Plans a deployment of the project.
 pub(crate) fn plan(project: &Project, world: &World, options: &Options) -> Result<Plan, Problems> {
-    let named = options.recreate.iter().chain(&options.accept_data);
+    let named =
+        options.recreate.iter().chain(options.accept_data.iter().filter(|name| !name.starts_with('/')));
     let unknown: Problems = named
         .filter(|name| !project.services.contains_key(*name))
         .map(|name| {
@@ -136,7 +141,9 @@ pub(crate) fn plan(project: &Project, world: &World, options: &Options) -> Resul
     let intent = if options.moved.is_empty() { Intent::Deploy } else { Intent::AfterMoves(&options.moved) };
     let (data_problems, moves) = data::check(&plan.release, world, &options.accept_data, intent);
     problems.extend(data_problems);
+    problems.extend(backups::check(&plan));
     plan.moves = moves;
+    problems.extend(moves::check_uncopied(&plan, world, &options.accept_data));
     if !problems.is_empty() {
         return Err(problems);
     }
@@ -197,6 +204,10 @@ pub(crate) fn check_current(names: &BTreeSet<String>, world: &World) -> Result<(
         if !service.is_job && (differs || world.ledger.upgraded.contains(name)) {
             problems.push(format!("{name}: its last deployment is unfinished: complete it, or roll it back"));
         }
+    }
+
+    if dumps::exist(world) {
+        return Err(vec!["a restored dump is not loaded yet: run `cli deploy`".to_owned()]);
     }
 
     let (data_problems, _) = data::check(&release, world, &BTreeSet::new(), Intent::Return);

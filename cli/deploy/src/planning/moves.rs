@@ -8,7 +8,7 @@ use cli_protocol::projects::release::Release;
 use overlay_api::services::deployment::DataKey;
 
 use super::{
-    World,
+    Plan, Problems, World,
     homes::homes,
     item::Item,
     stage::Stage,
@@ -85,6 +85,26 @@ pub(crate) fn claimed_with<'a>(
     services.keys().filter(|name| is_claimed(name)).collect()
 }
 
+/// Refuses a plan in which a service moves away from a writable system directory, unless `accepted` has that
+/// path or the service.
+pub(super) fn check_uncopied(plan: &Plan, world: &World, accepted: &BTreeSet<String>) -> Problems {
+    let mut leaving = Vec::new();
+    for (name, service) in &plan.release.services {
+        let is_new_host = |host: &String| world.replicas(name).all(|(own, _)| own != host);
+        if !service.is_job && service.replicas.keys().any(is_new_host) {
+            leaving.extend(world.replicas(name).filter(|(host, _)| !service.replicas.contains_key(*host)));
+        }
+    }
+    // A service may get another name while it moves.
+    leaving.extend(plan.moves.iter().flat_map(|moving| volumes::users(&moving.items, world, false)));
+    leaving.retain(|(_, container)| !accepted.contains(&container.service));
+
+    let paths = volumes::uncopied(leaving, |path| accepted.contains(path));
+    let problem =
+        |(path, why)| format!("{why}. Copy it yourself if it has data, and add --accept-data {path}");
+    paths.into_iter().map(problem).collect()
+}
+
 fn only<T: Ord>(mut set: BTreeSet<T>) -> Option<T> {
     if set.len() == 1 { set.pop_first() } else { None }
 }
@@ -127,13 +147,10 @@ impl Move {
             || world.place(&item.key) == Some(Place::Foreign) && target.has_contents(&item.name)
     }
 
-    /// Names what the move leaves behind, and what keeps its services down for longer than the copy takes.
+    /// Names what keeps the services down for longer than the copy takes.
     pub(super) fn notes(&self, stages: &[Stage], world: &World) -> Vec<String> {
         let mut notes = Vec::new();
         let writers = volumes::users(&self.items, world, false);
-        for (host, container) in &writers {
-            notes.extend(volumes::omission_notes(host, container));
-        }
         if !writers.iter().any(|(_, container)| container.is_running()) {
             return notes;
         }

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, slice};
 
 use cli_protocol::projects::{
-    Container,
+    Container, CopyMode,
     release::{History, Release, Service},
 };
 
@@ -28,6 +28,8 @@ pub(crate) enum Sequel {
     RunJobs,
     /// This release replaces the present one, and its jobs run.
     Return(Release),
+    /// All services stay stopped, because only a deployment can start the one that loads a dump.
+    AwaitDeployment,
 }
 
 /// The facts about a restore that decide its sequel.
@@ -61,6 +63,15 @@ fn jobs(release: &Release) -> impl Iterator<Item = &String> {
     services.filter(|(_, service)| service.is_job && service.total_replicas() > 0).map(|(name, _)| name)
 }
 
+pub(crate) fn has_dump(items: &[Item]) -> bool {
+    items.iter().any(|item| item.mode == CopyMode::Dump)
+}
+
+/// Returns the containers that use these items. While a dump is loaded, any client would see a part of it.
+fn users<'a>(items: &[Item], world: &'a World) -> Vec<(&'a String, &'a Container)> {
+    if has_dump(items) { world.containers().collect() } else { volumes::users(items, world, true) }
+}
+
 /// Records that the release's jobs have not run on the present data.
 pub(crate) fn mark_jobs_due(release: &mut Release) {
     for service in release.services.values_mut() {
@@ -89,12 +100,12 @@ impl<'a> Restoring<'a> {
     }
 
     /// Returns the hosts that the sequel needs, beside those of the data.
-    pub(crate) fn needs(self) -> Needs {
+    pub(crate) fn needs(self, items: &[Item]) -> Needs {
         let target = self.target();
         let mut needs = Needs::new();
         for (name, service) in target.into_iter().chain(&self.history.current).flat_map(|all| &all.services) {
             let is_new_job = service.is_job && !self.has_run_before_backup(name, service);
-            if target.is_some() || is_new_job {
+            if target.is_some() || is_new_job || has_dump(items) && !service.is_job {
                 let hosts = service.replicas.keys();
                 needs.extend(hosts.map(|host| (host.clone(), format!("the restore runs {name} there"))));
             }
@@ -135,11 +146,14 @@ impl<'a> Restoring<'a> {
         }
 
         let jobs: Vec<&String> = jobs(current).collect();
-        if jobs.is_empty() {
+        if jobs.is_empty() && !has_dump(items) {
             return (Sequel::Restart, notes);
         }
         if self.can_run_jobs(current, items, world) {
             return (Sequel::RunJobs, notes);
+        }
+        if has_dump(items) {
+            return (Sequel::AwaitDeployment, notes);
         }
         notes.extend(jobs.iter().map(|job| format!("{job} runs again at the next `cli deploy`")));
         (Sequel::Restart, notes)
@@ -197,14 +211,14 @@ fn obstacle(release: &Release, items: &[Item], world: &World) -> Option<String> 
 
 /// Returns the services that [`Sequel::RunJobs`] starts.
 fn covered_services(items: &[Item], world: &World) -> BTreeSet<String> {
-    let users = volumes::users(items, world, true).into_iter().map(|(_, container)| &container.service);
+    let users = users(items, world).into_iter().map(|(_, container)| &container.service);
     users.chain(world.current.iter().flat_map(jobs)).cloned().collect()
 }
 
 impl Sequel {
     /// Returns the containers that must be stopped while the data is swapped.
     pub(crate) fn users<'a>(&self, items: &[Item], world: &'a World) -> Vec<(&'a String, &'a Container)> {
-        let mut users = volumes::users(items, world, true);
+        let mut users = users(items, world);
         let Self::Return(target) = self else { return users };
 
         // An application without data of its own could migrate the database as soon as that is back.
@@ -218,16 +232,23 @@ impl Sequel {
         users
     }
 
+    /// Returns the release that the restore starts with a rollout.
+    pub(crate) fn release<'a>(&'a self, world: &'a World) -> Option<&'a Release> {
+        match self {
+            Self::Return(target) => Some(target),
+            Self::RunJobs => world.current.as_ref(),
+            Self::Restart | Self::AwaitDeployment => None,
+        }
+    }
+
     /// Returns the lines of the plan.
     pub(crate) fn describe(&self, project: &str, world: &World) -> String {
-        let (release, mut text) = match self {
-            Self::Restart => return String::new(),
-            Self::RunJobs => (world.current.as_ref(), String::new()),
-            Self::Return(target) => {
-                (Some(target), rollback::describe_target(project, target, world.current.as_ref()))
-            }
+        let mut text = match self {
+            Self::Restart | Self::RunJobs => String::new(),
+            Self::AwaitDeployment => "  leave all services stopped until you run `cli deploy`\n".to_owned(),
+            Self::Return(target) => rollback::describe_target(project, target, world.current.as_ref()),
         };
-        for job in release.into_iter().flat_map(jobs) {
+        for job in self.release(world).into_iter().flat_map(jobs) {
             text += &["  run ", job, " on the restored data\n"].concat();
         }
         text

@@ -1,4 +1,5 @@
-//! Chooses the snapshots that make up one backup. Each host saves only its own part.
+//! Chooses the snapshots that make up one backup. Each host saves only its own part, and saves its live
+//! copies separately if they must follow the dumps of other hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +11,35 @@ use super::item::Item;
 
 /// A host repeats a failed attempt for this long, so a later snapshot belongs to another backup.
 pub(crate) const RETRY_PERIOD_S: i64 = 3600;
+
+/// The hosts begin a backup together, but their clocks may differ by this much. With a larger difference, a
+/// host only waits in vain.
+const MAX_SKEW_S: i64 = 30;
+
+/// Returns the time of the newest snapshot that live copies could follow.
+pub(crate) fn newest_leading_s<'a>(snapshots: impl IntoIterator<Item = &'a Snapshot>) -> i64 {
+    let leading = snapshots.into_iter().filter(|snapshot| snapshot.follows_s.is_none());
+    leading.map(|snapshot| snapshot.time_s).max().unwrap_or_default()
+}
+
+/// Returns those of the `leaders` that have not yet saved their part of the backup that `host` has begun at
+/// `began_s`.
+pub(crate) fn lagging<'a>(
+    leaders: &'a BTreeSet<String>,
+    snapshots: &[Snapshot],
+    host: &str,
+    began_s: i64,
+) -> Vec<&'a String> {
+    let own = snapshots.iter().filter(|snapshot| snapshot.host == host);
+    let followed_s = own.filter_map(|snapshot| snapshot.follows_s).max().unwrap_or_default();
+    let is_new = |snapshot: &&Snapshot| {
+        snapshot.follows_s.is_none() && snapshot.time_s > followed_s.max(began_s - MAX_SKEW_S)
+    };
+
+    let has_saved =
+        |leader: &String| snapshots.iter().filter(is_new).any(|snapshot| snapshot.host == *leader);
+    leaders.iter().filter(|leader| !has_saved(leader)).collect()
+}
 
 /// Returns the snapshot whose ID begins with `id`, or else the newest one.
 pub(crate) fn select<'a>(snapshots: &'a [Snapshot], id: Option<&str>) -> Result<&'a Snapshot> {
@@ -42,36 +72,39 @@ impl Wanted {
         &self.remaining
     }
 
-    /// Returns the snapshots in which to look for the data, with one for each host. A host that had no data
-    /// at the time comes last: it is of use only if the data has moved, and its new host has never saved it.
-    /// `all` begins with the oldest.
+    /// Returns the snapshots in which to look for the data, with one of each kind for each host. A host that
+    /// had no data at the time comes last: it is of use only if the data has moved, and its new host has
+    /// never saved it. `all` begins with the oldest.
     pub(crate) fn candidates<'a>(&self, selected: &'a Snapshot, all: &'a [Snapshot]) -> Vec<&'a Snapshot> {
-        // The operator may have selected the last snapshot before an accident.
+        // The operator may have selected the last snapshot before an accident. No dump may be newer than the
+        // selected live copies.
+        let backup_s = |snapshot: &Snapshot| snapshot.follows_s.unwrap_or(snapshot.time_s);
+        let max_delay_s = if selected.follows_s.is_some() { 0 } else { RETRY_PERIOD_S };
         let distance = |snapshot: &Snapshot| {
-            let delay_s = snapshot.time_s - selected.time_s;
-            (delay_s > RETRY_PERIOD_S, delay_s.abs())
+            let delay_s = backup_s(snapshot) - backup_s(selected);
+            (delay_s > max_delay_s, delay_s.abs())
         };
-
-        let mut closest: BTreeMap<&String, &Snapshot> = BTreeMap::new();
-        let mut highest = BTreeMap::new();
-        for snapshot in all.iter().filter(|snapshot| snapshot.host != selected.host) {
-            // A replaced host may come back, and have the name of its successor.
-            let order = highest.entry(&snapshot.host).or_insert(snapshot.order);
-            if snapshot.order < *order {
-                continue;
-            }
-            *order = snapshot.order;
-
-            let best = closest.entry(&snapshot.host).or_insert(snapshot);
-            if distance(snapshot) < distance(best) {
-                *best = snapshot;
-            }
-        }
-
         let had_data = |snapshot: &Snapshot| self.all.iter().any(|(host, _)| *host == snapshot.host);
-        let mut others: Vec<&Snapshot> = closest.into_values().collect();
-        others.sort_by_key(|snapshot| (!had_data(snapshot), distance(snapshot)));
-        [vec![selected], others].concat()
+
+        let others = |is_live: bool| {
+            let is_other = move |snapshot: &&Snapshot| {
+                snapshot.host != selected.host || is_live != selected.follows_s.is_some()
+            };
+            all.iter().filter(move |snapshot| snapshot.follows_s.is_some() == is_live).filter(is_other)
+        };
+        let mut found = closest(others(false), distance);
+
+        // Live copies that precede a dump lack the files of its newest rows.
+        let leading = found.iter().filter(|snapshot| had_data(snapshot) && !distance(snapshot).0);
+        let newest_s =
+            leading.chain([&selected]).map(|snapshot| backup_s(snapshot)).max().unwrap_or_default();
+        found.extend(closest(others(true), |snapshot| {
+            let delay_s = backup_s(snapshot) - newest_s;
+            (delay_s < 0, delay_s.abs())
+        }));
+
+        found.sort_by_key(|snapshot| (!had_data(snapshot), distance(snapshot), snapshot.follows_s.is_none()));
+        [vec![selected], found].concat()
     }
 
     /// Returns those of a snapshot's items that the backup lacks.
@@ -91,6 +124,29 @@ impl Wanted {
     }
 }
 
+/// Returns each host's snapshot with the smallest `distance`.
+fn closest<'a>(
+    snapshots: impl Iterator<Item = &'a Snapshot>,
+    distance: impl Fn(&Snapshot) -> (bool, i64),
+) -> Vec<&'a Snapshot> {
+    let mut closest: BTreeMap<&String, &Snapshot> = BTreeMap::new();
+    let mut highest = BTreeMap::new();
+    for snapshot in snapshots {
+        // A replaced host may come back, and have the name of its successor.
+        let order = highest.entry(&snapshot.host).or_insert(snapshot.order);
+        if snapshot.order < *order {
+            continue;
+        }
+        *order = snapshot.order;
+
+        let best = closest.entry(&snapshot.host).or_insert(snapshot);
+        if distance(snapshot) < distance(best) {
+            *best = snapshot;
+        }
+    }
+    closest.into_values().collect()
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
@@ -103,7 +159,19 @@ mod tests {
 
     fn snapshot(host: &str, time_s: i64, ledger: u64) -> Snapshot {
         let order = Order { schedule: 1, ledger };
-        Snapshot { id: format!("{host}@{time_s}."), host: host.to_owned(), time_s, order, contents: None }
+        Snapshot {
+            id: format!("{host}@{time_s}."),
+            host: host.to_owned(),
+            time_s,
+            order,
+            contents: None,
+            follows_s: None,
+        }
+    }
+
+    /// Returns web2's live copies.
+    fn live(time_s: i64, follows_s: i64) -> Snapshot {
+        Snapshot { follows_s: Some(follows_s), ..snapshot("web2", time_s, 5) }
     }
 
     fn items(host: &str, keys: &[&str]) -> Vec<Item> {
@@ -135,6 +203,38 @@ mod tests {
     fn moved_data_comes_from_its_former_host_until_the_new_one_has_saved_it() {
         let all = [snapshot("web3", 0, 4), snapshot("web2", 1, 4), snapshot("web2", DAY_S, 5)];
         assert_eq!(parts(&all, None), ["db web3@0.", "files web2@86400."]);
+    }
+
+    #[test]
+    fn dump_is_restored_with_the_first_live_copies_that_follow_it() {
+        // web2 has stopped its writers once. The third dump is closer in time to the second live copies.
+        let dump = |time_s| snapshot("web1", time_s, 5);
+        let mut all = vec![snapshot("web2", 0, 5), dump(1), dump(100), live(150, 100)];
+        all.extend([dump(200), live(290, 200), dump(300), live(390, 300), dump(400)]);
+
+        for (ids, expected) in [
+            (["web1@100.", "web2@150."], ["db web1@100.", "files web2@150."]),
+            (["web1@200.", "web2@290."], ["db web1@200.", "files web2@290."]),
+            (["web1@300.", "web2@390."], ["db web1@300.", "files web2@390."]),
+            (["web1@400.", "latest"], ["db web1@400.", "files web2@390."]),
+            (["web1@1.", "web2@0."], ["db web1@1.", "files web2@0."]),
+        ] {
+            for id in ids {
+                assert_eq!(parts(&all, Some(id)), expected, "{id}");
+            }
+        }
+    }
+
+    #[test]
+    fn live_copies_wait_for_a_dump_that_is_recent_and_that_they_have_not_followed() {
+        let leaders = ["web1".to_owned()].into();
+        let waits = |all: &[Snapshot]| !lagging(&leaders, all, "web2", DAY_S).is_empty();
+        let dump = |time_s| snapshot("web1", time_s, 5);
+
+        assert!(waits(&[]));
+        assert!(waits(&[dump(1), snapshot("web3", DAY_S, 5)]));
+        assert!(waits(&[dump(DAY_S - 20), live(DAY_S - 10, DAY_S - 20)]));
+        assert!(!waits(&[dump(DAY_S - 20), live(DAY_S - 10, DAY_S - 20), dump(DAY_S - 1)]));
     }
 
     #[test]

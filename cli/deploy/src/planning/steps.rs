@@ -18,7 +18,7 @@ use cli_protocol::projects::{
 use overlay_api::services::domains::INGRESS;
 
 use super::{
-    HostState, World,
+    HostState, World, dumps,
     layer::{Layer, Replacement},
     stage::{Action, Stage, Step},
     usage::Usage,
@@ -73,7 +73,8 @@ pub(crate) fn compute(release: &Release, world: &World, purpose: Purpose<'_>) ->
     let (blocking, harmless) =
         orphans.into_iter().partition(|(host, container)| is_in_the_way(container, host, release));
     planner.stages.extend(in_stages(blocking));
-    let deferred: Vec<Stage> = release.layers().iter().map(|layer| planner.add_layer(layer)).collect();
+    let deferred: Vec<Stage> =
+        dumps::layers(release, world).iter().map(|layer| planner.add_layer(layer)).collect();
     planner.stages.extend(deferred.into_iter().rev());
     planner.stages.extend(in_stages(harmless));
 
@@ -190,6 +191,11 @@ impl<'a> Planner<'a> {
                 let group = self.group(name, host, state, is_forced);
                 if !group.outdated.is_empty() && group.wanted > 0 {
                     self.replaced.insert(name);
+                }
+                if !dumps::pending(name, service, host, self.world).is_empty() {
+                    // An interrupted command has started the replica, but has not loaded its dump.
+                    let running = group.current.iter().filter(|container| container.is_running());
+                    layer.together.extend(running.map(|container| group.wait_for(container)));
                 }
                 if service.is_job {
                     self.add_job(&group, is_forced, &mut layer);

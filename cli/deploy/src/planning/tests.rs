@@ -400,7 +400,7 @@ fn shared_data_moves_as_a_whole_and_is_never_copied_over_its_current_copy() {
 }
 
 #[test]
-fn plan_of_a_move_names_what_stays_behind_and_what_prolongs_the_outage() {
+fn move_needs_consent_to_what_stays_behind_and_names_what_prolongs_the_outage() {
     let services = |name: &str, host: &str, version: &str| {
         let mut moved = database("data", json!(host))["db"].take();
         moved["depends_on"] = json!({"queue": {}});
@@ -409,13 +409,15 @@ fn plan_of_a_move_names_what_stays_behind_and_what_prolongs_the_outage() {
     let mut model = Model::new();
     model.deploy(services("db", "web1", "1"), &Options::default());
     let replica = &mut model.world.hosts.get_mut("web1").unwrap().survey.containers[0];
-    replica.system_directories.insert("/var/log/app".to_owned());
+    replica.system_directories.extend(["/var/log/app", "/run/dbus"].map(str::to_owned));
 
     for (name, version) in [("db", "1"), ("db", "2"), ("renamed", "1")] {
         let project = resolved_project(services(name, "web2", version));
-        let planned = plan(&project, &model.world, &Options::default()).unwrap();
+        assert_refused(&model, services(name, "web2", version), "add --accept-data /var/log/app");
+
+        let planned = plan(&project, &model.world, &accepting("/var/log/app")).unwrap();
+        assert_eq!(planned.moves[0].items.len(), 1);
         let notes = describe::notes(&project, &planned, &model.world).join("\n");
-        assert!(notes.contains("/var/log/app on web1 is not copied"), "{notes}");
         assert_eq!(notes.contains("also includes the deployment of queue"), version == "2", "{notes}");
     }
 }

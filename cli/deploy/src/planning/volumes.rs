@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::section::english_list;
 pub(crate) use cli_protocol::projects::data_names::{operators_path, shown};
-use cli_protocol::projects::{Container, Measurement, paths::normalize};
+use cli_protocol::projects::{Container, CopyMode, Measurement, paths::normalize};
 use overlay_api::services::deployment::{CopyIdentity, DataKey, DataRecord, Ledger, is_within};
 
 use super::{
@@ -42,6 +42,7 @@ pub(super) fn items_of(key: &DataKey, record: Option<&DataRecord>, host: &str) -
         name: name.to_owned(),
         measurement: Measurement::default(),
         received: BTreeMap::new(),
+        mode: CopyMode::Offline,
     };
     if let Some(name) = key.local_name() {
         return vec![item(name)];
@@ -51,12 +52,27 @@ pub(super) fn items_of(key: &DataKey, record: Option<&DataRecord>, host: &str) -
     identity.into_iter().flat_map(CopyIdentity::volumes).map(|name| item(name)).collect()
 }
 
-/// Names the paths that a container can write to, but that no backup or move copies.
-pub(crate) fn omission_notes(host: &str, container: &Container) -> Vec<String> {
-    let note = |path| {
-        format!("{path} on {host} is not copied, because it is in a system directory. Keep data in a volume")
-    };
-    container.system_directories.iter().map(note).collect()
+/// The directories in which a host has nothing that outlives a reboot.
+const VOLATILE: [&str; 5] = ["/dev", "/proc", "/run", "/sys", "/var/run"];
+
+/// Returns the paths at which these containers may keep data that no backup or move can copy, each with a
+/// sentence that says so. The `accepted` paths are left out.
+pub(crate) fn uncopied<'a>(
+    containers: impl IntoIterator<Item = (&'a String, &'a Container)>,
+    accepted: impl Fn(&String) -> bool,
+) -> BTreeMap<&'a String, String> {
+    let mut found = BTreeMap::new();
+    for (host, container) in containers {
+        let is_volatile = |path: &str| VOLATILE.iter().any(|directory| is_within(path, directory));
+        for path in container.system_directories.iter().filter(|path| !is_volatile(path) && !accepted(path)) {
+            let service = &container.service;
+            let why = format!(
+                "{service} can write to {path} on {host}, a system directory that Weft does not copy"
+            );
+            found.insert(path, why);
+        }
+    }
+    found
 }
 
 /// Fails if the ledger may not know all of the project's data.
@@ -77,6 +93,9 @@ pub(crate) fn doubt(item: &Item, world: &World) -> Option<String> {
     let Some(state) = world.hosts.get(host) else {
         return Some(format!("is on {host}, which is skipped or has left the cluster"));
     };
+    if state.survey.dumps.contains_key(&item.name) {
+        return Some(format!("has a restored dump on {host} that is not loaded yet"));
+    }
 
     let identity = world.ledger.data.get(key).and_then(|record| record.current.get(host));
     match ledger::presence(key, identity.unwrap_or(&CopyIdentity::Pending), state, &world.ledger) {

@@ -68,6 +68,8 @@ pub(crate) struct Service {
     pub(crate) publish: Value,
     #[serde(rename = "x-domains")]
     pub(crate) domains: Value,
+    #[serde(rename = "x-backup")]
+    pub(crate) backup: Value,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

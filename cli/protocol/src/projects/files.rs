@@ -116,6 +116,37 @@ pub struct Parcel {
     /// The path of its root in the archive.
     pub prefix: String,
     pub measurement: Measurement,
+    #[serde(default)]
+    pub mode: CopyMode,
+}
+
+/// The way in which data is copied. A backup copies its data in this order, so that each row of a dump finds
+/// its files.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CopyMode {
+    /// The output of a command stands for the data.
+    Dump,
+    /// The files are copied while their writers are stopped.
+    #[default]
+    Offline,
+    /// The files are copied while their writers run.
+    Live,
+}
+
+/// The state of a restored dump that a host keeps until its service has read it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DumpState {
+    Waiting,
+    /// The service has failed to read all of it, so its data is incomplete.
+    Failed,
+}
+
+impl CopyMode {
+    pub fn is_offline(&self) -> bool {
+        *self == Self::Offline
+    }
 }
 
 /// Formats a number of bytes in Docker's units.

@@ -204,6 +204,9 @@ pub struct Survey {
     /// Whether the project's pulls or builds have left images or build cache, even if it was never deployed.
     #[serde(default)]
     pub has_leftovers: bool,
+    /// The restored dumps that are not loaded yet, by the names of their data.
+    #[serde(default)]
+    pub dumps: BTreeMap<String, DumpState>,
     /// The saved revisions, each with the name of its service.
     pub revisions: BTreeSet<(String, Revision)>,
 }
@@ -304,6 +307,11 @@ impl Container {
 
     pub fn is_running(&self) -> bool {
         self.state == State::Running
+    }
+
+    /// Returns whether the container has processes, or is about to get them again.
+    pub fn is_active(&self) -> bool {
+        !matches!(self.state, State::Created | State::Exited)
     }
 
     pub fn is_ready(&self) -> bool {

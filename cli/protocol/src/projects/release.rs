@@ -74,6 +74,9 @@ pub struct Service {
     /// The mounted copies of the operator's files. One that has been written to is also in `mounts`.
     pub copies: Vec<Mount>,
     pub followed: Vec<Followed>,
+    /// The entries of `x-backup`, by the targets of their mounts.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub backup: BTreeMap<String, BackupMethod>,
     /// The published ports, such as `80/tcp`.
     pub host_ports: BTreeSet<String>,
     /// The ports of `x-publish`, which are open on every host.
@@ -131,9 +134,28 @@ pub struct PinnedImage {
     pub tag: String,
     /// Whether the image came from an operator's Docker.
     pub was_copied: bool,
+    /// The reference with a digest under which a registry has the image. It outlives the image's hosts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub digest: Option<String>,
     /// For a build, the identities of those of its base images that its host had, by their names. Releases up
     /// to 0.6.0 record none, and may have discarded a build that differed only in its configuration.
     pub base_images: Option<BTreeMap<String, String>>,
+}
+
+/// A way to back up a mount while its service keeps running.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BackupMethod {
+    Live,
+    Dump(DumpCommands),
+}
+
+/// The shell commands that write a dump to standard output, and that read it from standard input.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DumpCommands {
+    pub dump: String,
+    pub restore: String,
 }
 
 /// A path inside data that follows the operator's files.
@@ -285,6 +307,14 @@ impl Release {
         let mut pairs = self.services.values().zip(other.services.values());
         pairs.all(|(own, other)| own.image == other.image && own.notes == other.notes)
             && self.followed().eq(other.followed())
+            && self.backup_methods().eq(other.backup_methods())
+    }
+
+    /// Returns the entries of `x-backup`, each with its service and its target.
+    pub fn backup_methods(&self) -> impl Iterator<Item = (&String, &String, &BackupMethod)> {
+        self.services.iter().flat_map(|(name, service)| {
+            service.backup.iter().map(move |(target, method)| (name, target, method))
+        })
     }
 
     pub fn followed(&self) -> impl Iterator<Item = &Followed> {

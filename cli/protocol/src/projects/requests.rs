@@ -216,6 +216,12 @@ requests! {
     Spool { parcels: Vec<Parcel> } -> bool;
     /// Begins an outgoing stream with one section.
     ExportData(Parcel) -> ();
+    /// Begins an outgoing stream with one section, which has the output of a shell command in a container.
+    ExportDump { parcel: Parcel, container: String, command: Secret } -> ();
+    /// Feeds the restored dump of some data to a shell command in a container, unless that has been done.
+    LoadDump { name: String, container: String, command: Secret } -> ();
+    /// Deletes the restored dump of some data.
+    DeleteDump { name: String } -> ();
     /// Checks that the data can be replaced, and that its disks have room.
     CheckRoom { parcels: Vec<Parcel> } -> ();
     /// Begins an incoming stream with one section, which is unpacked beside the data that it is going to
@@ -258,9 +264,11 @@ requests! {
 impl Protocol for Request {
     fn timeout(&self) -> Duration {
         let minutes = match self {
-            Self::BackUpNow(_) | Self::AwaitBackup(_) | Self::VerifySnapshot(_) | Self::ImportSnapshot(_) => {
-                24 * 60
-            }
+            Self::BackUpNow(_)
+            | Self::AwaitBackup(_)
+            | Self::VerifySnapshot(_)
+            | Self::ImportSnapshot(_)
+            | Self::LoadDump(_) => 24 * 60,
             Self::Measure(_)
             | Self::KeptCopies(_)
             | Self::DeleteKept(_)

@@ -27,11 +27,14 @@ pub struct Status {
     pub failure: Option<Label>,
     /// The number of attempts that have ended.
     pub attempts: u64,
-    /// The lock for which the running backup is waiting. Hosts that share a repository do that every day.
+    /// The lock or the host for which the running backup is waiting. Hosts do that every day.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waiting: Option<Label>,
     /// The part of the repository's data that the next check reads. It advances only when a check passes.
     pub next_part: u8,
+    /// Whether the next check reads all parts, because `cli volume verify` has failed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub reads_all: bool,
     /// Whether the next backup deletes old snapshots first, because the repository may be full.
     pub prunes_first: bool,
 }

@@ -31,6 +31,7 @@ mod blocks;
 mod builds;
 mod compose;
 mod containers;
+pub(super) mod departure;
 mod directory;
 mod domains;
 mod drains;
@@ -92,7 +93,7 @@ use self::{
     replicas::Replicas,
     suspension::Guard,
     transfers::Transfers,
-    volumes::{Spool, kept, snapshots, staging},
+    volumes::{Spool, dumps, kept, snapshots, staging},
 };
 pub(super) use self::{one_off::exec_compose, schedules::remove_backup_timers};
 use super::{Input, greet, respond, send};
@@ -384,6 +385,14 @@ impl Agent {
                 self.transfers.outgoing = Some(self.spool.export(docker, &call.0).await?);
                 call.respond(())
             }
+            Request::ExportDump(call) => {
+                self.transfers.outgoing = Some(dumps::export(self.docker()?, &call).await?);
+                call.respond(())
+            }
+            Request::LoadDump(call) => {
+                call.respond(dumps::load(self.docker()?, self.directory()?, &call).await?)
+            }
+            Request::DeleteDump(call) => call.respond(dumps::delete(self.directory()?, &call.name)?),
             Request::CheckRoom(call) => {
                 call.respond(staging::check_room(self.docker()?, &call.parcels).await?)
             }

@@ -22,7 +22,7 @@ use cli_protocol::projects::{
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{containers, directory::Directory, images, owned::Owned, received::Received};
+use super::{containers, directory::Directory, images, owned::Owned, received::Received, volumes::dumps};
 use crate::runtime_api::docker::Docker;
 
 /// The size in bytes above which an adopted container's file counts as data without being read.
@@ -108,6 +108,15 @@ pub(super) async fn run(
         }
     }
     add_paths(&mut survey, &wanted, directory, &received, began);
+
+    for name in &wanted {
+        if survey.data.contains(name) {
+            survey.dumps.extend(dumps::state(directory, name).map(|state| (name.clone(), state)));
+        } else {
+            // The operator has deleted the data. Its dump must not be loaded into later data of that name.
+            dumps::delete(directory, name)?;
+        }
+    }
     Ok(survey)
 }
 

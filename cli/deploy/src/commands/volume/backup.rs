@@ -1,7 +1,10 @@
-//! `cli volume backup`: saves all of a project's data from one point in time.
+//! `cli volume backup`: saves all of a project's data, in three steps.
 //!
-//! All writers stop, each host copies its data to a temporary file, and the writers start again before
-//! anything crosses the network. If a host has no room for that file, they stay stopped during the transfer.
+//! 1. The dumps are made.
+//! 2. The writers of the data without `x-backup` stop, each host copies that data to a temporary file, and
+//!    the writers start again before it crosses the network. If a host has no room for that file, they stay
+//!    stopped during the transfer.
+//! 3. The live copies are made.
 
 use std::{
     collections::BTreeSet,
@@ -14,9 +17,13 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use cli_common::{exit::Exit, output::with_causes, section::english_list};
+use cli_common::{
+    exit::Exit,
+    output::{shell_word, with_causes},
+    section::english_list,
+};
 use cli_protocol::projects::{
-    format_size,
+    CopyMode, Secret, format_size,
     release::{Data, History, Release},
     requests, section,
     stream::Consumer,
@@ -27,7 +34,7 @@ use tempfile::TempPath;
 use time::OffsetDateTime;
 use tokio::time::timeout;
 
-use super::{BUFFER_BYTES, FORMAT, Manifest, format_time};
+use super::{BUFFER_BYTES, FORMAT, FORMAT_WITH_DUMPS, Manifest, format_time};
 use crate::{
     apply::{
         data,
@@ -37,7 +44,7 @@ use crate::{
     args::BackupArgs,
     cluster::{Agent, Agents, all},
     commands::access,
-    planning::{World, item::Item, needs, volumes},
+    planning::{World, backups, item::Item, needs, restored, volumes},
     session::{Refusal, Session, knowledge::require_complete_restore},
 };
 
@@ -93,30 +100,32 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &BackupArgs) -> Result
     let session = &session;
 
     let mut manifest = describe(&session.project, &session.history, &world)?;
-    manifest.items = manifest.without(&args.exclude)?;
+    require_complete(&args.exclude, &world)?;
+    manifest.items = select(&manifest, &args.exclude, &world)?;
     inspect(session, &mut manifest, &world).await?;
-    let writers = Users::new(volumes::users(&manifest.items, &world, false), &world).active();
-    writers.check_others(session, &manifest.items, true).await?;
+    let writers = find_writers(session, &manifest, &world).await?;
 
     let mut text = String::new();
     for item in &manifest.items {
         writeln!(
             text,
             "  save {} from {} ({})",
-            manifest.shown(item),
+            manifest.described(item),
             item.host,
             format_size(item.measurement.bytes)
         )?;
     }
+    let mut notes = omissions(&world);
     if !writers.services().is_empty() {
         writeln!(text, "  stop {} while the hosts copy that data", english_list(writers.services()))?;
+        notes.extend(backups::outage_note(&manifest.items, &world));
     }
-    if !session.confirm(&args.change, &text, &omissions(&world))? {
+    if !session.confirm(&args.change, &text, &notes)? {
         return Ok(Exit::Unchanged);
     }
 
     let (saved, resumed) = with_heartbeats(session, async {
-        let saved = save(session, &manifest, &writers, &output.file).await;
+        let saved = save(session, &manifest, &world, &writers, &output.file).await;
         data::discard(session).await;
         (saved, writers.resume(session).await)
     })
@@ -137,11 +146,13 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &BackupArgs) -> Result
 pub(super) fn describe(project: &Name, history: &History, world: &World) -> Result<Manifest> {
     require_complete_restore(history)?;
     volumes::require_adopted(world)?;
+    let mut items = volumes::items(&world.ledger);
+    backups::choose_modes(&mut items, world);
     Ok(Manifest {
         format: FORMAT,
         project: project.clone(),
         time: String::new(),
-        items: volumes::items(&world.ledger),
+        items,
         ledger: world.ledger.clone(),
         release: world.current.clone().filter(|_| !history.is_unfinished),
         excluded: Vec::new(),
@@ -169,12 +180,43 @@ pub(super) async fn inspect(agents: &impl Agents, manifest: &mut Manifest, world
     }
     data::measure(agents, &mut manifest.items).await?;
     manifest.time = format_time(OffsetDateTime::now_utc().unix_timestamp());
+    if restored::has_dump(&manifest.items) {
+        manifest.format = FORMAT_WITH_DUMPS;
+    }
+    Ok(())
+}
+
+/// Returns the containers that the backup stops. Fails if another one writes to their data.
+pub(super) async fn find_writers(agents: &impl Agents, manifest: &Manifest, world: &World) -> Result<Users> {
+    let items = backups::offline(&manifest.items);
+    let writers = Users::new(volumes::users(&items, world, false), world).active();
+    writers.check_others(agents, &items, true).await?;
+    Ok(writers)
+}
+
+/// Returns the items that `--exclude` does not name. That may also name a system directory.
+pub(super) fn select(manifest: &Manifest, excluded: &[String], world: &World) -> Result<Vec<Item>> {
+    let is_system =
+        |name: &String| world.containers().any(|(_, container)| container.system_directories.contains(name));
+    manifest.without(&excluded.iter().filter(|name| !is_system(name)).cloned().collect::<Vec<_>>())
+}
+
+/// Fails if a backup would lack a writable path that the operator has not `excluded`.
+pub(super) fn require_complete(excluded: &[String], world: &World) -> Result<()> {
+    let paths = volumes::uncopied(world.containers(), |path| excluded.contains(path));
+    let all = excluded.iter().chain(paths.keys().copied());
+    let options: Vec<String> = all.map(|name| format!("--exclude {}", shell_word(name))).collect();
+    ensure!(
+        paths.is_empty(),
+        "{}. Keep data in a volume, add :ro, or accept that with {}",
+        paths.into_values().collect::<Vec<_>>().join(". "),
+        options.join(" ")
+    );
     Ok(())
 }
 
 pub(super) fn omissions(world: &World) -> Vec<String> {
-    let mut notes: Vec<String> =
-        world.containers().flat_map(|(host, container)| volumes::omission_notes(host, container)).collect();
+    let mut notes = Vec::new();
     for mount in world.containers().flat_map(|(_, container)| &container.mounts) {
         if let Data::Remote(name) = &mount.data {
             notes.push(format!("{name} is not saved, because it is on a file server"));
@@ -183,11 +225,25 @@ pub(super) fn omissions(world: &World) -> Vec<String> {
     notes
 }
 
-async fn save(session: &Session<'_>, manifest: &Manifest, writers: &Users, mut file: &File) -> Result<()> {
+async fn save(
+    session: &Session<'_>,
+    manifest: &Manifest,
+    world: &World,
+    writers: &Users,
+    mut file: &File,
+) -> Result<()> {
     file.write_all(&manifest.to_section()?)?;
-    let is_spooled = pause(session, &manifest.items, writers).await?;
-    export(session, manifest, file, Duration::MAX).await?;
-    if is_spooled { Ok(()) } else { writers.check_others(session, &manifest.items, true).await }
+    let archive = Archive { manifest, world, file };
+    archive.export(session, CopyMode::Dump, Duration::MAX).await?;
+
+    let offline = backups::offline(&manifest.items);
+    let is_spooled = pause(session, &offline, writers).await?;
+    archive.export(session, CopyMode::Offline, Duration::MAX).await?;
+    if !is_spooled {
+        writers.check_others(session, &offline, true).await?;
+        writers.resume(session).await?;
+    }
+    archive.export(session, CopyMode::Live, Duration::MAX).await
 }
 
 /// Stops the writers. Returns whether they run again, because the hosts have made temporary copies.
@@ -215,23 +271,43 @@ pub(super) async fn pause(agents: &impl Agents, items: &[Item], writers: &Users)
     Ok(true)
 }
 
-/// Appends the sections of all items to the archive. Fails if the file accepts no data for `stall`.
-pub(super) async fn export(
-    agents: &impl Agents,
-    manifest: &Manifest,
-    file: &File,
-    stall: Duration,
-) -> Result<()> {
-    for item in &manifest.items {
-        let agent = agents.agent(&item.host)?;
-        agent.request(requests::ExportData(item.parcel())).await?;
+/// An archive whose manifest has been written.
+#[derive(Clone, Copy)]
+pub(super) struct Archive<'a> {
+    pub(super) manifest: &'a Manifest,
+    pub(super) world: &'a World,
+    pub(super) file: &'a File,
+}
 
-        let shown = manifest.shown(item);
-        let mut meter = Meter::new(agents.screen(), &shown, Some(item.measurement.bytes));
-        let next_chunk = async || Ok(agent.read_chunk().await?.inspect(|chunk| meter.add(chunk)));
-        append_section(next_chunk, file, stall).await?;
+impl Archive<'_> {
+    /// Appends the sections of the items with this mode. Fails if the file accepts no data for `stall`.
+    pub(super) async fn export(self, agents: &impl Agents, mode: CopyMode, stall: Duration) -> Result<()> {
+        for item in self.manifest.items.iter().filter(|item| item.mode == mode) {
+            let (agent, shown) = (agents.agent(&item.host)?, self.manifest.described(item));
+            let exported = async {
+                let total = self.begin(agent, item).await?;
+                let mut meter = Meter::new(agents.screen(), &shown, total);
+                let next_chunk = async || Ok(agent.read_chunk().await?.inspect(|chunk| meter.add(chunk)));
+                append_section(next_chunk, self.file, stall).await
+            };
+            exported.await.with_context(|| format!("cannot save {shown}"))?;
+        }
+        Ok(())
     }
-    Ok(())
+
+    /// Begins the stream of an item. Returns its size, if that is known.
+    async fn begin(self, agent: &Agent, item: &Item) -> Result<Option<u64>> {
+        let parcel = item.parcel();
+        if item.mode != CopyMode::Dump {
+            agent.request(requests::ExportData(parcel)).await?;
+            return Ok(Some(item.measurement.bytes));
+        }
+
+        let (container, command) = backups::dumper(item, self.world).context("its service does not run")?;
+        let (container, command) = (container.id.clone(), Secret(command.clone()));
+        agent.request(requests::ExportDump { parcel, container, command }).await?;
+        Ok(None)
+    }
 }
 
 /// Verifies the section in a stream of chunks, and appends it to the file.

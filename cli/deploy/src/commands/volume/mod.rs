@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, Result, ensure};
 use cli_common::output::shell_word;
 use cli_protocol::projects::{
+    CopyMode,
     backups::{Contents, Retention, Schedule, TimeOfDay},
     project_dir,
     release::Release,
@@ -35,6 +36,8 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use crate::planning::{item::Item, volumes};
 
 const FORMAT: u64 = 1;
+/// The format of a backup with a dump, which release 0.7.0 would restore as if it were the data's files.
+const FORMAT_WITH_DUMPS: u64 = 2;
 const BUFFER_BYTES: usize = 256 << 10;
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -110,7 +113,7 @@ impl Manifest {
     fn parse(text: &str, project: &Name) -> Result<Self> {
         let manifest: Value = serde_json::from_str(text).context("its manifest is invalid")?;
         ensure!(
-            manifest["format"] == FORMAT,
+            manifest["format"] == FORMAT || manifest["format"] == FORMAT_WITH_DUMPS,
             "it has a later format: restore it with the `cli` that has made it"
         );
 
@@ -129,6 +132,16 @@ impl Manifest {
 
     fn shown(&self, item: &Item) -> String {
         self.shown_key(&item.key)
+    }
+
+    /// Names an item in a plan, with the way in which it is copied.
+    fn described(&self, item: &Item) -> String {
+        let kind = match item.mode {
+            CopyMode::Dump => "a dump of ",
+            CopyMode::Offline => "",
+            CopyMode::Live => "a live copy of ",
+        };
+        format!("{kind}{}", self.shown(item))
     }
 
     fn shown_key(&self, key: &DataKey) -> String {

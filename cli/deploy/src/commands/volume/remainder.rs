@@ -47,7 +47,8 @@ fn of_release(release: &Release, present: &Present<'_>) -> Vec<String> {
     let services = || release.services.values();
     let mut notes = Vec::new();
 
-    let images: BTreeSet<&String> = services().map(|service| &service.image.name).collect();
+    let images: BTreeSet<&String> =
+        services().map(|service| service.image.digest.as_ref().unwrap_or(&service.image.name)).collect();
     notes.push(format!(
         "the data is from {}, which you must be able to pull or build, with any login that a registry needs",
         english_list(images)

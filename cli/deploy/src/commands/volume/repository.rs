@@ -157,8 +157,8 @@ pub(crate) async fn list(ssh: &Ssh, args: &SnapshotsArgs) -> Result<Exit> {
 }
 
 fn json_row(snapshot: &Snapshot) -> Value {
-    let Snapshot { id, host, time_s, contents, .. } = snapshot;
-    json!({"id": id, "host": host, "time_s": time_s, "contents": contents})
+    let Snapshot { id, host, time_s, contents, follows_s, .. } = snapshot;
+    json!({"id": id, "host": host, "time_s": time_s, "contents": contents, "follows_s": follows_s})
 }
 
 fn text_row(snapshot: &Snapshot) -> [String; 6] {

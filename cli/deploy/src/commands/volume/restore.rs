@@ -2,7 +2,8 @@
 //!
 //! The hosts unpack and verify everything while the services still run. Those stop only for the swap. If the
 //! swap is interrupted, they stay stopped, because the hosts may then have data from different times.
-//! [`restored`] decides which release starts afterwards.
+//! [`restored`] decides which release starts afterwards. Data with a dump is swapped for an empty directory,
+//! and the rollout of that release loads the dump.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,13 +12,13 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{exit::Exit, output::with_causes, section::english_list};
-use cli_protocol::projects::{format_size, requests};
+use cli_protocol::projects::{CopyMode, format_size, release::Release, requests};
 use cli_ssh::{screen::Screen, ssh::Ssh};
 
 use super::{
     Manifest,
     remainder::{self, Present},
-    repository::Reader,
+    repository::{Reader, require_current},
     source::Source,
 };
 use crate::{
@@ -34,7 +35,7 @@ use crate::{
         release::{Settings, roll_out},
     },
     planning::{
-        World,
+        World, backups,
         item::Item,
         needs,
         restored::{self, Restoring, Sequel},
@@ -82,7 +83,7 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Resul
     let saved = source.manifest.without(&args.exclude)?;
     let names = saved.iter().flat_map(|item| [item.name.clone(), item.key.to_string()]).collect();
     let needed = |session: &Session<'_>, world: &World| {
-        let mut needs = restoring(session, &source.manifest, args).needs();
+        let mut needs = restoring(session, &source.manifest, args).needs(&saved);
         needs.extend(needs::of_restore(&saved, &targets, world));
         Ok(needs)
     };
@@ -109,7 +110,12 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Resul
         ));
         return Ok(Exit::Failure);
     }
-    screen.step(&format!("the data of {} is restored", args.source.project));
+    let project = &args.source.project;
+    screen.step(&match (restored::has_dump(&restore.items), restore.sequel.release(&world)) {
+        (false, _) => format!("the data of {project} is restored"),
+        (true, Some(_)) => format!("the files of {project} are restored, and its dumps are loaded next"),
+        (true, None) => format!("the files of {project} are restored. Run `cli deploy` to load its dumps"),
+    });
 
     let exit = restore.start(&mut session, args.timing).await.unwrap_or_else(|error| {
         screen.fail(&with_causes(&error));
@@ -185,6 +191,7 @@ impl Restore {
         let hosts = || session.cluster.docker_hosts();
         source.check_hosts(hosts().filter(|host| items.iter().any(|item| item.host == host.name())))?;
         let (sequel, mut notes) = restoring(session, &source.manifest, args).decide(&items, world);
+        check_dumps(session, &source.manifest, &items, sequel.release(world))?;
         let users = Users::new(sequel.users(&items, world), world);
         users.check_others(session, &items, false).await?;
         data::check_room(session, &items).await?;
@@ -212,10 +219,11 @@ impl Restore {
             replaces |= exists;
             writeln!(
                 text,
-                "  {} {} on {} with the data of {} ({})",
+                "  {} {} on {} with the {} of {} ({})",
                 if exists { "replace" } else { "create" },
                 self.source.manifest.shown(item),
                 item.host,
+                if item.mode == CopyMode::Dump { "dump" } else { "data" },
                 self.source.origin(saved),
                 format_size(item.measurement.bytes)
             )?;
@@ -225,7 +233,9 @@ impl Restore {
         }
 
         let running = self.users.active().services();
-        if !running.is_empty() {
+        if !running.is_empty() && restored::has_dump(&self.items) {
+            writeln!(text, "  stop {} until the dump is loaded", english_list(running))?;
+        } else if !running.is_empty() {
             writeln!(text, "  restart {}", english_list(running))?;
         }
         Ok(text + &self.sequel.describe(session.project.as_str(), world))
@@ -234,6 +244,11 @@ impl Restore {
     async fn stage(&self, session: &Session<'_>) -> Result<()> {
         self.early.suspend(session, false).await?;
         self.source.stage(session, &self.saved.iter().zip(&self.items).collect::<Vec<_>>()).await?;
+
+        // Loading a dump takes as much room as its data has had, beside the dump itself.
+        let dumped: Vec<Item> =
+            self.items.iter().filter(|item| item.mode == CopyMode::Dump).cloned().collect();
+        data::check_room(session, &dumped).await?;
         self.users.active().check_others(session, &self.items, false).await
     }
 
@@ -245,10 +260,7 @@ impl Restore {
         session.save_history().await?;
         session.screen.step("swapping the data");
 
-        let release = match &self.sequel {
-            Sequel::Return(target) => Some(target),
-            Sequel::Restart | Sequel::RunJobs => world.current.as_ref(),
-        };
+        let release = self.sequel.release(world).or(world.current.as_ref());
         let swapped = async {
             running.suspend(session, true).await?;
             data::commit(session, true).await?;
@@ -285,6 +297,9 @@ impl Restore {
 
         // The rollout starts or replaces each of them.
         self.users.halt(session).await?;
+        if self.sequel == Sequel::AwaitDeployment {
+            return Ok(Exit::Success);
+        }
         let mut world = session.survey(&BTreeSet::new(), &BTreeSet::new()).await?;
         let refused = |problems: Vec<String>| {
             anyhow!("{}. The services stay stopped until you run `cli deploy`", problems.join(". "))
@@ -293,13 +308,32 @@ impl Restore {
         let plan = self.sequel.plan(&self.items, &mut world).map_err(refused)?;
         let merges = match self.sequel {
             Sequel::Return(_) => Merges::new(&plan.release, None, &world)?,
-            Sequel::Restart | Sequel::RunJobs => Merges::default(),
+            Sequel::Restart | Sequel::RunJobs | Sequel::AwaitDeployment => Merges::default(),
         };
         let settings = Settings { timing, is_rollback: true, ..Settings::default() };
         roll_out(session, plan, &merges, &world, &settings)
             .await
             .map_err(|Refusal(problems)| refused(problems))
     }
+}
+
+/// Fails if a dump could not be loaded by its host, or by the `release` that the restore starts.
+fn check_dumps(
+    session: &Session<'_>,
+    manifest: &Manifest,
+    items: &[Item],
+    release: Option<&Release>,
+) -> Result<()> {
+    for item in items.iter().filter(|item| item.mode == CopyMode::Dump) {
+        require_current(session.cluster.host(&item.host)?)?;
+        ensure!(
+            release.is_none_or(|release| backups::dump_of(&item.key, release).is_some()),
+            "the backup has a dump of {}, but no service has a restore command for it. Add that to x-backup, \
+             and deploy the project first",
+            manifest.shown(item)
+        );
+    }
+    Ok(())
 }
 
 async fn find_present<'a>(session: &'a Session<'_>) -> Result<Present<'a>> {

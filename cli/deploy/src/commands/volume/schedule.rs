@@ -1,11 +1,11 @@
-//! `cli volume schedule`: turns a project's scheduled backups on or off, and makes the first one.
+//! `cli volume schedule`: turns a project's scheduled backups on or off, changes them, or makes one now.
 
 use std::{collections::BTreeSet, fmt::Write as _};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::{
     exit::Exit,
-    output::{to_line, with_causes},
+    output::with_causes,
     section::{count, english_list},
 };
 use cli_protocol::projects::{
@@ -13,8 +13,7 @@ use cli_protocol::projects::{
     requests,
 };
 use cli_ssh::{screen::Screen, ssh::Ssh};
-use futures_util::future::join_all;
-use overlay_api::containers::Name;
+use overlay_api::{containers::Name, services::backups::Status};
 use time::OffsetDateTime;
 
 use super::{
@@ -24,9 +23,14 @@ use super::{
 use crate::{
     apply::schedules::{self, Copies},
     args::ScheduleArgs,
-    cluster::{Cluster, Host, all},
+    cluster::{Host, all},
     commands::access,
-    planning::{World, needs, volumes},
+    planning::{
+        World,
+        backups::{outage_note, scheduled_items, stopped_services},
+        item::Item,
+        needs,
+    },
     session::{Refusal, Session},
 };
 
@@ -47,7 +51,7 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &ScheduleArgs) -> Resu
     let hosts: Vec<&Host> =
         session.cluster.docker_hosts().filter(|host| data_hosts.contains(host.name())).collect();
     let manifest = backup::describe(&session.project, &session.history, &world)?;
-    let items = manifest.without(&excluded(args))?;
+    backup::select(&manifest, &excluded(args), &world)?;
 
     let problems: Vec<String> =
         hosts.iter().filter_map(|host| Some(with_causes(&require_restic(host).err()?))).collect();
@@ -67,15 +71,21 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &ScheduleArgs) -> Resu
         first_schedule(&reader, &snapshots.unwrap_or_default(), args, now_s, &mut notes).await?
     };
     apply_options(args, &mut schedule);
+    backup::require_complete(&schedule.excluded, &world)?;
+
+    let items = scheduled_items(&schedule.excluded, &world);
+    let is_failing = hosts.iter().any(|host| statuses.get(host.name()).is_none_or(is_failing));
+    let backs_up_now = !only_sets_timing(args, present.schedule.as_ref(), &schedule, is_failing);
+    notes.extend(outage_note(&items, &world));
 
     let mut text = String::new();
     if is_new {
         writeln!(text, "  create the repository {}", schedule.repository.shown())?;
     }
-    for item in items.iter().filter(|item| !schedule.excluded.contains(&manifest.shown(item))) {
-        writeln!(text, "  save {} from {}", manifest.shown(item), item.host)?;
+    for item in &items {
+        writeln!(text, "  save {} from {}", manifest.described(item), item.host)?;
     }
-    text += &describe(&schedule, &world)?;
+    text += &describe(&schedule, &items, backs_up_now, &world)?;
     if !session.confirm(&args.change, &text, &notes)? {
         return Ok(Exit::Unchanged);
     }
@@ -91,8 +101,18 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &ScheduleArgs) -> Resu
     schedules::distribute(&session, &present.successor(Some(schedule), now_s), &data_hosts).await?;
     screen.step(&format!("the backups of {} are scheduled on {}", args.project, english_list(&names)));
 
+    let project = &args.project;
+    if !backs_up_now {
+        screen.print(&format!("To make a backup now, run `cli volume schedule {project}`."));
+        return Ok(Exit::Success);
+    }
+
     // The backup takes the lock itself.
-    back_up_now(&session.unlock().await?, screen, &args.project, &names).await;
+    for why in schedules::back_up_now(&session.unlock().await?, screen, project, &names).await {
+        screen.fail(&format!(
+            "the backup has failed: {why}. When that is fixed, run `cli volume schedule {project}`"
+        ));
+    }
     if let Some(file) = &args.restic_env {
         let mut kept = vec![file.display().to_string(), "the project's files with its .env".to_owned()];
         kept.extend(host_files);
@@ -102,6 +122,19 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &ScheduleArgs) -> Resu
         ));
     }
     Ok(Exit::Success)
+}
+
+fn is_failing(status: &Status) -> bool {
+    status.failure.is_some() || status.saved_s.is_none()
+}
+
+/// Returns whether the command sets the times or the retention, and changes nothing that a backup would have
+/// to prove. An operator who repeats the command after a failure wants another attempt.
+fn only_sets_timing(args: &ScheduleArgs, old: Option<&Schedule>, new: &Schedule, is_failing: bool) -> bool {
+    let Some(old) = old else { return false };
+    let sets_timing = !args.at.is_empty() || args.keep_all || sets_retention(args);
+    let is_retry = is_failing && old == new;
+    sets_timing && old.repository == new.repository && old.excluded == new.excluded && !is_retry
 }
 
 fn choose_repository(args: &ScheduleArgs, present: &Versioned) -> Result<Repository> {
@@ -207,18 +240,12 @@ fn apply_options(args: &ScheduleArgs, schedule: &mut Schedule) {
     }
 }
 
-fn describe(schedule: &Schedule, world: &World) -> Result<String> {
+fn describe(schedule: &Schedule, items: &[Item], backs_up_now: bool, world: &World) -> Result<String> {
     let times: Vec<String> = schedule.times.iter().map(ToString::to_string).collect();
-    let location = schedule.repository.shown();
-    let mut text = format!("  do that now, and daily at {} UTC, to {location}\n", times.join(", "));
+    let (now, location) = (if backs_up_now { "now, and " } else { "" }, schedule.repository.shown());
+    let mut text = format!("  do that {now}daily at {} UTC, to {location}\n", times.join(", "));
 
-    let mut items = volumes::items(&world.ledger);
-    items.retain(|item| {
-        !schedule.excluded.contains(&volumes::shown(&item.key, &world.ledger, &world.project_dir))
-    });
-    let mut writers = volumes::users(&items, world, false);
-    writers.retain(|(_, container)| !container.has_completed());
-    let writers: BTreeSet<&String> = writers.iter().map(|(_, container)| &container.service).collect();
+    let writers = stopped_services(items, world);
     if !writers.is_empty() {
         writeln!(text, "  stop {} each time, while the data is copied", english_list(writers))?;
         writeln!(
@@ -262,33 +289,6 @@ async fn open(host: &Host, project: &Name, repository: &Repository) -> Result<Li
 
 async fn require_access(host: &Host, project: &Name, repository: &Repository) -> Result<()> {
     open(host, project, repository).await?.complete().map(drop).with_context(|| host.name().to_owned())
-}
-
-async fn back_up_now(cluster: &Cluster, screen: &Screen, project: &Name, hosts: &[String]) {
-    screen.progress("making a backup, which goes on even if you interrupt this command");
-    let back_up = async |name: &String| {
-        let (host, project) = (cluster.host(name)?, project.clone());
-        let mut status =
-            host.request(requests::BackUpNow { project: project.clone(), reports_wait: true }).await?;
-        if let Some(why) = &status.waiting {
-            screen.step(&format!("{name} is waiting, because {}", to_line(why.as_str())));
-            status = host.request(requests::AwaitBackup { project, attempts: status.attempts }).await?;
-        }
-
-        let why = status.failure.as_ref().map(|why| to_line(why.as_str()));
-        ensure!(why.is_none(), "{name}: {}", why.unwrap_or_default());
-        Ok(())
-    };
-
-    for (name, result) in hosts.iter().zip(join_all(hosts.iter().map(back_up)).await) {
-        match result {
-            Ok(()) => screen.step(&format!("{name} has completed its backup")),
-            Err(error) => screen.fail(&format!(
-                "the backup has failed: {}. When that is fixed, run `cli volume schedule {project}`",
-                with_causes(&error)
-            )),
-        }
-    }
 }
 
 async fn turn_off(

@@ -60,6 +60,8 @@ enum Contents {
 struct Part {
     snapshot: Snapshot,
     manifest: Manifest,
+    /// Those of its items that belong to the backup. Another part may have a newer copy of the others.
+    taken: Vec<Item>,
 }
 
 /// The items to restore: each as it was saved, and with its new host and name.
@@ -133,8 +135,8 @@ impl Source {
             let own = if snapshot == selected { first.clone() } else { reader.manifest(snapshot).await? };
             let taken = wanted.take(&own.items);
             if !taken.is_empty() {
-                manifest.items.extend(taken);
-                parts.push(Part { snapshot: snapshot.clone(), manifest: own });
+                manifest.items.extend(taken.iter().cloned());
+                parts.push(Part { snapshot: snapshot.clone(), manifest: own, taken });
             }
         }
 
@@ -147,6 +149,7 @@ impl Source {
         }
 
         let mut notes = Vec::from_iter(spread_note(&parts));
+        notes.extend(order_note(&parts));
         notes.extend(problem);
         let gap = |(host, key): &(String, _)| {
             format!("no snapshot has {}, which was on {host}", manifest.shown_key(key))
@@ -166,7 +169,7 @@ impl Source {
             }
             Contents::Snapshots(_, parts) => {
                 let reader = reader.context("no host reads the repository")?;
-                for Part { snapshot, manifest } in parts {
+                for Part { snapshot, manifest, .. } in parts {
                     let host = reader.host.name();
                     screen.progress(&format!("{host} is reading the snapshot {}", snapshot.short_id()));
                     reader.verify(snapshot, manifest.items.len()).await?;
@@ -179,7 +182,8 @@ impl Source {
     /// Names the time at which an item was saved, and its snapshot.
     pub(super) fn origin(&self, saved: &Item) -> String {
         let Contents::Snapshots(_, parts) = &self.contents else { return self.manifest.time.clone() };
-        let part = parts.iter().find(|part| part.snapshot.host == saved.host);
+        let is_saved = |item: &Item| item.host == saved.host && item.name == saved.name;
+        let part = parts.iter().find(|part| part.taken.iter().any(is_saved));
         part.map(|part| format!("{}, snapshot {}", part.manifest.time, part.snapshot.short_id()))
             .unwrap_or_default()
     }
@@ -241,7 +245,8 @@ async fn stage_snapshot(
     let items = &part.manifest.items;
     let mut by_host: BTreeMap<&String, Vec<Option<Parcel>>> = BTreeMap::new();
     for (index, original) in items.iter().enumerate() {
-        let Some(item) = place_of(original, placed) else { continue };
+        let is_taken = part.taken.iter().any(|taken| taken.name == original.name);
+        let Some(item) = place_of(original, placed).filter(|_| is_taken) else { continue };
         let parcels = by_host.entry(&item.host).or_insert_with(|| vec![None; items.len()]);
         parcels[index] = Some(original.parcel_as(&item.name));
     }
@@ -258,6 +263,20 @@ async fn stage_snapshot(
         session.screen.step(&format!("{host} has unpacked and verified the snapshot {id}"));
     }
     Ok(())
+}
+
+/// Warns of live copies that precede a dump, because their host's backup has failed or is still running.
+fn order_note(parts: &[Part]) -> Option<String> {
+    let snapshots = || parts.iter().map(|part| &part.snapshot);
+    let newest_s = snapshots::newest_leading_s(snapshots());
+    let early =
+        snapshots().find(|snapshot| snapshot.follows_s.is_some_and(|follows_s| follows_s < newest_s))?;
+    Some(format!(
+        "the live copies from {} are older than the other data, so its newest rows may lack their files. \
+         With --snapshot {}, all data is from that earlier backup",
+        early.host,
+        early.short_id()
+    ))
 }
 
 /// Says how close in time the parts are, if there are several.

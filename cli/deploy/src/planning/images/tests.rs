@@ -195,3 +195,21 @@ fn periodic_pull_policy_is_named_unless_the_command_pulls() {
         assert_eq!(plan(&resolved_project(source), &model.world, &options).unwrap().notes.len(), notes);
     }
 }
+
+#[test]
+fn lost_image_is_pulled_by_its_digest_whatever_its_tag_means_now() {
+    let digests = ["mirror.test/app@sha256:0", "app@sha256:1"].map(str::to_owned).into();
+    let mut model = running(Image { digests, ..plain() });
+    assert_eq!(planned(&model).images["web"].fetch, None);
+
+    for state in model.world.hosts.values_mut() {
+        state.survey.containers.clear();
+        state.survey.images.clear();
+    }
+    put(&mut model, "web1", "app", Image { digests: vec!["app@sha256:2".to_owned()], ..with_signal() });
+    let image = &planned(&model).images["web"];
+    assert_eq!((image.fetch, image.lost.as_deref()), (Some(Fetch::Pull), Some("app@sha256:1")));
+
+    let pulls = Options { pulls: true, ..Options::default() };
+    assert_eq!(plan(&resolved_project(services()), &model.world, &pulls).unwrap().images["web"].lost, None);
+}

@@ -76,7 +76,7 @@ fn other_images_never_start_on_restored_data_without_a_note() {
 fn host_of_a_job_is_needed_unless_the_job_has_run_on_the_saved_data() {
     let history = history(release("one", ""), release("two", ""));
     let needs = |saved: Option<&Release>| {
-        Restoring { project: "shop", saved, history: &history, keeps_release: false }.needs()
+        Restoring { project: "shop", saved, history: &history, keeps_release: false }.needs(&[])
     };
 
     let mut saved_while_due = release("two", "");

@@ -145,8 +145,9 @@ pub(super) const TABLE: &[(&str, &str, Decision)] = &[
         Named("only Swarm applies"),
     ),
     // These are Weft's own keys, and their likely misspellings.
-    (SERVICE, "x-hosts.* x-publish.* x-domains.*", Works),
+    (SERVICE, "x-hosts.* x-publish.* x-domains.* x-backup.*.*.*", Works),
     ("networks.*", "x-local", Works),
     (SERVICE, "x-host x-machines", Refused("Weft does not read: write x-hosts")),
     (SERVICE, "x-domain", Refused("Weft does not read: write x-domains")),
+    (SERVICE, "x-backups x-dump", Refused("Weft does not read: write x-backup")),
 ];

@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context as _, Result};
 use cli_common::replace::write_durably;
 use overlay_api::{
-    containers::Name,
+    containers::{Label, Name},
     services::backups::{Status, Statuses},
 };
 
@@ -48,6 +48,11 @@ pub fn write_assignment(project: &Name, assignment: Option<&Assignment>) -> Resu
 
     DirBuilder::new().recursive(true).mode(0o700).create(SCHEDULES).context(SCHEDULES)?;
     write_durably(&path, 0o600, &serde_json::to_vec(assignment)?).context(SCHEDULES)
+}
+
+/// Shortens a reason. The state is part of the host's record in the store, which must stay small.
+pub fn to_label(why: &str) -> Label {
+    why.chars().take(400).collect::<String>().into()
 }
 
 pub fn read_status(project: &Name) -> Option<Status> {

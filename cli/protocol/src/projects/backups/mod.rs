@@ -27,7 +27,7 @@ pub use self::{
 pub const RUN_COMMAND: &str = "run-schedule";
 
 /// The revision of the requests about backups. It is 0 in release 0.7.0, whose agent takes any error for a
-/// missing repository, and cannot verify a snapshot.
+/// missing repository, cannot verify a snapshot, and drops `x-backup` from a history.
 pub const REVISION: u32 = 1;
 
 /// One host's part of a backup. It is an ordinary archive of `cli volume backup`.
@@ -41,6 +41,10 @@ pub struct Snapshot {
     /// Release 0.7.0 has not recorded this.
     #[serde(default)]
     pub contents: Option<Contents>,
+    /// A host saves its live copies in a snapshot of their own if they must follow the dumps of other hosts.
+    /// This is then the time of the newest snapshot that was complete before they began.
+    #[serde(default)]
+    pub follows_s: Option<i64>,
 }
 
 /// A summary of a snapshot's manifest.

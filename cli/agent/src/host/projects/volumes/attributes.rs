@@ -1,12 +1,12 @@
 //! Reads and writes extended attributes, which include ACLs and capabilities, as the records of a pax header.
 
-use std::path::Path;
+use std::{fs::File, path::Path};
 
 use anyhow::{Context as _, Result};
 use base64::{Engine as _, prelude::BASE64_STANDARD_NO_PAD as BASE64};
 use rustix::{
     buffer::spare_capacity,
-    fs::{XattrFlags, lgetxattr, llistxattr, lremovexattr, lsetxattr},
+    fs::{XattrFlags, fgetxattr, flistxattr, lgetxattr, llistxattr, lremovexattr, lsetxattr},
     io::Errno,
 };
 
@@ -22,29 +22,46 @@ const MAX_BYTES: usize = 64 << 10;
 
 pub(super) type Records = Vec<(String, Vec<u8>)>;
 
-fn names(path: &Path) -> Result<Vec<Vec<u8>>> {
-    let mut list = Vec::with_capacity(MAX_BYTES);
-    match llistxattr(path, spare_capacity(&mut list)) {
-        Ok(_) | Err(Errno::NOTSUP) => {}
-        Err(error) => return Err(error.into()),
-    }
+/// A file whose attributes are read.
+#[derive(Clone, Copy)]
+pub(super) enum Source<'a> {
+    Open(&'a File),
+    /// A symbolic link at the end of the path is not followed.
+    Path(&'a Path),
+}
 
-    let names = list.split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != SELINUX);
+fn names(source: Source<'_>) -> Result<Vec<Vec<u8>>> {
+    let list_into = |buffer: &mut [u8]| match source {
+        Source::Open(file) => flistxattr(file, buffer),
+        Source::Path(path) => llistxattr(path, buffer),
+    };
+
+    // Few files have attributes, and the kernel allocates as much memory as the buffer has.
+    if matches!(list_into(&mut []), Ok(0) | Err(Errno::NOTSUP)) {
+        return Ok(Vec::new());
+    }
+    let mut list = vec![0; MAX_BYTES];
+    let length = list_into(&mut list)?;
+
+    let names = list[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != SELINUX);
     Ok(names.map(<[u8]>::to_vec).collect())
 }
 
 pub(super) fn clear(path: &Path) -> Result<()> {
-    for name in names(path)? {
+    for name in names(Source::Path(path))? {
         lremovexattr(path, &name[..])?;
     }
     Ok(())
 }
 
-pub(super) fn read(path: &Path) -> Result<Records> {
+pub(super) fn read(source: Source<'_>) -> Result<Records> {
     let mut records = Records::new();
-    for name in names(path)?.iter().map(Vec::as_slice) {
+    for name in names(source)?.iter().map(Vec::as_slice) {
         let mut value = Vec::with_capacity(MAX_BYTES);
-        lgetxattr(path, name, spare_capacity(&mut value))?;
+        match source {
+            Source::Open(file) => fgetxattr(file, name, spare_capacity(&mut value))?,
+            Source::Path(path) => lgetxattr(path, name, spare_capacity(&mut value))?,
+        };
 
         let escaped = form_urlencoded::byte_serialize(name).collect::<String>().replace('+', "%20");
         if escaped.as_bytes() == name && !value.contains(&b'\n') {

@@ -117,7 +117,7 @@ fn move_entries(from: &Path, to: &Path, holes: &[PathBuf]) -> Result<()> {
 fn copy_attributes(from: &Path, metadata: &Metadata, to: &Path) -> Result<()> {
     lchown(to, Some(metadata.uid()), Some(metadata.gid()))?;
     attributes::clear(to)?;
-    attributes::write(to, &attributes::read(from)?)?;
+    attributes::write(to, &attributes::read(attributes::Source::Path(from))?)?;
 
     fs::set_permissions(to, metadata.permissions())?;
     Ok(File::open(to)?.set_modified(metadata.modified()?)?)

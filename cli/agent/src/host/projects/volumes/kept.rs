@@ -54,7 +54,7 @@ pub(in crate::host::projects) async fn find(
     let mut found = Vec::new();
     for name in names {
         for path in paths(docker, name).await? {
-            let bytes = pack::disk_usage(&path)?;
+            let bytes = pack::disk_usage(&path);
             found.push(KeptCopy { name: name.clone(), path: path.to_string_lossy().into_owned(), bytes });
         }
     }
@@ -74,7 +74,8 @@ pub(in crate::host::projects) async fn delete_data(
 ) -> Result<()> {
     if let Some(volume) = find_volume(docker, name).await? {
         require_unmounted(docker, Path::new(&volume.mountpoint)).await?;
-        return docker.delete(&format!("volumes/{name}")).await.with_context(|| format!("{name}: Docker"));
+        docker.delete(&format!("volumes/{name}")).await.with_context(|| format!("{name}: Docker"))?;
+        return super::dumps::delete(directory, name);
     }
 
     // A link leads to the files of an adopted container, which are not the project's.
@@ -83,6 +84,7 @@ pub(in crate::host::projects) async fn delete_data(
     directory.require_inside(path)?;
     ensure!(real.starts_with(directory.path().canonicalize()?), "{name} is outside the project's directory");
     delete_path(docker, &real).await?;
+    super::dumps::delete(directory, name)?;
 
     // The next deployment would otherwise take the files for ones that a container has deleted.
     let mut received = Received::load(directory)?;

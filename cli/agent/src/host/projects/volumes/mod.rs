@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `pack`, `extract` | Convert between files and a section of an archive |
 //! | `attributes` | Converts between extended attributes and their records |
+//! | [`dumps`] | Runs the commands that write and read a dump |
 //! | [`staging`] | Keeps new data beside the old until all of it is complete |
 //! | `in_place` | Swaps data that is or contains a mount point |
 //! | [`kept`] | Finds and deletes replaced and unused data |
@@ -12,6 +13,7 @@
 //! | [`snapshots`] | Reads the snapshots of scheduled backups |
 
 mod attributes;
+pub(super) mod dumps;
 mod extract;
 mod in_place;
 pub(super) mod kept;
@@ -32,7 +34,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_protocol::projects::{
-    Measurement, Parcel, ROOT, release::Data, requests::CheckUnused, stream::Chunks,
+    CopyMode, Measurement, Parcel, ROOT, release::Data, requests::CheckUnused, stream::Chunks,
 };
 
 use super::{directory::transfer_file, survey::Volume};
@@ -89,7 +91,7 @@ pub(super) async fn measure(
             find_volume(docker, name).await?.and_then(|volume| volume.labels).unwrap_or_default();
         // Another version of Compose may compute another hash, and would then offer to delete the volume.
         labels.remove("com.docker.compose.config-hash");
-        found.insert(name.clone(), Measurement { bytes: pack::disk_usage(&path)?, labels });
+        found.insert(name.clone(), Measurement { bytes: pack::disk_usage(&path), labels });
     }
     Ok(found)
 }
@@ -133,7 +135,7 @@ impl Spool {
         for Parcel { name, prefix, .. } in parcels {
             let root = locate(docker, name).await?.with_context(|| format!("{name} is gone"))?;
             let mut file = BufWriter::with_capacity(BUFFER_BYTES, transfer_file()?);
-            pack::pack(&root, Path::new(prefix), &mut file)?;
+            pack::pack(&root, Path::new(prefix), CopyMode::Offline, &mut file)?;
             self.0.insert(name.clone(), file.into_inner()?);
         }
         Ok(true)
@@ -141,7 +143,7 @@ impl Spool {
 
     /// Begins a stream from the spooled archive, or else from the data itself.
     pub(super) async fn export(&mut self, docker: &Docker<'_>, parcel: &Parcel) -> Result<Chunks> {
-        let Parcel { name, prefix, .. } = parcel.clone();
+        let Parcel { name, prefix, mode, .. } = parcel.clone();
         if let Some(mut file) = self.0.remove(&name) {
             file.rewind()?;
             let mut file = BufReader::with_capacity(BUFFER_BYTES, file);
@@ -149,6 +151,6 @@ impl Spool {
         }
 
         let root = locate(docker, &name).await?.with_context(|| format!("{name} is gone"))?;
-        Ok(Chunks::spawn(move |out| pack::pack(&root, Path::new(&prefix), out)))
+        Ok(Chunks::spawn(move |out| pack::pack(&root, Path::new(&prefix), mode, out)))
     }
 }

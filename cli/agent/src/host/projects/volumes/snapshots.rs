@@ -2,17 +2,21 @@
 //! restores it.
 
 use std::{
+    error::Error,
     io::{self, Read},
     os::fd::AsFd as _,
 };
 
 use anyhow::Result;
+use cli_common::output::with_causes;
 use cli_protocol::projects::{
-    backups::Listing,
+    backups::{Listing, Repository, files},
     requests::{CreateRepository, ImportSnapshot, ListSnapshots, ReadManifest, VerifySnapshot},
     section,
 };
 use cli_restic::Restic;
+use nix::errno::Errno;
+use overlay_api::{containers::Name, services::backups::Status};
 
 use super::staging;
 use crate::{host::projects::directory::Directory, runtime_api::docker::Docker};
@@ -34,14 +38,36 @@ fn read<T>(restic: &Restic<'_>, id: &str, consume: impl FnOnce(&mut dyn Read) ->
 
 pub(in crate::host::projects) fn read_manifest(call: &ReadManifest) -> Result<String> {
     read(&Restic::new(&call.repository, &call.project)?, &call.snapshot, section::read_manifest)
+        .inspect_err(|error| report(&call.project, &call.repository, error))
 }
 
 pub(in crate::host::projects) fn verify(call: &VerifySnapshot) -> Result<()> {
-    read(&Restic::new(&call.repository, &call.project)?, &call.snapshot, |input| {
+    let verified = read(&Restic::new(&call.repository, &call.project)?, &call.snapshot, |input| {
         section::read_manifest(input)?;
         (0..call.items).try_for_each(|_| section::skip(input))?;
         section::read_end(input)
-    })
+    });
+    verified.inspect_err(|error| report(&call.project, &call.repository, error))
+}
+
+/// Tells `cli health` that a snapshot of this host's schedule cannot be read. The cause may be damage or an
+/// outage, so the next backup reads all of the repository, and its result then counts.
+fn report(project: &Name, repository: &Repository, error: &anyhow::Error) {
+    let is_cancelled = |cause: &(dyn Error + 'static)| {
+        cause.downcast_ref().and_then(io::Error::raw_os_error) == Some(Errno::ECANCELED as i32)
+    };
+    let assignment = files::read_assignment(project).unwrap_or_default().filter(|own| own.has_data);
+    let schedule = assignment.and_then(|assignment| assignment.versioned.schedule);
+    if error.chain().any(is_cancelled) || schedule.is_none_or(|schedule| schedule.repository != *repository) {
+        return;
+    }
+
+    let why =
+        format!("a snapshot cannot be read, so the next backup checks all data: {}", with_causes(error));
+    let known = files::read_status(project).unwrap_or_default();
+    let status = Status { failure: Some(files::to_label(&why)), reads_all: true, ..known };
+    // The operator gets the error in any case.
+    let _ = files::write_status(project, Some(&status));
 }
 
 pub(in crate::host::projects) async fn import(

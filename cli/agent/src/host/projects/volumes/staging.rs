@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_protocol::projects::{
-    Parcel, format_size, hash, is_copy,
+    CopyMode, Parcel, format_size, hash, is_copy,
     listing::Content,
     requests::CheckUnused,
     tree::{self, Tree},
@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{
-    RESERVE_BYTES, check_unused,
+    RESERVE_BYTES, check_unused, dumps,
     extract::{Elsewhere, extract},
     free_bytes, in_place, locate, reserved,
 };
@@ -42,6 +42,9 @@ const OLD: &str = "old";
 struct Journal {
     is_committed: bool,
     swaps: Vec<Swap>,
+    /// The swaps of the data's [dumps], which are never kept. Restored files replace a dump with none.
+    #[serde(default)]
+    dumps: Vec<Swap>,
     created_volumes: Vec<String>,
 }
 
@@ -105,7 +108,7 @@ pub(in crate::host::projects) async fn begin(
     directory: &Directory,
     parcel: &Parcel,
 ) -> Result<impl FnOnce(&mut dyn Read) -> Result<()> + use<>> {
-    let Parcel { name, prefix, measurement } = parcel.clone();
+    let Parcel { name, prefix, measurement, mode } = parcel.clone();
     let mut journal: Journal = directory.read(FILE)?;
     if locate(docker, &name).await?.is_none() {
         journal.created_volumes.push(name.clone());
@@ -118,14 +121,32 @@ pub(in crate::host::projects) async fn begin(
     let swaps = plan_swaps(&live, &hash::of_json(&json!([directory.project(), name])), is_foreign)?;
     if swaps.iter().any(|swap| swap.holes.is_some()) {
         // A container that could change the staging directory could redirect our writes to any path.
-        let writers = CheckUnused { names: vec![name], allows_readers: true, except: Vec::new() };
+        let writers = CheckUnused { names: vec![name.clone()], allows_readers: true, except: Vec::new() };
         check_unused(docker, &writers).await?;
     }
+    let mut dump = plan_dump(directory, &name, mode)?;
     journal.swaps.extend(swaps.iter().cloned());
+    journal.dumps.extend(dump.clone());
     directory.write(FILE, &journal)?;
 
-    swaps.iter().try_for_each(Swap::prepare)?;
-    Ok(move |input: &mut dyn Read| fill(input, Path::new(&prefix), &swaps))
+    swaps.iter().chain(&dump).try_for_each(Swap::prepare)?;
+    if let Some(outdated) = dump.take_if(|_| mode != CopyMode::Dump) {
+        fs::create_dir(outdated.staging.join(NEW))?;
+        File::open(&outdated.staging)?.sync_all()?;
+    }
+    Ok(move |input: &mut dyn Read| fill(input, Path::new(&prefix), &swaps, dump.as_ref()))
+}
+
+/// Returns the swap of the data's dump, if it has one or gets one.
+fn plan_dump(directory: &Directory, name: &str, mode: CopyMode) -> Result<Option<Swap>> {
+    if mode != CopyMode::Dump && dumps::state(directory, name).is_none() {
+        return Ok(None);
+    }
+
+    let live = dumps::path(directory, name);
+    directory.create_parent(&live)?;
+    let staging = live.with_extension("staging");
+    Ok(Some(Swap { live, staging, is_foreign: false, kept_as: None, holes: None }))
 }
 
 /// Returns the swap of some data, followed by those of the disks that are mounted inside it.
@@ -146,16 +167,21 @@ pub(super) fn plan_swaps(live: &Path, id: &str, is_foreign: bool) -> Result<Vec<
 }
 
 /// Unpacks a section into the staging directories of its swaps.
-pub(super) fn fill(input: &mut dyn Read, prefix: &Path, swaps: &[Swap]) -> Result<()> {
+pub(super) fn fill(input: &mut dyn Read, prefix: &Path, swaps: &[Swap], dump: Option<&Swap>) -> Result<()> {
     let (outer, inner) = swaps.split_first().context("the data has no place")?;
     let mut elsewhere = Elsewhere::new();
     for swap in inner {
         elsewhere.insert(swap.live.strip_prefix(&outer.live)?.to_owned(), swap.staging.join(NEW));
     }
+    elsewhere.extend(dump.map(|dump| (dumps::PARTS.into(), dump.staging.join(NEW))));
+    let swaps: Vec<&Swap> = swaps.iter().chain(dump).collect();
 
     // A write error is reported only to those who had the disk open at the time.
     let disks = swaps.iter().map(|swap| File::open(&swap.staging)).collect::<Result<Vec<_>, _>>()?;
     extract(input, prefix, &outer.staging.join(NEW), &elsewhere)?;
+    if let Some(dump) = dump {
+        dumps::parts(&dump.staging.join(NEW))?;
+    }
     for (swap, disk) in swaps.iter().zip(disks) {
         if let Some(holes) = &swap.holes {
             in_place::complete_frame(&swap.staging.join(NEW), &swap.live, holes)?;
@@ -234,7 +260,7 @@ pub(in crate::host::projects) fn commit(directory: &Directory, keeps_previous: b
 }
 
 fn complete_all(journal: &Journal) -> Result<()> {
-    for swap in &journal.swaps {
+    for swap in journal.swaps.iter().chain(&journal.dumps) {
         swap.complete().with_context(|| cannot_replace(&swap.live))?;
     }
     Ok(())
@@ -263,7 +289,7 @@ pub(in crate::host::projects) async fn settle(
     }
 
     // What is left only takes disk space, so it must not block the project's other commands.
-    for swap in &journal.swaps {
+    for swap in journal.swaps.iter().chain(&journal.dumps) {
         if let Err(error) = delete_staging(&swap.staging) {
             warnings.borrow_mut().push(format!("{error:#}"));
         }

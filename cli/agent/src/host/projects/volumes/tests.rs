@@ -3,12 +3,12 @@
 
 use std::{fs, io, path::Path, process::Command};
 
-use cli_protocol::projects::section;
+use cli_protocol::projects::{CopyMode, section};
 use rustix::fs::{XattrFlags, setxattr};
 use tar::{EntryType, Header};
 
 use super::{
-    attributes,
+    attributes::{self, Source},
     extract::{Elsewhere, extract},
     pack::{disk_usage, pack},
     staging::{NEW, Swap, check_renamable, fill, plan_swaps},
@@ -41,20 +41,71 @@ fn copy_has_all_that_the_original_has() {
     }
 
     let mut archive = Vec::new();
-    pack(&source, Path::new("web1/data"), &mut archive).unwrap();
+    pack(&source, Path::new("web1/data"), CopyMode::Offline, &mut archive).unwrap();
     extract(&mut &archive[..], Path::new("web1/data"), &copy, &Elsewhere::new()).unwrap();
     fs::write(root.path().join("archive"), [&archive[..], &section::END].concat()).unwrap();
     shell(root.path(), "tar --xattrs -xpf archive");
 
     for (result, labelled) in [(&copy, &labelled[..]), (&by_tar, &labelled[..1])] {
         assert_eq!(shell(result, DESCRIPTION), shell(&source, DESCRIPTION));
-        assert!(disk_usage(result).unwrap() < 4 << 20);
+        assert!(disk_usage(result) < 4 << 20);
         for (file, ..) in labelled {
-            let records = attributes::read(&result.join(file)).unwrap();
+            let records = attributes::read(Source::Path(&result.join(file))).unwrap();
             assert_eq!(records.len(), 1);
-            assert_eq!(records, attributes::read(&source.join(file)).unwrap());
+            assert_eq!(records, attributes::read(Source::Path(&source.join(file))).unwrap());
         }
     }
+}
+
+/// Runs a script as soon as the archive has this number of bytes.
+struct Interrupted<'a> {
+    archive: Vec<u8>,
+    after_bytes: usize,
+    script: Option<(&'a Path, &'a str)>,
+}
+
+impl io::Write for Interrupted<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.archive.extend(bytes);
+        if let Some((directory, script)) = self.script.take_if(|_| self.archive.len() >= self.after_bytes) {
+            shell(directory, script);
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn live_copy_survives_writers_at_any_point_and_never_leaves_its_volume() {
+    let before = "mkdir -p outside data/b data/d; echo secret | tee outside/1 outside/2; cd data
+        echo old | tee a b/1 b/2 c d/1 kept; ln c linked";
+    let change =
+        "cd data; echo more >>a; rm -r c d; echo new >new; mv new linked; mv b moved; ln -s ../outside b";
+
+    let mut failures = [0, 0];
+    for after_bytes in (512..8000).step_by(512) {
+        for (mode, failures) in [CopyMode::Live, CopyMode::Offline].into_iter().zip(&mut failures) {
+            let root = tempfile::tempdir().unwrap();
+            shell(root.path(), before);
+            let mut out =
+                Interrupted { archive: Vec::new(), after_bytes, script: Some((root.path(), change)) };
+            let packed = pack(&root.path().join("data"), Path::new("data"), mode, &mut out);
+            assert!(!String::from_utf8_lossy(&out.archive).contains("secret"), "{after_bytes}");
+            if packed.is_err() {
+                *failures += 1;
+                continue;
+            }
+
+            let copy = root.path().join("copy");
+            extract(&mut &out.archive[..], Path::new("data"), &copy, &Elsewhere::new()).unwrap();
+            assert_eq!(shell(&copy, "head -n 1 a; cat kept"), "old\nold\n");
+        }
+    }
+    assert_eq!(failures[0], 0);
+    assert_ne!(failures[1], 0);
 }
 
 #[test]
@@ -172,12 +223,12 @@ fn data_on_its_own_disks_is_restored_exactly() {
     let saved = shell(&live, DESCRIPTION);
 
     let mut archive = Vec::new();
-    pack(&live, Path::new("web1/data"), &mut archive).unwrap();
+    pack(&live, Path::new("web1/data"), CopyMode::Offline, &mut archive).unwrap();
     shell(&live, "chmod 777 . pg pg/wal; rm setuid; echo 2 | tee later pg/later pg/wal/segment");
 
     let mut swaps = plan_swaps(&live, "1", true).unwrap();
     swaps.iter().try_for_each(Swap::prepare).unwrap();
-    fill(&mut &archive[..], Path::new("web1/data"), &swaps).unwrap();
+    fill(&mut &archive[..], Path::new("web1/data"), &swaps, None).unwrap();
     for swap in &mut swaps {
         swap.kept_as = Some(swap.live.join(".weft-old1"));
         swap.complete().unwrap();
@@ -186,7 +237,7 @@ fn data_on_its_own_disks_is_restored_exactly() {
 
     // The next backup has neither the staging directories nor the kept copies.
     let (mut again, copy) = (Vec::new(), root.path().join("copy"));
-    pack(&live, Path::new("web1/data"), &mut again).unwrap();
+    pack(&live, Path::new("web1/data"), CopyMode::Offline, &mut again).unwrap();
     extract(&mut &again[..], Path::new("web1/data"), &copy, &Elsewhere::new()).unwrap();
     assert_eq!(shell(&copy, DESCRIPTION), saved);
 }

@@ -6,39 +6,40 @@
 mod phases;
 mod save;
 
-use std::{env, time::Duration};
+use std::{collections::BTreeSet, env, time::Duration};
 
 use anyhow::{Context as _, Result};
 use cli_common::{
     exit::Exit,
     output::{OutputFormat, with_causes},
+    section::english_list,
 };
-use cli_protocol::projects::backups::{Assignment, Schedule, files};
+use cli_protocol::projects::backups::{Assignment, Listing, Schedule, Snapshot, files};
 use cli_restic::{DATA_PARTS, Locked, Restic};
 use cli_ssh::screen::Screen;
-use overlay_api::{
-    containers::{Label, Name},
-    services::backups::Status,
-};
+use overlay_api::{containers::Name, services::backups::Status};
 use time::OffsetDateTime;
 use tokio::time::sleep;
 
 use self::phases::{Action, Outcome, Phase, Report, Times};
-use crate::args::RunScheduleArgs;
+use crate::{args::RunScheduleArgs, planning::snapshots};
 
 /// Hosts that have begun in the same instant wait for different times.
 const MAX_JITTER_MS: u64 = 8000;
-/// The state is part of the host's record in the store, which must stay small.
-const MAX_FAILURE_CHARS: usize = 400;
 
 /// One run of the timer.
 struct Run<'a> {
     project: &'a Name,
     screen: &'a Screen,
-    /// The time of the new snapshot. It counts only when the repository has passed its check.
+    began_s: i64,
+    /// The hosts whose snapshots this host's live copies must follow.
+    leaders: BTreeSet<String>,
+    /// The hosts that have the project's data. They are known once the data is saved.
+    data_hosts: BTreeSet<String>,
+    /// The time of the first new snapshot. It counts only when the repository has passed its check.
     saved_s: Option<i64>,
-    /// The reason why a service does not work after the backup.
-    restart_error: Option<String>,
+    /// The reason why a service does not work after the backup, or why that is incomplete.
+    fault: Option<String>,
 }
 
 /// The reason why a phase is not done.
@@ -76,8 +77,12 @@ fn update_status(project: &Name, change: impl FnOnce(&mut Status)) -> Result<()>
     files::write_status(project, Some(&status))
 }
 
-fn to_label(why: &str) -> Label {
-    why.chars().take(MAX_FAILURE_CHARS).collect::<String>().into()
+/// A snapshot that another host is deleting cannot be read. The check reports one that is damaged.
+fn readable_snapshots(restic: &Restic<'_>) -> Result<Vec<Snapshot>> {
+    match restic.list()? {
+        Listing::Incomplete { snapshots, .. } if !snapshots.is_empty() => Ok(snapshots),
+        listing => listing.complete(),
+    }
 }
 
 fn record(project: &Name, report: Report, why: Option<&str>) -> Result<()> {
@@ -85,9 +90,9 @@ fn record(project: &Name, report: Report, why: Option<&str>) -> Result<()> {
         status.waiting = None;
         match report {
             Report::Nothing => {}
-            Report::Waiting => status.waiting = why.map(to_label),
+            Report::Waiting => status.waiting = why.map(files::to_label),
             Report::Success | Report::Failure => {
-                status.failure = why.map(to_label);
+                status.failure = why.map(files::to_label);
                 status.attempts += 1;
             }
         }
@@ -106,8 +111,16 @@ pub(crate) async fn run(args: &RunScheduleArgs) -> Result<Exit> {
     let mut phase = if prunes_first { Phase::MakingRoom } else { Phase::Saving };
 
     let screen = &Screen::new(OutputFormat::Simple);
-    let mut run = Run { project, screen, saved_s: None, restart_error: None };
     let began_s = now_s();
+    let mut run = Run {
+        project,
+        screen,
+        began_s,
+        leaders: BTreeSet::new(),
+        data_hosts: BTreeSet::new(),
+        saved_s: None,
+        fault: None,
+    };
     while let Some((host, schedule)) = read_schedule(project)? {
         let setback = Box::pin(run.attempt(phase, &host, &schedule)).await.err();
         let outcome = setback.as_ref().map_or(Outcome::Done, |setback| setback.outcome);
@@ -115,7 +128,7 @@ pub(crate) async fn run(args: &RunScheduleArgs) -> Result<Exit> {
 
         let times = Times { began_s, now_s: now_s(), next_backup_s: schedule.next_after(began_s) };
         let (report, action) = phases::next(phase, outcome, times);
-        let why = if report == Report::Success { &run.restart_error } else { &why };
+        let why = if report == Report::Success { &run.fault } else { &why };
         record(project, report, why.as_deref())?;
 
         phase = match action {
@@ -125,7 +138,7 @@ pub(crate) async fn run(args: &RunScheduleArgs) -> Result<Exit> {
                 sleep(Duration::from_secs(delay_s.unsigned_abs()) + jitter).await;
                 next
             }
-            Action::End if report == Report::Failure || run.restart_error.is_some() => {
+            Action::End if report == Report::Failure || run.fault.is_some() => {
                 return Ok(Exit::Failure);
             }
             Action::End => break,
@@ -154,29 +167,54 @@ impl Run<'_> {
     async fn attempt(&mut self, phase: Phase, host: &str, schedule: &Schedule) -> Result<(), Setback> {
         let restic = Restic::for_writing(&schedule.repository, self.project)?;
         match (phase, schedule.retention) {
-            (Phase::Saving, _) => return self.save(&restic, host, schedule).await,
+            (Phase::Saving, _) => return self.save(&restic, host, schedule, None).await,
+            (Phase::Following | Phase::SavingLive, _) if self.leaders.is_empty() => return Ok(()),
+            (Phase::Following, _) => return self.follow(&restic, host),
+            (Phase::SavingLive, _) => {
+                let follows_s = snapshots::newest_leading_s(&readable_snapshots(&restic)?);
+                return self.save(&restic, host, schedule, Some(follows_s)).await;
+            }
             (Phase::Checking, _) => return Ok(self.check(&restic, schedule)?),
             (_, None) => {}
             (Phase::MakingRoom, Some(retention)) => restic.make_room(host, retention)?,
             (Phase::Forgetting | Phase::ForgettingLater, Some(retention)) => {
                 restic
-                    .forget(host, retention)
+                    .forget_abandoned(host, &self.data_hosts, retention)
+                    .and_then(|()| restic.forget(host, retention))
                     .context("the data is saved, but old snapshots were not deleted")?;
             }
         }
         Ok(update_status(self.project, |status| status.prunes_first = false)?)
     }
 
-    async fn save(&mut self, restic: &Restic<'_>, host: &str, schedule: &Schedule) -> Result<(), Setback> {
-        let Some(attempt) = save::save(restic, self.screen, self.project, host, schedule).await? else {
+    fn follow(&self, restic: &Restic<'_>, host: &str) -> Result<(), Setback> {
+        let lagging = snapshots::lagging(&self.leaders, &readable_snapshots(restic)?, host, self.began_s);
+        if lagging.is_empty() {
             return Ok(());
-        };
-        self.restart_error = attempt.restarted.err().as_ref().map(with_causes);
+        }
+
+        let why = format!("its live copies must follow the backup of {}", english_list(lagging));
+        Err(Setback { outcome: Outcome::Locked, why })
+    }
+
+    async fn save(
+        &mut self,
+        restic: &Restic<'_>,
+        host: &str,
+        schedule: &Schedule,
+        follows_s: Option<i64>,
+    ) -> Result<(), Setback> {
+        let attempt = save::save(restic, self.screen, self.project, host, schedule, follows_s).await?;
+        (self.leaders, self.data_hosts) = (attempt.leaders, attempt.data_hosts);
+        if let Err(error) = &attempt.aftermath {
+            self.fault = Some(with_causes(error));
+        }
 
         match attempt.saved_s {
+            Ok(None) => Ok(()),
             Ok(saved_s) => {
                 self.screen.step("the snapshot is saved");
-                self.saved_s = saved_s;
+                self.saved_s = self.saved_s.or(saved_s);
                 Ok(())
             }
             Err(error) => {
@@ -191,12 +229,18 @@ impl Run<'_> {
     }
 
     fn check(&self, restic: &Restic<'_>, schedule: &Schedule) -> Result<()> {
-        let part = files::read_status(self.project).unwrap_or_default().next_part % DATA_PARTS;
-        restic.check(Some(part))?;
+        let Status { next_part, reads_all, .. } = files::read_status(self.project).unwrap_or_default();
+        let part = next_part % DATA_PARTS;
+        if reads_all {
+            restic.check_all()?;
+        } else {
+            restic.check(Some(part))?;
+        }
         self.screen.step("the repository has passed its check");
 
         update_status(self.project, |status| {
             status.next_part = (part + 1) % DATA_PARTS;
+            status.reads_all &= !reads_all;
             status.saved_s = self.saved_s.or(status.saved_s);
             status.due_s = Some(schedule.due_after(now_s()));
         })

@@ -3,7 +3,9 @@
 //! | Phase | When it is done | After a failure | While the repository is locked |
 //! |---|---|---|---|
 //! | `MakingRoom` | `Saving` | `Saving` | Waits for two minutes, then `Saving` |
-//! | `Saving` | `Checking` | Is repeated for an hour, unless services were stopped | Waits for an hour |
+//! | `Saving` | `Following` | Is repeated for an hour, unless services were stopped | Waits for an hour |
+//! | `Following` | `SavingLive` | Is repeated for an hour, then `SavingLive` | The same, also while other hosts lag |
+//! | `SavingLive` | `Checking` | Is repeated until two hours have passed | The same |
 //! | `Checking` | `Forgetting` | Ends | Waits for 12 hours, or until the next backup |
 //! | `Forgetting` | Ends | Ends | `ForgettingLater`, and the backup counts as complete |
 //! | `ForgettingLater` | Ends | Ends | Waits for 12 hours, or until the next backup |
@@ -23,6 +25,9 @@ pub(super) enum Phase {
     /// Old snapshots are deleted first, because the repository may be full.
     MakingRoom,
     Saving,
+    /// A host with live copies waits for the snapshots of the other hosts.
+    Following,
+    SavingLive,
     Checking,
     Forgetting,
     /// The backup has been reported, and the deletion of old snapshots waits for the other hosts' uploads.
@@ -70,12 +75,12 @@ pub(super) fn next(phase: Phase, outcome: Outcome, times: Times) -> (Report, Act
     use self::{
         Action::{End, Enter, Retry},
         Outcome::{Done, Failed, FailedAfterOutage, Locked},
-        Phase::{Checking, Forgetting, ForgettingLater, MakingRoom, Saving},
+        Phase::{Checking, Following, Forgetting, ForgettingLater, MakingRoom, Saving, SavingLive},
         Report::{Failure, Nothing, Success, Waiting},
     };
 
     let elapsed_s = times.now_s - times.began_s;
-    let may_repeat = elapsed_s < RETRY_PERIOD_S;
+    let may_repeat = elapsed_s < if phase == SavingLive { 2 * RETRY_PERIOD_S } else { RETRY_PERIOD_S };
     let has_time = times.now_s + 2 * MAX_LOCK_DELAY_S < times.next_backup_s;
     let may_wait = has_time && elapsed_s < MAX_LOCKED_S;
     let backoff_s = (elapsed_s / 4).clamp(MIN_LOCK_DELAY_S, MAX_LOCK_DELAY_S);
@@ -84,9 +89,14 @@ pub(super) fn next(phase: Phase, outcome: Outcome, times: Times) -> (Report, Act
         (MakingRoom, Locked) if elapsed_s < MAX_ROOM_WAIT_S => (Waiting, Retry(MakingRoom, MIN_LOCK_DELAY_S)),
         (MakingRoom, _) => (Nothing, Enter(Saving)),
 
-        (Saving, Done) => (Nothing, Enter(Checking)),
-        (Saving, Locked) if may_repeat => (Waiting, Retry(Saving, MIN_LOCK_DELAY_S)),
-        (Saving, Failed) if may_repeat => (Failure, Retry(Saving, RETRY_DELAY_S)),
+        (Saving, Done) => (Nothing, Enter(Following)),
+        (Saving | SavingLive, Locked) if may_repeat => (Waiting, Retry(phase, MIN_LOCK_DELAY_S)),
+        (Saving | Following | SavingLive, Failed) if may_repeat => (Failure, Retry(phase, RETRY_DELAY_S)),
+
+        (Following, Locked) if may_repeat => (Waiting, Retry(Following, backoff_s.min(RETRY_DELAY_S))),
+        // A host that is down must not keep the others from saving their files.
+        (Following, _) => (Nothing, Enter(SavingLive)),
+        (SavingLive, Done) => (Nothing, Enter(Checking)),
 
         (Checking, Done) => (Nothing, Enter(Forgetting)),
         (Checking | ForgettingLater, Locked) if may_wait => (Waiting, Retry(phase, backoff_s)),
@@ -160,6 +170,7 @@ mod tests {
     fn lock_that_stays_is_reported_at_once_and_ends_as_a_failure() {
         for (locked, limit_s) in [
             (&[Phase::MakingRoom, Phase::Saving][..], RETRY_PERIOD_S),
+            (&[Phase::Following, Phase::SavingLive], 2 * RETRY_PERIOD_S),
             (&[Phase::Checking], MAX_LOCKED_S),
             (&[Phase::Forgetting, Phase::ForgettingLater], MAX_LOCKED_S),
         ] {

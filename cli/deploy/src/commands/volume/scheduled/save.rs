@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, fs::File, iter, os::unix::fs::OpenOptionsExt as
 
 use anyhow::{Context as _, Result, bail};
 use cli_protocol::projects::{
+    CopyMode,
     backups::{Order, Schedule},
     release::History,
     requests,
@@ -19,8 +20,11 @@ use crate::{
         suspension::{Users, with_heartbeats},
     },
     cluster::{Agent, Agents},
-    commands::volume::{Manifest, Policy, backup},
-    planning::{HostState, World, volumes},
+    commands::volume::{
+        Manifest, Policy,
+        backup::{self, Archive},
+    },
+    planning::{HostState, World, backups, volumes},
     session::knowledge::{self, Knowledge},
 };
 
@@ -28,13 +32,17 @@ use crate::{
 /// disk space.
 const TURN_LOCK: &str = "/run/weft-volume-backup.lock";
 
-/// A backup whose upload has begun.
+/// The outcome of an attempt that has begun its upload, or has nothing to upload.
 pub(super) struct Attempt {
-    /// The time of the snapshot, or the reason why there is none.
+    /// The time of the snapshot if there was anything to save, or the reason why there is none.
     pub(super) saved_s: Result<Option<i64>>,
     pub(super) has_stopped_services: bool,
-    /// Whether the services work again.
-    pub(super) restarted: Result<()>,
+    /// Whether the services work again, and the snapshot has all data. Neither is a reason to repeat it.
+    pub(super) aftermath: Result<()>,
+    /// The hosts that have any of the project's data.
+    pub(super) data_hosts: BTreeSet<String>,
+    /// The other hosts whose snapshots the live copies must follow. If there are any, this one lacks those.
+    pub(super) leaders: BTreeSet<String>,
 }
 
 /// This host's agent, with the project's lock.
@@ -53,14 +61,16 @@ impl Agents for ThisHost<'_> {
     }
 }
 
-/// Returns `None` if the host has nothing to save. After an error, no service has been stopped.
+/// Saves the host's data or, with [`follows_s`](cli_protocol::projects::backups::Snapshot::follows_s), only
+/// its live copies. After an error, no service has been stopped.
 pub(super) async fn save(
     restic: &Restic<'_>,
     screen: &Screen,
     project: &Name,
     host: &str,
     schedule: &Schedule,
-) -> Result<Option<Attempt>> {
+    follows_s: Option<i64>,
+) -> Result<Attempt> {
     // No other command has to wait for a repository that is locked or does not respond.
     restic.prepare()?;
 
@@ -71,31 +81,48 @@ pub(super) async fn save(
     let (history, world) = lock_and_survey(&here.agent, project).await?;
 
     let all = backup::describe(project, &history, &world)?;
-    let mut items = all.items.clone();
-    items.retain(|item| item.host == host && !schedule.excluded.contains(&all.shown(item)));
+    let (items, leaders) = backups::part(&schedule.excluded, &world, host, follows_s.is_some());
+    let data_hosts = volumes::items(&world.ledger).into_iter().map(|item| item.host).collect();
+    let complete = backup::require_complete(&schedule.excluded, &world).context("the backup is incomplete");
     if items.is_empty() {
-        screen.step("this host has no data to save");
-        return Ok(None);
+        return Ok(Attempt {
+            saved_s: Ok(None),
+            has_stopped_services: false,
+            aftermath: complete,
+            data_hosts,
+            leaders,
+        });
     }
 
     let policy = Some(Policy::of(schedule));
     let mut manifest = Manifest { items, excluded: schedule.excluded.clone(), policy, ..all };
     backup::inspect(here, &mut manifest, &world).await?;
-    let writers = Users::new(volumes::users(&manifest.items, &world, false), &world).active();
-    writers.check_others(here, &manifest.items, true).await?;
+    let writers = backup::find_writers(here, &manifest, &world).await?;
+    let turn = Some(turn).filter(|_| !writers.services().is_empty());
 
     // The writers stop only when restic has its lock, so that no other host can make that in vain.
     let order = Order { schedule: schedule.created_s, ledger: world.ledger.version };
-    let upload = restic.upload(host, order, &manifest.contents(), &manifest.to_section()?)?;
-    let (copied, restarted) =
-        with_heartbeats(here, copy(here, &manifest, &writers, &upload.input, turn)).await;
-    let saved = match copied {
+    let upload = restic.upload(host, order, follows_s, &manifest.contents(), &manifest.to_section()?)?;
+    let archive = Archive { manifest: &manifest, world: &world, file: &upload.input };
+
+    let dumped = archive.export(here, CopyMode::Dump, STALL_TIMEOUT).await;
+    let has_stopped_services = dumped.is_ok() && !writers.services().is_empty();
+    let (copied, restarted) = match dumped {
+        Ok(()) => with_heartbeats(here, copy(here, archive, &writers, turn)).await,
+        Err(error) => (Err(error), Ok(())),
+    };
+    let finished = async {
+        copied?;
+        archive.export(here, CopyMode::Live, STALL_TIMEOUT).await?;
+        backup::end(archive.file)
+    };
+    let saved = match finished.await {
         Ok(()) => upload.commit(),
         Err(error) => Err(upload.abort(error)),
     };
 
     let saved_s = saved.map(|()| manifest.time_s());
-    Ok(Some(Attempt { saved_s, has_stopped_services: !writers.services().is_empty(), restarted }))
+    Ok(Attempt { saved_s, has_stopped_services, aftermath: restarted.and(complete), data_hosts, leaders })
 }
 
 async fn lock_and_survey(agent: &Agent, project: &Name) -> Result<(History, World)> {
@@ -126,33 +153,40 @@ async fn read_registry(agent: &Agent) -> Registry {
     }
 }
 
-/// Writes the rest of the archive, and starts the writers again as early as possible. Returns the results of
-/// both.
+/// Copies the data whose writers must stop, and starts those again as early as possible. Returns the results
+/// of both.
 async fn copy(
     here: &ThisHost<'_>,
-    manifest: &Manifest,
+    archive: Archive<'_>,
     writers: &Users,
-    file: &File,
-    turn: Flock<File>,
+    turn: Option<Flock<File>>,
 ) -> (Result<()>, Result<()>) {
+    let items = backups::offline(&archive.manifest.items);
+    if writers.services().is_empty() {
+        let copied = archive.export(here, CopyMode::Offline, STALL_TIMEOUT).await;
+        return (copied.and(writers.check_others(here, &items, true).await), Ok(()));
+    }
+
     let working = writers.only(|_, container| container.is_ready());
-    let paused = backup::pause(here, &manifest.items, writers).await;
+    let paused = backup::pause(here, &items, writers).await;
     drop(turn);
     if matches!(paused, Ok(true)) {
         let restarted = working.recover(here).await;
         let copied = async {
-            // The upload may take hours, and must not keep a deployment waiting.
-            here.agent.request(requests::Unlock).await?;
-            backup::export(here, manifest, file, Duration::MAX).await?;
-            backup::end(file)
+            // The upload may take hours, and must not keep a deployment waiting. But no restore or move may
+            // replace the data of a live copy.
+            if archive.manifest.items.iter().all(|item| item.mode != CopyMode::Live) {
+                here.agent.request(requests::Unlock).await?;
+            }
+            archive.export(here, CopyMode::Offline, Duration::MAX).await
         };
         return (copied.await, restarted);
     }
 
     let copied = async {
         paused?;
-        backup::export(here, manifest, file, STALL_TIMEOUT).await?;
-        writers.check_others(here, &manifest.items, true).await
+        archive.export(here, CopyMode::Offline, STALL_TIMEOUT).await?;
+        writers.check_others(here, &items, true).await
     };
     let copied = copied.await;
     data::discard(here).await;
@@ -161,6 +195,5 @@ async fn copy(
         writers.resume(here).await?;
         working.recover(here).await
     };
-    let restarted = restarted.await;
-    (copied.and_then(|()| backup::end(file)), restarted)
+    (copied, restarted.await)
 }

@@ -1,0 +1,322 @@
+//! Runs the commands of `x-backup` in a service's container, and keeps a restored dump until it is loaded.
+//!
+//! A dump's section has the data's empty root, and the output in numbered parts, because a tar header needs
+//! the size of its file.
+//!
+//! The exit code of `docker exec` proves nothing: Docker discards the output that is unread 2 s after the
+//! command's end, and its client exits with 0 if it loses the stream of a running command. A command has
+//! therefore succeeded only if a random *marker* follows its output.
+
+use std::{
+    fs::{self, File},
+    io::{self, Read as _, Seek as _, Write},
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use cli_common::json::items;
+use cli_protocol::projects::{
+    DumpState, hash,
+    requests::{ExportDump, LoadDump},
+    section,
+    stream::Chunks,
+};
+use overlay_api::containers::engine::FullId;
+use serde_json::{Value, json};
+use tar::{Builder, EntryType, Header};
+
+use super::{BUFFER_BYTES, locate, pack::Node};
+use crate::{
+    host::projects::directory::{Directory, entries},
+    runtime_api::docker::Docker,
+};
+
+/// The directory with the parts, inside the data's root in an archive.
+pub(super) const PARTS: &str = ".weft-dump";
+/// This file among the parts says that the service has begun to read them.
+const BEGUN: &str = "begun";
+const PART_BYTES: usize = 16 << 20;
+/// The number of the last lines of a command's messages that an error has.
+const ERROR_LINES: usize = 3;
+/// A shorter value is an option. Hiding it would garble every message.
+const MIN_SECRET_BYTES: usize = 4;
+
+/// The scripts get the command as `$1`, and the marker as `$2`. Without `pipefail`, `pg_dump | gzip` would
+/// succeed although `pg_dump` fails.
+const CHOOSE_SHELL: &str = r"
+if (set -o pipefail) 2>/dev/null; then shell='sh -o pipefail'
+elif command -v bash >/dev/null; then shell='bash -o pipefail'
+else shell=sh; case $1 in *\|*) echo 'no shell in the image has pipefail: remove the |' >&2; exit 1; esac
+fi";
+/// The script ends only when the agent has read the marker, and has closed the input.
+const DUMP: &str = r#"$shell -ec "$1" </dev/null || exit; printf %s "$2"; read -r end"#;
+const RESTORE: &str = r#"$shell -ec "$1" >/dev/null || exit
+if read -r rest || test -n "$rest"; then echo 'it has not read all of its input' >&2; exit 1; fi
+printf %s "$2""#;
+
+/// The shell of a container.
+struct Shell {
+    command: Command,
+    /// The values that no message may show, because the store publishes the reason for a failed backup.
+    secrets: Vec<String>,
+}
+
+/// A script that is running. Dropping it ends only Docker's client. A signal could leave orphans in the
+/// container, and PostgreSQL restarts if it inherits one that was killed.
+struct Script {
+    child: Child,
+    marker: String,
+    messages: File,
+    secrets: Vec<String>,
+}
+
+pub(in crate::host::projects) async fn export(docker: &Docker<'_>, call: &ExportDump) -> Result<Chunks> {
+    let ExportDump { parcel, container, command } = call;
+    let root = locate(docker, &parcel.name).await?.with_context(|| format!("{} is gone", parcel.name))?;
+    let shell = Shell::of_container(docker, container).await?;
+
+    let (prefix, command) = (PathBuf::from(&parcel.prefix), command.0.clone());
+    Ok(Chunks::spawn(move |out| shell.dump(&command, &root, &prefix, out)))
+}
+
+pub(in crate::host::projects) async fn load(
+    docker: &Docker<'_>,
+    directory: &Directory,
+    call: &LoadDump,
+) -> Result<()> {
+    let Some(state) = state(directory, &call.name) else { return Ok(()) };
+    ensure!(state == DumpState::Waiting, "an earlier attempt has left incomplete data");
+
+    let shell = Shell::of_container(docker, &call.container).await?;
+    let path = path(directory, &call.name);
+    File::create(path.join(BEGUN)).and_then(|_| File::open(&path)?.sync_all())?;
+    shell.restore(&call.command.0, &path)?;
+    delete(directory, &call.name)
+}
+
+/// Returns the directory for the parts of the restored dump of some data.
+pub(super) fn path(directory: &Directory, name: &str) -> PathBuf {
+    directory.path().join("dumps").join(hash::of_json(&json!(name)))
+}
+
+pub(in crate::host::projects) fn state(directory: &Directory, name: &str) -> Option<DumpState> {
+    let path = path(directory, name);
+    entries(&path).next()?;
+    Some(if path.join(BEGUN).exists() { DumpState::Failed } else { DumpState::Waiting })
+}
+
+pub(in crate::host::projects) fn delete(directory: &Directory, name: &str) -> Result<()> {
+    let path = path(directory, name);
+    if !path.exists() {
+        return Ok(());
+    }
+
+    // After an interruption, the remaining parts must not pass for a dump.
+    let parent = directory.create_parent(&path)?;
+    let trash = tempfile::tempdir_in(parent)?;
+    fs::rename(&path, &trash)?;
+    File::open(parent)?.sync_all()?;
+    Ok(trash.close()?)
+}
+
+/// Returns the parts in an unpacked directory, in their order. A crafted archive could have links there.
+pub(super) fn parts(directory: &Path) -> Result<Vec<PathBuf>> {
+    let mut parts: Vec<PathBuf> = entries(directory).filter(|path| !path.ends_with(BEGUN)).collect();
+    parts.sort();
+
+    let is_file = |path: &PathBuf| path.symlink_metadata().is_ok_and(|metadata| metadata.is_file());
+    ensure!(
+        !directory.is_symlink() && !parts.is_empty() && parts.iter().all(is_file),
+        "the archive lacks a dump"
+    );
+    Ok(parts)
+}
+
+fn append(archive: &mut Builder<impl Write>, kind: EntryType, name: &Path, contents: &[u8]) -> Result<()> {
+    let mut header = Header::new_gnu();
+    header.set_entry_type(kind);
+    header.set_size(contents.len() as u64);
+    header.set_mode(if kind.is_dir() { 0o700 } else { 0o600 });
+    header.set_uid(0);
+    header.set_gid(0);
+    Ok(archive.append_data(&mut header, name, contents)?)
+}
+
+impl Shell {
+    async fn of_container(docker: &Docker<'_>, container: &str) -> Result<Self> {
+        let id = FullId::try_from(container.to_owned())?;
+        let inspected: Value = docker.get(&format!("containers/{}/json", id.as_str())).await?;
+
+        let mut secrets = Vec::new();
+        let variables =
+            items(&inspected["Config"]["Env"]).filter_map(|entry| entry.as_str()?.split_once('='));
+        for (name, value) in variables.filter(|(_, value)| value.len() >= MIN_SECRET_BYTES) {
+            let name = name.to_ascii_uppercase();
+            if ["PASS", "PWD", "SECRET", "TOKEN", "KEY", "AUTH", "URL"].iter().any(|word| name.contains(word))
+            {
+                secrets.push(value.to_owned());
+            }
+        }
+
+        let mut command = Command::new("docker");
+        command.args(["exec", "--interactive", id.as_str(), "sh"]);
+        Ok(Self { command, secrets })
+    }
+
+    fn start(mut self, script: &str, command: &str) -> Result<Script> {
+        let marker = format!("{:032x}", rand::random::<u128>());
+        // A pipe that nobody reads would block the command.
+        let messages = tempfile::tempfile()?;
+
+        self.command.args(["-c", &format!("{CHOOSE_SHELL}\n{script}"), "sh", command, &marker]);
+        self.command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(messages.try_clone()?);
+        let child = self.command.spawn().context("cannot run docker")?;
+        Ok(Script { child, marker, messages, secrets: self.secrets })
+    }
+
+    /// Writes the section of a dump. It has no checksum unless the command has succeeded.
+    fn dump(self, command: &str, root: &Path, prefix: &Path, out: &mut dyn Write) -> Result<()> {
+        let node = Node::of_root(root)?;
+        ensure!(node.is_dir(), "{} is no directory, so it cannot have a dump", root.display());
+        let mut script = self.start(DUMP, command)?;
+        let mut output = script.child.stdout.take().context("docker has no output")?;
+
+        section::write(out, |archive| {
+            node.append_without_contents(archive, prefix)?;
+            append(archive, EntryType::Directory, &prefix.join(PARTS), &[])?;
+            let mut number = 0;
+            let mut append_part = |contents: &[u8]| {
+                number += 1;
+                append(archive, EntryType::Regular, &prefix.join(format!("{PARTS}/{number:08}")), contents)
+            };
+
+            let (mut unwritten, mut buffer) = (Vec::new(), vec![0; BUFFER_BYTES]);
+            loop {
+                let length = output.read(&mut buffer)?;
+                if length == 0 {
+                    return Err(script.failure("dump", &unwritten));
+                }
+                unwritten.extend_from_slice(&buffer[..length]);
+
+                if let Some(last) = unwritten.strip_suffix(script.marker.as_bytes()) {
+                    ensure!(!last.is_empty(), "the dump command has written nothing to standard output");
+                    return append_part(last);
+                }
+                // The last part is never empty, and has all of the marker.
+                if unwritten.len() > PART_BYTES + script.marker.len() {
+                    append_part(&unwritten[..PART_BYTES])?;
+                    unwritten.drain(..PART_BYTES);
+                }
+            }
+        })
+    }
+
+    fn restore(self, command: &str, directory: &Path) -> Result<()> {
+        let parts = parts(directory)?;
+        let mut script = self.start(RESTORE, command)?;
+
+        let mut input = script.child.stdin.take().context("docker has no input")?;
+        let fed = parts.iter().try_for_each(|part| io::copy(&mut File::open(part)?, &mut input).map(drop));
+        drop(input);
+
+        let mut output = Vec::new();
+        script.child.stdout.take().context("docker has no output")?.read_to_end(&mut output)?;
+        if output != script.marker.as_bytes() {
+            return Err(script.failure("restore", &output));
+        }
+        fed.context("cannot pass the dump to the restore command")
+    }
+}
+
+impl Script {
+    /// Describes the end of a script whose output lacks the marker.
+    fn failure(&mut self, kind: &str, output: &[u8]) -> anyhow::Error {
+        let how = match self.child.wait().ok().and_then(|status| status.code()) {
+            Some(code) if code != 0 => format!("has exited with {code}"),
+            _ => "was cut short".to_owned(),
+        };
+
+        let mut bytes = Vec::new();
+        let _ = self.messages.rewind().and_then(|()| self.messages.read_to_end(&mut bytes));
+        // Docker reports a missing shell on standard output.
+        if bytes.is_empty() && output.starts_with(b"OCI runtime exec failed") {
+            bytes = output.to_vec();
+        }
+        let hide = |text: String, secret: &String| text.replace(secret, "***");
+        let messages = self.secrets.iter().fold(String::from_utf8_lossy(&bytes).into_owned(), hide);
+
+        let lines: Vec<&str> = messages.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+        match lines[lines.len().saturating_sub(ERROR_LINES)..].join("; ").as_str() {
+            "" => anyhow!("the {kind} command {how}"),
+            last => anyhow!("the {kind} command {how}: {last}"),
+        }
+    }
+}
+
+impl Drop for Script {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::extract::extract, *};
+
+    /// Returns a shell of this machine whose output passes through `filter`, as it would through Docker.
+    fn shell(filter: &str) -> Shell {
+        let mut command = Command::new("sh");
+        command.args(["-c", &format!(r#"sh "$@" {filter}"#), "docker"]);
+        Shell { command, secrets: vec!["hunter2".to_owned()] }
+    }
+
+    /// Makes a dump, unpacks it, and feeds it to `restore`.
+    fn round_trip(dump: &str, filter: &str, restore: &str) -> Result<()> {
+        let root = tempfile::tempdir()?;
+        let [data, copy, parts] = ["data", "copy", "parts"].map(|name| root.path().join(name));
+        fs::create_dir_all(data.join("tables"))?;
+
+        let mut archive = Vec::new();
+        let dumped = shell(filter).dump(dump, &data, Path::new("web1/data"), &mut archive);
+        let elsewhere = [(PARTS.into(), parts.clone())].into();
+        let extracted = extract(&mut &archive[..], Path::new("web1/data"), &copy, &elsewhere);
+        assert_eq!(dumped.is_ok(), extracted.is_ok(), "{dump}: {extracted:?}");
+        dumped?;
+
+        assert_eq!(entries(&copy).count(), 0);
+        shell("").restore(restore, &parts)
+    }
+
+    #[test]
+    fn dump_of_any_length_reaches_the_restore_command() -> Result<()> {
+        for bytes in [1, PART_BYTES - 5, PART_BYTES, PART_BYTES + 1, 2 * PART_BYTES + 40] {
+            let dump = format!("head -c {} /dev/zero; printf x", bytes - 1);
+            round_trip(&dump, "", &format!(r#"test "$(cksum)" = "$( ({dump}) | cksum)""#))?;
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn no_failure_passes_for_success() {
+        for (dump, filter, restore, why) in [
+            (
+                "echo rows; echo wrong hunter2 >&2; exit 3",
+                "",
+                "cat",
+                "dump command has exited with 3: wrong ***",
+            ),
+            ("echo rows; false; echo more", "", "cat", "dump command has exited with 1"),
+            ("false | cat; echo rows", "", "cat", "dump command has exited with 1"),
+            ("true", "", "cat", "has written nothing"),
+            ("echo rows", "</dev/null | head -c 20", "cat", "dump command was cut short"),
+            ("echo rows", "", "cat; false", "restore command has exited with 1"),
+            ("echo rows", "", "true", "has not read all of its input"),
+            ("head -c 999999 /dev/zero", "", "echo no table >&2; exit 2", "has exited with 2: no table"),
+        ] {
+            let error = round_trip(dump, filter, restore).err().map(|error| error.to_string());
+            assert!(error.as_ref().is_some_and(|error| error.contains(why)), "{dump}, {restore}: {error:?}");
+        }
+    }
+}

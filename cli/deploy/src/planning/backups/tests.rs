@@ -1,0 +1,140 @@
+//! Checks the methods of `x-backup` from the Compose file to the plans.
+
+use cli_protocol::projects::DumpState;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::{
+    planning::{Options, check_current, model::Model, plan},
+    project::resolved_project,
+};
+
+fn volume(name: &str) -> Value {
+    json!({"type": "volume", "source": name, "target": format!("/{name}")})
+}
+
+/// Returns a database on web1, and two services with uploads on web2.
+fn services() -> Value {
+    let with_uploads = json!({
+        "image": "app", "x-hosts": "web2", "volumes": [volume("uploads")], "x-backup": {"/uploads/": "live"},
+    });
+    json!({
+        "app": with_uploads, "worker": with_uploads,
+        "db": {
+            "image": "app", "x-hosts": "web1", "volumes": [volume("data")],
+            "x-backup": {"/data": {"dump": "dump", "restore": "restore"}},
+        },
+    })
+}
+
+fn deployed(services: Value) -> Model {
+    let mut model = Model::new();
+    model.deploy(services, &Options::default());
+    model
+}
+
+fn planned(model: &Model, services: Value) -> Result<Plan, String> {
+    plan(&resolved_project(services), &model.world, &Options::default())
+        .map_err(|problems| problems.join("\n"))
+}
+
+fn modes(world: &World) -> Vec<CopyMode> {
+    scheduled_items(&[], world).iter().map(|item| item.mode).collect()
+}
+
+#[test]
+fn writers_keep_running_only_if_all_of_them_say_so() {
+    let mut world = deployed(services()).world;
+    assert_eq!(modes(&world), [CopyMode::Dump, CopyMode::Live]);
+    assert!(stopped_services(&scheduled_items(&[], &world), &world).is_empty());
+
+    world.hosts.get_mut("web1").unwrap().survey.containers[0].state = cli_protocol::projects::State::Exited;
+    assert_eq!(modes(&world), [CopyMode::Offline, CopyMode::Live]);
+
+    let mut services = services();
+    services["worker"]["x-backup"] = Value::Null;
+    let world = deployed(services).world;
+    let items = scheduled_items(&[], &world);
+    assert_eq!(english_list(stopped_services(&items, &world)), "app and worker");
+    assert!(outage_note(&items, &world).unwrap().contains("give /uploads of worker a dump"));
+}
+
+#[test]
+fn live_copies_follow_the_dumps_of_all_hosts() {
+    let parts = |services: Value, host: &str| {
+        let world = deployed(services).world;
+        let [(first, leaders), (second, _)] =
+            [false, true].map(|is_second| part(&[], &world, host, is_second));
+        let second = if leaders.is_empty() { Vec::new() } else { second };
+        (first.len(), Vec::from_iter(leaders).join(" "), second.len())
+    };
+    assert_eq!(parts(services(), "web1"), (1, String::new(), 0));
+    assert_eq!(parts(services(), "web2"), (0, "web1".to_owned(), 1));
+
+    let mut changed = services();
+    changed["db"]["x-hosts"] = "web2".into();
+    assert_eq!(parts(changed.clone(), "web2"), (2, String::new(), 0));
+
+    changed["queue"] = json!({"image": "app", "x-hosts": "web3", "volumes": [volume("queue")]});
+    assert_eq!(parts(changed, "web2"), (1, "web3".to_owned(), 1));
+}
+
+#[test]
+fn method_that_cannot_work_is_refused() {
+    for (service, key, value, why) in [
+        ("app", "x-backup", json!({"/upload": "live"}), "no writable mount. Its data is at /uploads"),
+        (
+            "app",
+            "x-backup",
+            json!({"/uploads": {"dump": "a", "restore": "b"}}),
+            "but worker writes to the same",
+        ),
+        ("db", "scale", json!(2), "at most one replica"),
+    ] {
+        let mut services = services();
+        services[service][key] = value;
+        let problem = planned(&Model::new(), services).unwrap_err();
+        assert!(problem.contains(why), "{problem}");
+    }
+}
+
+#[test]
+fn changed_method_replaces_nothing_and_only_jobs_and_images_may_convert_data() {
+    let mut model = deployed(services());
+    let mut changed = services();
+    changed["db"]["x-backup"]["/data"]["dump"] = "other".into();
+    let plan = planned(&model, changed.clone()).unwrap();
+    assert!(plan.stages.is_empty());
+    assert!(!plan.release.has_same_facts(model.world.current.as_ref().unwrap()));
+
+    changed["db"]["command"] = json!(["other"]);
+    assert!(!may_convert_data(&planned(&model, changed.clone()).unwrap(), &model.world));
+    changed["db"]["image"] = "newer".into();
+    assert!(may_convert_data(&planned(&model, changed).unwrap(), &model.world));
+
+    let mut with_job = services();
+    with_job["migrate"] = json!({"image": "app", "x-hosts": "web1"});
+    with_job["app"]["depends_on"] = json!({"migrate": {"condition": "service_completed_successfully"}});
+    assert!(may_convert_data(&planned(&model, with_job.clone()).unwrap(), &model.world));
+    model.deploy(with_job.clone(), &Options::default());
+    assert!(!may_convert_data(&planned(&model, with_job).unwrap(), &model.world));
+}
+
+#[test]
+fn nothing_starts_before_a_restored_dump_is_loaded() {
+    let mut model = deployed(services());
+    model.world.hosts.get_mut("web2").unwrap().survey.containers.clear();
+    let mut with_dump = |state, services| {
+        model.world.hosts.get_mut("web1").unwrap().survey.dumps.insert("shop_data".to_owned(), state);
+        assert!(check_current(&["app".to_owned()].into(), &model.world).is_err());
+        planned(&model, services)
+    };
+
+    let stages = with_dump(DumpState::Waiting, services()).unwrap().stages;
+    assert_eq!(stages[0].iter().map(|step| &step.service).collect::<Vec<_>>(), ["db"]);
+    assert!(with_dump(DumpState::Failed, services()).unwrap_err().contains("only a part"));
+
+    let mut services = services();
+    services["db"]["x-backup"] = Value::Null;
+    assert!(with_dump(DumpState::Waiting, services).unwrap_err().contains("no restore command"));
+}
