@@ -58,6 +58,7 @@ pub(crate) fn run(args: &VolumesArgs) -> Result<BenchReport> {
 
     let mut rows = Vec::new();
     for (data, fill) in [
+        ("1 byte".to_owned(), "echo >small".to_owned()),
         (format!("{} MB", args.megabytes), format!("head -c {}MB /dev/urandom >large", args.megabytes)),
         (
             format!("{} files", args.files),
@@ -86,6 +87,7 @@ pub(crate) fn run(args: &VolumesArgs) -> Result<BenchReport> {
     Ok(BenchReport {
         method: vec![
             "two booted hosts with random data; only Weft's times include the service's restart".to_owned(),
+            "the rows for 1 byte show the fixed cost of the logins, the plan and that restart".to_owned(),
             "Weft's backup also writes a temporary copy".to_owned(),
         ],
         machine: BenchMachine::with_any_build(),
