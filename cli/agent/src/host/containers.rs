@@ -1,6 +1,6 @@
 //! Preserves this host's containers when `cli cluster` restarts Docker. It withdraws their DNS records
 //! beforehand, starts the containers again afterwards, and reports those that do not return to their previous
-//! state.
+//! state. When the host leaves its cluster, the containers that need isolation stay stopped instead.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,8 +16,9 @@ use cli_protocol::cluster::{wire, wire::RestartOutcome};
 use futures_util::future::join_all;
 use overlay_api::{
     config::DEFAULT_CONTAINER_LIST,
-    containers::{file::leaving_file, inspect::InspectedContainer},
+    containers::{ALLOW, INTERNAL, file::leaving_file, inspect::InspectedContainer},
 };
+use serde_json::json;
 use tokio::time::sleep;
 
 use crate::{
@@ -51,6 +52,44 @@ pub(super) async fn withdraw_dns_records() -> Result<()> {
 
 pub(super) fn restore_dns_records() {
     let _ = fs::remove_file(leaving_file(Path::new(DEFAULT_CONTAINER_LIST)));
+}
+
+/// Returns whether overlayd enforces a label of the container. It cannot in the host's network.
+fn needs_isolation(container: &InspectedContainer) -> bool {
+    let is_internal = container.label(INTERNAL).is_some_and(|value| !value.eq_ignore_ascii_case("false"));
+    let has_network = ["host", "none"].iter().all(|network| container.endpoint(network).is_none());
+    (container.label(ALLOW).is_some() || is_internal) && has_network
+}
+
+/// Stops the containers that need isolation, and turns their restart policies off, as `cli stop` does.
+/// Returns `false` if Docker is not running.
+pub(super) async fn stop_isolated() -> Result<bool> {
+    let docker = match connect().await {
+        Err(error) if network::docker::is_stopped(&error) => return Ok(false),
+        docker => docker?,
+    };
+    let stop = async |container: &InspectedContainer| {
+        let path = format!("containers/{}", container.id.as_str());
+        let stopped = async {
+            docker.post(&format!("{path}/update"), Some(&json!({"RestartPolicy": {"Name": "no"}}))).await?;
+            if container.is_paused() {
+                docker.post(&format!("{path}/unpause"), None).await?;
+            }
+            docker.post_and_wait(&format!("{path}/stop"), None).await
+        };
+        match stopped.await {
+            Err(error) if docker.container(&container.id).await?.is_some() => {
+                Err(error).with_context(|| format!("cannot stop {}", container.name()))
+            }
+            _ => Ok(()),
+        }
+    };
+
+    let mut all = docker.containers("all=1").await?;
+    all.retain(|container| {
+        needs_isolation(container) && !["dead", "removing"].contains(&&*container.state.status)
+    });
+    join_all(all.iter().map(stop)).await.into_iter().collect::<Result<()>>().map(|()| true)
 }
 
 /// A snapshot of the running containers.
@@ -91,6 +130,7 @@ impl RunningContainers {
                     .endpoint(network::NAME)
                     .and_then(|endpoint| endpoint.fixed.as_ref())
                     .is_some_and(|fixed| !fixed.ipv4.is_empty()),
+            needs_isolation: needs_isolation(container),
         };
         self.0.iter().map(describe).collect()
     }

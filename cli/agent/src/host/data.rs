@@ -17,9 +17,9 @@ use cli_protocol::cluster::{
     files,
     wire::{BACKUP_TIMEOUT, PartialFailures, STEP_TIMEOUT},
 };
-use overlay::exports::{host::Netlink, leftovers, sysctl};
+use overlay::exports::{host::Netlink, leftovers};
 use overlay_api::{
-    containers::{INTERNAL_MARKER, RESOLV_CONF},
+    containers::{ALLOW, INTERNAL_MARKER, RESOLV_CONF},
     wire::saved_subnet::SavedSubnet,
 };
 use overlay_types::{Family, Vni};
@@ -27,7 +27,7 @@ use time::OffsetDateTime;
 
 use super::{
     aside::{self, Mounts},
-    docker, prefix, projects,
+    containers, docker, prefix, projects,
     services::{self, systemctl},
     system,
 };
@@ -81,9 +81,11 @@ pub(super) fn use_backup() -> Result<()> {
     Ok(File::open(data.with_file_name(""))?.sync_all()?)
 }
 
-/// Stops the services, removes the network, and renames all of the cluster's files.
+/// Stops the services and the containers that need isolation, removes the network, and renames all of the
+/// cluster's files.
 pub(super) async fn tear_down() -> Result<PartialFailures> {
     projects::remove_backup_timers().await?;
+    let were_stopped = containers::stop_isolated().await.context("Docker")?;
     services::disable_member().await?;
     systemctl(&["disable", "--now", "overlayd", "store"]).await?;
     // The fallback DNS server would restore the load balancer and network isolation, unless it starts without
@@ -96,12 +98,23 @@ pub(super) async fn tear_down() -> Result<PartialFailures> {
         leftovers::remove(&netlink, family, &subnet_env, Vni::DEFAULT, false).await?;
         leftovers::remove_filter(family).await?;
     }
-    sysctl::reset_tcp_timeouts()?;
+    leftovers::restore_timeouts()?;
     // This comes first, or the fallback server would inherit the ownership of the tables.
     let removed = leftovers::remove_separation(Vni::DEFAULT);
     try_stdout(&["systemctl", "start", "overlayd-names"]).await;
     removed?;
-    let failures = docker::release().await?;
+    let PartialFailures(mut failures) = docker::release().await?;
+    // Docker may have been waiting for its subnet, and has started only now.
+    if !were_stopped
+        && !containers::stop_isolated().await.context("Docker")?
+        && !projects::departure::deployed_projects().is_empty()
+    {
+        failures.push(format!(
+            "Docker is not running, so it may start the deployed containers without isolation later. When it \
+             runs, stop them there: docker ps -aqf label={ALLOW} | xargs -r docker update --restart no | \
+             xargs -r docker stop"
+        ));
+    }
     try_stdout(&["systemctl", "stop", "overlayd-filter", "overlayd-names"]).await;
     let _ = fs::remove_dir_all(Path::new(files::SUBNET_ENV).with_file_name(""));
 
@@ -133,7 +146,7 @@ pub(super) async fn tear_down() -> Result<PartialFailures> {
         restore_mounted_files(&settings)?;
     }
     stdout(&["systemd-tmpfiles", "--create", "weft.conf"], STEP_TIMEOUT).await?;
-    Ok(failures)
+    Ok(PartialFailures(failures))
 }
 
 /// Moves the files that containers mount back from `aside`. They exist only if a container needs them to

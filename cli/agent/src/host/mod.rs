@@ -8,13 +8,13 @@ mod containers;
 mod data;
 mod dns;
 mod docker;
-mod entry_host;
 mod firewall;
 mod inspect;
 mod port_probe;
 mod prefix;
 mod projects;
 mod purge;
+mod secrets;
 mod services;
 mod store;
 mod system;
@@ -245,7 +245,7 @@ async fn handle_request(
         }
         Request::UseBackup(call) => call.respond(data::use_backup()?),
         Request::TearDown(call) => call.respond(Box::pin(data::tear_down()).await?),
-        Request::RetireEntryHost(call) => call.respond(entry_host::retire().await?),
+        Request::DeleteSecrets(call) => call.respond(Box::pin(secrets::delete()).await?),
         Request::Purge(call) => call.respond(Box::pin(purge::purge()).await?),
         Request::Diagnose(call) => call.respond(store::diagnose(&call.endpoints, call.what).await?),
         Request::KeepRevocations(call) => call.respond(unpack::keep_revocations()?),

@@ -13,23 +13,16 @@ use cli_common::{
     replace::write_durably,
     run::{stdout, try_stdout},
 };
-use cli_protocol::{
-    cluster::{
-        files,
-        wire::{PartialFailures, STEP_TIMEOUT},
-    },
-    projects::project_dir,
+use cli_protocol::cluster::{
+    files,
+    wire::{PartialFailures, STEP_TIMEOUT},
 };
-use overlay_api::{
-    containers::{INTERNAL_MARKER, RESOLV_CONF},
-    services::domains::INGRESS,
-};
+use overlay_api::containers::{INTERNAL_MARKER, RESOLV_CONF};
 
 use super::{
     aside::{Mounts, moved_aside, stamped},
-    entry_host,
     inspect::{self, CNI_PLUGINS},
-    prefix,
+    prefix, secrets,
     services::systemctl,
     system,
 };
@@ -45,11 +38,7 @@ pub(super) async fn purge() -> Result<PartialFailures> {
     ensure!(!installed.is_in_use(), "it still belongs to a cluster");
 
     // The operator has no Compose file for Weft's own project, and its certificates have private keys.
-    let PartialFailures(mut failures) = entry_host::retire().await?;
-    let ingress = project_dir(&INGRESS.parse()?);
-    if Path::new(&ingress).exists() {
-        fs::remove_dir_all(&ingress).context(ingress)?;
-    }
+    let PartialFailures(mut failures) = secrets::remove_caddy().await?;
 
     let eraser = Eraser { mounted: network::docker::mounted_paths().await, disks: Mounts::read()? };
     if installed.package.as_deref() == Some("weft") {

@@ -39,6 +39,9 @@ pub struct Choices {
     pub without_member: BTreeSet<HostId>,
     /// Whether `--open-ports` is in force.
     pub opens_ports: bool,
+    /// Whether the operator has declined encryption although a host has a public address.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub declines_encryption: bool,
 }
 
 impl Choices {

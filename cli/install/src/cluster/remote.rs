@@ -67,8 +67,8 @@ pub(crate) enum Operation<'a> {
     UseBackup,
     /// Stops the services, removes the network, and renames data, settings and certificates.
     TearDown,
-    /// Removes the containers of `cli ingress`, and the key that the entry hosts share.
-    RetireEntryHost,
+    /// Deletes the secrets that cannot be revoked, and the containers of `cli ingress`.
+    DeleteSecrets,
     /// Deletes the binaries, and everything that has been moved aside.
     Purge,
 }

@@ -32,6 +32,8 @@ pub const DATA: &str = "/var/lib/weft/store";
 pub const HOSTS: &str = hosts::FILE;
 /// The journal of an unfinished restore.
 pub const JOURNAL: &str = "/etc/weft/restore.json";
+/// The file that shows that the operator has declined encryption, until the store has recorded that.
+pub const UNENCRYPTED: &str = "/etc/weft/unencrypted";
 /// The path to which a backup is uploaded for a restore.
 pub const RESTORE: &str = "/var/lib/weft/restore.db";
 pub const STORE_ENV: &str = "/etc/weft/store.env";
@@ -77,11 +79,12 @@ pub const RESERVE_SUBNET: &str = "FLANNELD_RESERVE_SUBNET";
 pub const CERTIFICATES: [&str; 3] = ["server", "admin", "overlay"];
 
 /// The files that `cli cluster` reads when it inspects a host.
-pub const INSPECTED: [&str; 17] = [
+pub const INSPECTED: [&str; 18] = [
     super::adoption::RECORD,
     settings::FILE,
     HOSTS,
     JOURNAL,
+    UNENCRYPTED,
     STORE_ENV,
     OVERLAYD_ENV,
     CLI_ENV,
@@ -242,8 +245,8 @@ pub fn network_config(network: Subnet, ipv6: Option<Subnet>, mtu: Option<u16>, e
         ipv6.map_or(String::new(), |ipv6| format!(", \"EnableIPv6\": true, \"IPv6Network\": \"{ipv6}\""));
     let mtu = mtu.map_or(String::new(), |mtu| format!(", \"MTU\": {mtu}"));
     format!(
-        "{{\"Network\": \"{network}\"{ipv6}, \"Backend\": {{\"Type\": {backend}, \"Datapath\": \"rust\", \
-         \"ExternalFastPath\": true{mtu}}}}}"
+        "{{\"Network\": \"{network}\"{ipv6}, \"PublishedPortsOnly\": true, \"Backend\": {{\"Type\": \
+         {backend}, \"Datapath\": \"rust\", \"ExternalFastPath\": true{mtu}}}}}"
     )
 }
 
@@ -354,6 +357,7 @@ mod tests {
                 "rust"
             );
             let config = NetworkConfig::parse(&text).unwrap();
+            assert!(text.contains(r#""PublishedPortsOnly": true"#));
             assert_eq!(
                 (
                     config.network,

@@ -45,8 +45,8 @@ requests! {
     UseBackup -> ();
     /// Stops the services, removes the network, and renames data, settings and certificates.
     TearDown as "put_all_aside" -> PartialFailures;
-    /// Removes the containers of `cli ingress`, and the key that the entry hosts share.
-    RetireEntryHost -> PartialFailures;
+    /// Deletes the backups' credentials, Caddy with its keys, and the secrets of projects without containers.
+    DeleteSecrets -> PartialFailures;
     /// Deletes the binaries, and everything that has been moved aside.
     Purge -> PartialFailures;
     /// Reports on the cluster.
@@ -122,9 +122,11 @@ impl Protocol for Request {
                 Duration::from_secs(limit_s.unwrap_or(0)) + STEP_TIMEOUT
             }
             // Allow time for containers to stop, and for Docker to start twice.
-            Self::ConfigureDocker(_) | Self::StartNames(_) | Self::TearDown(_) | Self::Purge(_) => {
-                9 * STEP_TIMEOUT
-            }
+            Self::ConfigureDocker(_)
+            | Self::StartNames(_)
+            | Self::TearDown(_)
+            | Self::DeleteSecrets(_)
+            | Self::Purge(_) => 9 * STEP_TIMEOUT,
             // Allow time for a daemon to stop and start twice.
             Self::SwitchDaemon(_) => 6 * STEP_TIMEOUT,
             // Each host needs its own rules, and ufw can take a second for each.

@@ -331,6 +331,8 @@ pub struct Container {
     pub is_in_weft: bool,
     /// Whether the user has given the container a static address in the network `weft`.
     pub has_fixed_address: bool,
+    /// Whether the container's labels isolate it, so that it must not run outside a cluster.
+    pub needs_isolation: bool,
 }
 
 /// The effect of a Docker restart on a container.
@@ -344,6 +346,8 @@ pub enum RestartOutcome {
     /// It publishes a port at the address of docker0 or weft0, and restarts only if that address is
     /// unchanged.
     NeedsBridge,
+    /// It needs isolation, and its host leaves a cluster.
+    StaysStopped,
 }
 
 impl Docker {

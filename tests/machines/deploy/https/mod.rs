@@ -414,7 +414,7 @@ fn departing_hosts_keep_neither_caddy_nor_its_keys(site: &Site<'_>) -> Result<()
 
     site.ok("cli cluster remove web2 --yes --restart-docker")?;
     site.on(1, has_no_caddy)?;
-    site.on(1, "test ! -e /srv/weft/weft-ingress/caddy/config")?;
+    site.on(1, "test ! -e /srv/weft/weft-ingress")?;
 
     site.ok("cli cluster down --purge --yes --restart-docker")?;
     site.on(2, has_no_caddy)?;

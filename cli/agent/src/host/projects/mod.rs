@@ -423,7 +423,7 @@ impl Agent {
             Request::Clean(call) => {
                 call.respond(self.replicas()?.clean(call.keep.clone(), &call.copies).await?)
             }
-            Request::Upload(call) => call.respond(self.transfers.upload(&call, input).await?),
+            Request::Upload(call) => call.respond(self.transfers.upload(&call, input)?),
             Request::Download(call) => call.respond(self.transfers.download()?),
             Request::SaveImage(call) => call.respond(self.transfers.save_image(&call.image).await?),
             Request::LoadImage(call) => call.respond(images::load(self.transfers.take_file()?).await?),

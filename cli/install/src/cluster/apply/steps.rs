@@ -22,8 +22,8 @@ use futures_util::future::join_all;
 
 use crate::cluster::{
     planning::{
-        discovery::Discovery, inspected::InspectedHost, layout::Layout, plan::newest_crl, ports,
-        target::Target, tunnel,
+        adoption::record, discovery::Discovery, inspected::InspectedHost, layout::Layout, plan::newest_crl,
+        ports, target::Target, tunnel,
     },
     remote::{Operation, Remote},
 };
@@ -92,10 +92,11 @@ impl Target {
         self.take_down(remote).await
     }
 
-    /// Calls [`Self::leave`] for a host that is removed, and so must not keep the key of the entry hosts.
+    /// Calls [`Self::leave`] for a host that is removed, and so must not keep any secret of the cluster.
     pub(crate) async fn leave_for_good(&self, remote: &impl Remote) -> Result<()> {
-        if self.machine.facts.is_entry_host {
-            self.apply(remote, Operation::RetireEntryHost).await?;
+        self.apply(remote, Operation::DeleteSecrets).await?;
+        if let Some(path) = &record::ca_key(&self.machine) {
+            self.apply(remote, Operation::Delete { path }).await?;
         }
         self.leave(remote).await
     }
@@ -331,6 +332,24 @@ impl<'a, R: Remote> Cluster<'a, R> {
         Ok(())
     }
 
+    /// Creates or deletes [`files::UNENCRYPTED`] on the hosts.
+    pub(crate) async fn mark_as_unencrypted(&mut self, is_marked: bool) -> Result<()> {
+        let remote = self.remote;
+        let path = files::UNENCRYPTED;
+        let update = async |target: &mut Target| {
+            if is_marked {
+                let text = "# The unfinished `cli cluster up` has declined encryption.\n";
+                return target.write(remote, path, 0o644, text).await;
+            }
+            target.apply(remote, Operation::Delete { path }).await?;
+            target.machine.facts.weft.files.remove(path);
+            Ok(())
+        };
+        self.for_each_target(|target| target.machine.file(path).is_some() != is_marked, update)
+            .await
+            .map(drop)
+    }
+
     /// Writes the store's endpoints and the list of hosts to each host.
     pub(crate) async fn write_settings(&mut self) -> Result<()> {
         let remote = self.remote;
@@ -391,12 +410,11 @@ impl<'a, R: Remote> Cluster<'a, R> {
         .await
     }
 
-    /// Runs `cli health`, and prints its output.
-    pub(crate) async fn show_health(&mut self) -> Result<()> {
+    /// Runs `cli health`, and prints its output. Returns that output too.
+    pub(crate) async fn show_health(&self) -> Result<Output> {
         let health = self.diagnose(Diagnosis::Health { is_json: self.screen.is_json() }).await?;
-        self.has_failed |= health.code != Some(0);
-        self.screen.print_diagnostic("health", &(health.stdout + &health.stderr));
-        Ok(())
+        self.screen.print_diagnostic("health", &format!("{}{}", health.stdout, health.stderr));
+        Ok(health)
     }
 
     /// Prints the hosts that were unreachable, and returns the command's exit code.

@@ -50,7 +50,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {
     if layout.targets.iter().any(|target| target.machine.has_data() && target.credentials.has("admin")) {
         // Test only the current hosts, without those that `up` would add.
         cluster.roster = layout.survey.current_roster();
-        cluster.show_health().await?;
+        cluster.has_failed |= cluster.show_health().await?.code != Some(0);
         cluster.test_paths().await?;
     }
     Ok(if cluster.has_failed { Exit::Failure } else { Exit::Success })

@@ -70,6 +70,18 @@ async fn with_backups<R: Remote>(session: &Session<'_, R>, layout: &Layout, mut 
         let backups = reader.read(&project, &hosts).await;
         loss.backups.insert(project, backups);
     }
+
+    for project in loss.other_scheduled_projects() {
+        for target in
+            layout.targets.iter().filter(|target| target.host.is_store && !target.credentials.is_empty())
+        {
+            let copy = session.remote.read_schedule(&target.machine, &project).await;
+            if !copy.is_ok_and(|copy| copy.is_none_or(|copy| copy.schedule.is_none())) {
+                loss.scheduled.insert(project);
+                break;
+            }
+        }
+    }
     loss
 }
 

@@ -74,6 +74,10 @@ pub(super) async fn check<R: Remote>(
     }
     let options = desired.network.map(|requested| encryption::implied_options(&layout, requested));
     network::plan(&mut layout, options.as_ref());
+    if desired.may_add {
+        let findings = encryption::check(&layout);
+        layout.findings.extend(findings);
+    }
     let may_open = desired.may_add && desired.open_ports.unwrap_or(layout.roster.choices.opens_ports);
     let mut probes = session.remote.test_ports(&layout.machines()).await?;
     for Target { host, machine, .. } in &mut layout.targets {

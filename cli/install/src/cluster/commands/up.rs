@@ -390,6 +390,7 @@ pub(super) async fn apply<R: Remote>(
         }
         session.write_inventory(&layout.inventory())?;
         cluster.move_stale_files_aside(false).await?;
+        cluster.mark_as_unencrypted(layout.roster.choices.declines_encryption).await?;
         cluster.install().await?;
         // Worker hosts get their certificates only after they are recorded in the roster (the list of hosts
         // in the store).
@@ -418,6 +419,7 @@ pub(super) async fn apply<R: Remote>(
     if let Some(authority) = authority {
         cluster.issue_certificates(authority, |_| true).await?;
     }
+    cluster.mark_as_unencrypted(false).await?;
     cluster.record_keys().await?;
     session.add_fingerprints(&cluster.targets);
     cluster.write_settings().await?;

@@ -1,4 +1,4 @@
-//! Simulation tests for the encryption that a new cluster gets by default if a host has a public address.
+//! Simulation tests for the encryption of a cluster in which a host has a public address.
 
 use cli_common::exit::Exit::{Success, Unchanged};
 
@@ -45,10 +45,49 @@ fn repeating_an_interrupted_first_command_gives_the_same_network() {
 }
 
 #[test]
+fn interrupted_first_command_remembers_that_encryption_was_declined() {
+    let mut remembered = 0;
+    for steps in (0..).step_by(5) {
+        let mut sim = with_public_host();
+        let mut command = sim.start(0, &format!("{UP} --no-encrypt"));
+        let has_ended = (0..steps).any(|_| sim.step(0, &mut command).is_some());
+        drop(command);
+
+        let has_begun = sim.world().machines.iter().any(|machine| machine.disk.binaries.is_some());
+        sim.expect(0, UP, Success, "");
+        if has_begun {
+            assert_eq!(count_encrypting_hosts(&sim), 0, "after {steps} steps");
+            remembered += 1;
+        }
+        if has_ended {
+            break;
+        }
+    }
+    assert!(remembered > 3, "{remembered}");
+}
+
+#[test]
+fn public_host_joins_an_unencrypted_cluster_only_after_a_choice() {
+    for (flag, encrypting_hosts) in [("--encrypt", 4), ("--no-encrypt", 0)] {
+        let mut sim = Simulation::new(0, 4);
+        sim.world().machines[2].address = [198, 51, 100, 3].into();
+        sim.world().machines[3].address = [198, 51, 100, 4].into();
+
+        // A choice for a private network says nothing about the internet.
+        sim.expect(0, "up @1 @2 --no-encrypt", Success, "");
+        sim.expect(0, "up root@198.51.100.3", Unchanged, "either --encrypt or --no-encrypt");
+        sim.expect(0, &format!("up root@198.51.100.3 {flag}"), Success, "");
+
+        sim.expect(0, "up root@198.51.100.4", Success, "");
+        assert_eq!(count_encrypting_hosts(&sim), encrypting_hosts, "{flag}");
+    }
+}
+
+#[test]
 fn existing_cluster_stays_unencrypted() {
     let mut sim = with_public_host();
     sim.expect(0, "up @1 @2", Success, "");
-    sim.expect(0, "up root@198.51.100.3", Success, "can be read in transit");
+    sim.expect(0, "up root@198.51.100.3 --no-encrypt", Success, "");
 
     let file = sim.admins[0].path("store.db").display().to_string();
     for command_line in [format!("backup {file}"), format!("restore {file}"), "up".to_owned()] {

@@ -539,7 +539,10 @@ impl World {
                 assert!(!work.start.contains(&settings::UNIT) || disk.files.contains_key(settings::FILE));
                 disk.dns.services.extend(work.start.iter().map(ToString::to_string));
             }
-            Operation::RetireEntryHost => unreachable!("the model has no entry hosts"),
+            Operation::DeleteSecrets => {
+                let stays = self.roster().is_some_and(|roster| roster.hosts.len() > 1) && is_listed;
+                assert!(!stays, "the secrets of {address} are deleted, although it stays in the cluster");
+            }
             Operation::Purge => {
                 let disk = &mut self.machines[index].disk;
                 assert!(disk.data.is_none(), "a member's data is purged");

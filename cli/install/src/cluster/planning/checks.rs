@@ -116,7 +116,7 @@ pub(crate) fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
         }
 
         findings.extend(slowness(host, inspected));
-        if let Some(text) = tunnel::warning(host, facts, inspected.tunnel_ports.is_encrypted) {
+        if let Some(text) = tunnel::warning(host, facts) {
             findings.push(Finding::warning("address", &host.name, text));
         }
         findings.extend(runtimes(host, inspected));

@@ -60,6 +60,9 @@ impl Work {
         if restart {
             work.add_restart(docker, subnet_env);
         }
+        if inspected.has_stale_files {
+            work.containers = after_departure(&work.containers);
+        }
         work
     }
 
@@ -93,8 +96,8 @@ pub(crate) fn describe_teardown(host: &str, docker: &Docker) -> String {
     if docker.other_unit.is_some() {
         return String::new();
     }
-    let mut text =
-        format!("  {host}: restart Docker with its own network{}\n", describe_stopped(&docker.containers));
+    let stopped = describe_stopped(&after_departure(&docker.containers));
+    let mut text = format!("  {host}: restart Docker with its own network{stopped}\n");
     if docker.containers.iter().any(|container| container.is_in_weft) {
         let _ = writeln!(
             text,
@@ -109,6 +112,17 @@ pub(crate) fn describe_teardown(host: &str, docker: &Docker) -> String {
         );
     }
     text
+}
+
+/// Returns the containers with the outcome that they have when their host leaves a cluster.
+fn after_departure(containers: &[Container]) -> Vec<Container> {
+    let mut containers = containers.to_vec();
+    for container in &mut containers {
+        if container.needs_isolation && container.restart_outcome != RestartOutcome::Deleted {
+            container.restart_outcome = RestartOutcome::StaysStopped;
+        }
+    }
+    containers
 }
 
 /// Describes the effect of a Docker restart on these containers.
@@ -128,6 +142,10 @@ fn describe_stopped(containers: &[Container]) -> String {
             "These publish a port at their bridge's old address and stay down, so create them again with the \
              new one",
         ),
+        (
+            RestartOutcome::StaysStopped,
+            "These stay stopped and lose their restart policy, because only a cluster can isolate them",
+        ),
     ] {
         let names: Vec<&str> = containers
             .iter()
@@ -146,6 +164,19 @@ mod tests {
     use cli_protocol::cluster::wire::DockerOption;
 
     use super::*;
+
+    #[test]
+    fn departure_names_the_containers_that_stay_stopped() {
+        let container = |name: &str, needs_isolation| Container {
+            name: name.to_owned(),
+            needs_isolation,
+            ..Container::default()
+        };
+        let containers = vec![container("shop-db-1", true), container("cron", false)];
+        let text = describe_teardown("web3", &Docker { containers, ..Docker::default() });
+        assert!(text.contains("come back with new addresses: cron. These stay stopped"), "{text}");
+        assert!(text.ends_with("can isolate them: shop-db-1\n"), "{text}");
+    }
 
     #[test]
     fn docker_is_restarted_until_it_runs_with_the_subnet_and_its_own_settings() {

@@ -1,13 +1,15 @@
-//! Decides whether a new network is encrypted although no flag asks for that. This module performs no I/O.
+//! Keeps container traffic from crossing the internet unencrypted, unless the operator has chosen that. This
+//! module performs no I/O.
 
 use cli_common::hosts::Host;
 use cli_protocol::cluster::files;
-use overlay_api::vpn::is_public;
+use cli_ssh::finding::Finding;
+use overlay_api::{protection::Protection, vpn::is_public};
 
 use super::{
     change::NetworkOptions,
     layout::{Layout, Status},
-    sites,
+    network, sites,
 };
 
 /// Returns the reason for encrypting a new network of these hosts by default, if there is one.
@@ -15,8 +17,57 @@ use super::{
 /// Only the address at which the others reach a host matters. A second, public interface carries no container
 /// traffic.
 pub(crate) fn default_reason(hosts: &[Host]) -> Option<String> {
-    let host = hosts.iter().find(|host| host.site.is_none() && is_public(host.reached_at()))?;
+    let host = hosts.iter().find(|host| has_public_address(host))?;
     Some(format!("{} has the public address {}", host.name, host.reached_at()))
+}
+
+fn has_public_address(host: &Host) -> bool {
+    host.site.is_none() && is_public(host.reached_at())
+}
+
+/// Records the operator's choice in the roster. A choice counts only once a host has a public address.
+pub(super) fn record_choice(layout: &mut Layout, requested: Option<&NetworkOptions>) {
+    let is_marked = layout.targets.iter().any(|target| target.machine.file(files::UNENCRYPTED).is_some());
+    let earlier = layout.roster.choices.declines_encryption || layout.survey.roster.is_none() && is_marked;
+
+    layout.roster.choices.declines_encryption = match requested.and_then(choice) {
+        Some(true) => false,
+        Some(false) => earlier || default_reason(&layout.roster.list()).is_some(),
+        None => earlier,
+    };
+}
+
+/// Returns whether the flags ask for encryption, if they decide that.
+fn choice(options: &NetworkOptions) -> Option<bool> {
+    // Directly routed packets cannot be encrypted, so that flag declines encryption too.
+    options.encrypt.or((options.direct_routing == Some(true)).then_some(false))
+}
+
+/// Reports the hosts with a public address that would join an unencrypted network without a choice.
+pub(crate) fn check(layout: &Layout) -> Vec<Finding> {
+    let is_unencrypted = match network::planned_config(layout) {
+        Some(config) => !Protection::in_text(config).contains(&Protection::Encryption),
+        None => layout.targets.iter().any(|target| !target.machine.tunnel_ports.is_encrypted),
+    };
+    if !is_unencrypted || layout.roster.choices.declines_encryption || layout.status == Status::Stopped {
+        return Vec::new();
+    }
+
+    let mut findings = Vec::new();
+    for (host, machine) in layout.machines() {
+        let is_joining = !machine.runs("overlayd") && machine.facts.weft.file(files::OVERLAYD_ENV).is_empty();
+        if is_joining && has_public_address(host) {
+            let text = format!(
+                "the others reach it at the public address {}, so container traffic could be read in \
+                 transit. Add it with `cli cluster up` and either --encrypt or --no-encrypt, or accept that \
+                 with --ignore address. To use a private network, write the host's private address into \
+                 weft.hosts",
+                host.reached_at()
+            );
+            findings.push(Finding::problem("address", &host.name, text));
+        }
+    }
+    findings
 }
 
 /// Returns the [`default_reason`], if the cluster has never had a network.
@@ -35,8 +86,7 @@ fn reason_for_new_network(layout: &Layout) -> Option<String> {
 pub(crate) fn implied_options(layout: &Layout, requested: &NetworkOptions) -> NetworkOptions {
     let mut options = sites::implied_options(layout, requested);
 
-    // Directly routed packets cannot be encrypted, so that flag declines the default too.
-    let has_chosen = options.encrypt.is_some() || options.direct_routing == Some(true);
+    let has_chosen = choice(&options).is_some() || layout.roster.choices.declines_encryption;
     if !has_chosen && reason_for_new_network(layout).is_some() {
         options.encrypt = Some(true);
     }
@@ -48,13 +98,12 @@ pub(super) fn is_optional(layout: &Layout) -> bool {
     !layout.roster.has_sites() && reason_for_new_network(layout).is_some()
 }
 
-/// Returns the line of the plan that says why a new network is encrypted, if a public address is the reason.
+/// Returns the line of the plan that says whether a new network with a public address is encrypted.
 pub(super) fn describe(layout: &Layout) -> Option<String> {
-    let is_encrypted = layout.targets.iter().any(|target| target.machine.tunnel_ports.is_encrypted);
-    if !is_encrypted || layout.roster.has_sites() {
-        return None;
-    }
-
-    let reason = reason_for_new_network(layout)?;
-    Some(format!("  encrypt container traffic, because {reason} (decline with --no-encrypt)\n"))
+    let reason = reason_for_new_network(layout).filter(|_| !layout.roster.has_sites())?;
+    Some(if layout.targets.iter().any(|target| target.machine.tunnel_ports.is_encrypted) {
+        format!("  encrypt container traffic, because {reason} (decline with --no-encrypt)\n")
+    } else {
+        format!("  do not encrypt container traffic, as you have chosen, although {reason} (see --encrypt)\n")
+    })
 }

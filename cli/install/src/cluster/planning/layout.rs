@@ -14,6 +14,7 @@ use super::{
     address,
     change::{Change, NetworkOptions},
     credentials::{Credentials, TrustedCas},
+    encryption,
     inspected::InspectedHost,
     logins,
     recognize::{Machine, Match, Relation, Survey, has_host_address, member_on},
@@ -159,6 +160,9 @@ impl Layout {
             }
         }
 
+        if may_add {
+            encryption::record_choice(&mut layout, desired.network);
+        }
         layout.randomize_sole_member_id(seed);
         layout.finish();
         Ok(layout)

@@ -363,8 +363,8 @@ pub(crate) fn describe_teardown(name: &str, target: &Target, is_final: bool) -> 
     if facts.dns.is_served {
         let _ = writeln!(
             text,
-            "  {name}: stop isolating its containers. Neither weft.allow nor --isolate protects them \
-             afterwards, and internal networks get egress"
+            "  {name}: stop isolating its containers. Those with weft.allow or weft.internal stay stopped, \
+             and --isolate no longer protects the others"
         );
     }
     if facts.firewall.is_some() {
@@ -376,8 +376,8 @@ pub(crate) fn describe_teardown(name: &str, target: &Target, is_final: bool) -> 
     if facts.is_entry_host && is_final {
         let _ = writeln!(
             text,
-            "  {name}: stop serving all domains, remove Caddy, and delete its copy of the entry hosts' key. \
-             Take it out of DNS first"
+            "  {name}: stop serving all domains, remove Caddy, and delete its certificates and its copy of \
+             the entry hosts' key. Take it out of DNS first"
         );
     } else if containers.any(|container| is_proxy(&container.name)) {
         let _ = writeln!(
@@ -484,6 +484,14 @@ fn describe_removal(layout: &Layout, entry: &Entry) -> String {
         ),
     };
     if let Some(target) = reached {
+        let _ = writeln!(
+            text,
+            "  {name}: delete any credentials of volume backups, and the secrets of the projects that have \
+             no containers there"
+        );
+        if let Some(path) = super::adoption::record::ca_key(&target.machine) {
+            let _ = writeln!(text, "  {name}: delete any copy of the CA's key in {path}");
+        }
         text += &describe_teardown(name, target, true);
     }
     text

@@ -12,7 +12,7 @@ use cli_protocol::cluster::{
     ports::OVERLAY,
     wire::{Facts, Port, Tunnel},
 };
-use overlay_api::{vpn::is_public, wire::env::SubnetFile};
+use overlay_api::wire::env::SubnetFile;
 
 /// The ports that the network config gives the tunnel.
 #[derive(Debug, Clone)]
@@ -127,30 +127,15 @@ pub(crate) fn describe(host: &Host, facts: &Facts) -> String {
 }
 
 /// Warns if containers' packets use an address that the operator may not expect.
-pub(crate) fn warning(host: &Host, facts: &Facts, is_encrypted: bool) -> Option<String> {
+pub(crate) fn warning(host: &Host, facts: &Facts) -> Option<String> {
     let address = host.reached_at();
-    if is_overlayd_running(facts) {
-        let other = mismatched_address(host, facts.tunnel)?;
-        let fix = if is_operator_managed(host, facts) {
-            "The settings in /etc/weft/overlayd.env control this"
-        } else {
-            "`cli cluster up` changes that"
-        };
-        return Some(format!(
-            "containers' packets use its address {other}, not {address} of the list of hosts. {fix}"
-        ));
-    }
-    (host.site.is_none()
-        && is_public(address)
-        && !is_encrypted
-        && facts.weft.file(files::OVERLAYD_ENV).is_empty())
-    .then(|| {
-        format!(
-            "the others reach it at the public address {address}. Without --encrypt, which is the default \
-             only for a new cluster, container traffic can be read in transit. To use a private network, \
-             write the host's private address into weft.hosts"
-        )
-    })
+    let other = mismatched_address(host, facts.tunnel).filter(|_| is_overlayd_running(facts))?;
+    let fix = if is_operator_managed(host, facts) {
+        "The settings in /etc/weft/overlayd.env control this"
+    } else {
+        "`cli cluster up` changes that"
+    };
+    Some(format!("containers' packets use its address {other}, not {address} of the list of hosts. {fix}"))
 }
 
 #[cfg(test)]
@@ -179,26 +164,24 @@ mod tests {
         assert_eq!(settings(&plain, &new), [(IFACE, "10.0.0.7".to_owned())]);
         assert_eq!(settings(&nat, &new)[1], (PUBLIC_IP, "198.51.100.7".to_owned()));
         assert_eq!(describe(&nat, &new), "  a: address 10.0.0.7, behind NAT as 198.51.100.7\n");
-        assert_eq!(warning(&plain, &new, false), None);
-        assert!(warning(&nat, &new, false).unwrap().contains("--encrypt"));
-        assert_eq!(warning(&nat, &new, true), None);
+        assert_eq!(warning(&plain, &new), None);
     }
 
     #[test]
     fn tunnel_is_moved_unless_the_operator_chose_its_address() {
         let host = host("a 10.0.0.7");
         let right = running("", "10.0.0.7");
-        assert!(!needs_update(&host, &right) && warning(&host, &right, false).is_none());
+        assert!(!needs_update(&host, &right) && warning(&host, &right).is_none());
         // In the second case, an earlier command was interrupted before the restart.
         for settings in ["", "FLANNELD_IFACE=10.0.0.7"] {
             let wrong = running(settings, "203.0.113.114");
             assert!(describe(&host, &wrong).contains("move the tunnel from 203.0.113.114 to 10.0.0.7"));
-            assert!(warning(&host, &wrong, false).unwrap().ends_with("`cli cluster up` changes that"));
+            assert!(warning(&host, &wrong).unwrap().ends_with("`cli cluster up` changes that"));
         }
         for chosen in ["FLANNELD_IFACE=eth2", "FLANNELD_IFACE_REGEX=^192", "FLANNELD_PUBLIC_IP=192.168.0.7"] {
             let own = running(chosen, "192.168.0.7");
             assert!(!needs_update(&host, &own) && settings(&host, &own).is_empty(), "{chosen}");
-            assert!(warning(&host, &own, false).unwrap().contains("192.168.0.7, not 10.0.0.7"));
+            assert!(warning(&host, &own).unwrap().contains("192.168.0.7, not 10.0.0.7"));
         }
     }
 }

@@ -106,8 +106,8 @@ impl Executor<'_> {
                 connection.request(requests::StageBackup { name, url, token: token.to_owned(), bump }).await
             }
             Operation::UseBackup => connection.request(requests::UseBackup).await,
-            Operation::RetireEntryHost => {
-                self.report(&connection.request(requests::RetireEntryHost).await?);
+            Operation::DeleteSecrets => {
+                self.report(&connection.request(requests::DeleteSecrets).await?);
                 Ok(())
             }
             Operation::Purge => {

@@ -23,6 +23,8 @@ use super::{
 pub const DIR: &str = "/etc/weft/adoption";
 /// The file with the host's [`Record`].
 pub const RECORD: &str = "/etc/weft/adoption/record.json";
+/// The copy of overlayd's kubeconfig, which the packaged unit's user can read.
+pub const KUBECONFIG: &str = "/etc/weft/overlayd.kubeconfig";
 /// The name of the drop-ins that an adoption adds to the old units and to Docker's. It sorts before
 /// `weft.conf`.
 pub const DROP_IN_NAME: &str = "weft-adopted.conf";
@@ -92,6 +94,11 @@ impl Daemon {
     pub fn flag(&self, name: &str) -> Option<&str> {
         self.flags.get(name).map(String::as_str)
     }
+
+    /// Returns the path of the kubeconfig that the adoption copies to [`KUBECONFIG`].
+    pub fn kubeconfig_to_copy(&self) -> Option<&str> {
+        self.flag("kubeconfig-file").filter(|path| self.own_unit.is_some() && !path.is_empty())
+    }
 }
 
 /// A systemd service that the operator has written.
@@ -137,4 +144,7 @@ pub struct Record {
     pub server_names: Vec<String>,
     /// The certificates that the cluster's daemons used before. They identify no host.
     pub certificates: Vec<String>,
+    /// The path of a copy of the CA's key on this host.
+    #[serde(deserialize_with = "checked::optional_line", skip_serializing_if = "Option::is_none")]
+    pub ca_key: Option<String>,
 }

@@ -48,6 +48,9 @@ pub(super) fn of_host(host: &Host, own: &Candidate, candidates: &[Candidate]) ->
             .retain(|name| (name.starts_with("DNS:") || name.starts_with("IP:")) && !is_implied(name));
     }
 
+    let ca_key = own.installation.daemons.iter().find_map(|daemon| daemon.ca_key.clone());
+    record.ca_key = record.ca_key.or(ca_key);
+
     // The record must outlive the host whose certificate it lists, so every host has all of them.
     for candidate in candidates {
         let running = candidate.installation.daemons.iter().map(|daemon| daemon.certificate.clone());
@@ -71,6 +74,11 @@ pub(crate) fn kept_server_names(Target { machine, credentials, .. }: &Target) ->
     names
 }
 
+/// Returns the path of the host's copy of the CA's key. Many guides copy that key to every host.
+pub(crate) fn ca_key(machine: &InspectedHost) -> Option<String> {
+    read(machine).ca_key
+}
+
 /// Warns that the removal of a host does not revoke the certificates from before the adoption.
 pub(crate) fn unrevoked_certificates(layout: &Layout) -> Option<Finding> {
     let departing = layout.departing.as_ref()?;
@@ -80,7 +88,13 @@ pub(crate) fn unrevoked_certificates(layout: &Layout) -> Option<Finding> {
     };
 
     let mut earlier = layout.targets.iter().flat_map(|target| read(&target.machine).certificates);
-    let text = "its disk may have a key from before the cluster was adopted, which stays valid because other \
-        clients may use it too: see `cli help adoption`";
+    let mut text = "its disk may have a key from before the cluster was adopted, which stays valid because \
+        other clients may use it too: see `cli help adoption`"
+        .to_owned();
+    let is_reached = layout.departures.iter().any(|target| target.id == departing.id);
+    if !is_reached && layout.targets.iter().any(|target| ca_key(&target.machine).is_some()) {
+        text += ". Like other hosts, it may also have the CA's key: replace that with \
+                 `cli cluster renew --new-ca`";
+    }
     earlier.any(|pem| is_accepted(&pem)).then(|| Finding::warning("rights", &departing.host.name, text))
 }

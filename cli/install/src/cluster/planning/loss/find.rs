@@ -1,6 +1,6 @@
 //! Finds the host that a cluster loses, and chooses its successor.
 
-use std::{collections::BTreeMap, fmt::Write as _, path::Path};
+use std::{fmt::Write as _, path::Path};
 
 use cli_common::{hosts::Host, output::shell_word};
 use cli_protocol::cluster::{files, packages::Software};
@@ -92,7 +92,11 @@ impl Loss {
         let clocks = layout.targets.iter().map(|target| &target.machine);
         let now_ms = clocks.map(|machine| machine.facts.unix_ms - machine.clock_skew_ms).max();
         let now_s = now_ms.unwrap_or_default() / 1000;
-        Self { host, kind, successor, survivors, registry, backups: BTreeMap::new(), now_s }
+
+        let was_store = matches!(kind, Kind::Store { .. })
+            || layout.departing.as_ref().is_some_and(|entry| entry.host.is_store);
+        let (backups, scheduled) = Default::default();
+        Self { host, kind, was_store, successor, survivors, registry, backups, scheduled, now_s }
     }
 }
 

@@ -5,9 +5,11 @@
 //! |---|---|
 //! | This one | Lists the host's services, data and roles, and the age of its backups |
 //! | [`find`] | Finds the host and its successor in a layout |
+//! | [`secrets`] | Names the secrets that stay on the host |
 //! | [`steps`] | Writes the commands |
 
 mod find;
+mod secrets;
 mod steps;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
@@ -34,12 +36,16 @@ pub(crate) use self::find::lost_store_host;
 pub(crate) struct Loss {
     host: String,
     kind: Kind,
+    /// Whether the host ran a store member.
+    was_store: bool,
     successor: Successor,
     /// The cluster's other hosts, without a new one.
     survivors: BTreeSet<String>,
     registry: Registry,
     /// The backups of the projects that [`Self::projects_with_data`] names.
     pub(crate) backups: BTreeMap<Name, Backups>,
+    /// Those of [`Self::other_scheduled_projects`] that have a schedule, or may have one.
+    pub(crate) scheduled: BTreeSet<Name>,
     now_s: i64,
 }
 
@@ -119,26 +125,32 @@ impl Loss {
     pub(crate) fn describe(&self) -> String {
         let host = &self.host;
         let contents = self.describe_contents();
+        let secrets = self.describe_secrets();
         let (verb, advice) = match self.kind {
             Kind::Store { .. } => ("had", self.way_back()),
-            _ if contents.is_empty() => return String::new(),
+            _ if contents.is_empty() => return secrets,
             Kind::Dead => ("had", self.way_back()),
             Kind::Running { .. } => ("has", self.way_to_move()),
         };
-        if contents.is_empty() { advice } else { format!("{host} {verb}\n{contents}{advice}") }
+        if contents.is_empty() {
+            secrets + &advice
+        } else {
+            format!("{host} {verb}\n{contents}{secrets}{advice}")
+        }
     }
 
     /// Returns the text that ends the command, when the host has left.
     pub(crate) fn describe_remaining_work(&self) -> String {
         let (host, way_back) = (&self.host, self.way_back());
-        match &self.kind {
+        let advice = match &self.kind {
             Kind::Running { ssh } if !self.projects_with_data().is_empty() => format!(
                 "{host} still has its data, which is newer than any backup. To keep that data, add the host \
                  again with `cli cluster up {ssh}`, and move its services. The following steps do without \
                  it.\n{way_back}"
             ),
             _ => way_back,
-        }
+        };
+        self.describe_secrets() + &advice
     }
 
     fn describe_contents(&self) -> String {

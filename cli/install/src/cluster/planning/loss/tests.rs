@@ -23,10 +23,12 @@ fn loss(entry_hosts: &Value) -> Loss {
     Loss {
         host: "web3".to_owned(),
         kind: Kind::Dead,
+        was_store: false,
         successor: Successor { name: "web4".to_owned(), is_new: true, ..Successor::default() },
         survivors: ["web1", "web2"].map(str::to_owned).into(),
         registry: from_value(json!({"deployments": deployments})).unwrap(),
         backups: [(shop_name(), scheduled(&[], Ok(&[("web3", 71), ("web3", 95), ("web2", 99)])))].into(),
+        scheduled: BTreeSet::new(),
         now_s: NOW_S,
     }
 }
@@ -50,6 +52,7 @@ fn scheduled(excluded: &[&str], snapshots: Result<&[(&str, i64)], &str>) -> Back
         time_s: hour * 3600,
         order: Order::default(),
         contents: None,
+        follows_s: None,
     };
     let snapshots = snapshots.map(|all| all.iter().map(snapshot).collect()).map_err(str::to_owned);
     Backups::Scheduled(schedule, snapshots)
@@ -83,6 +86,11 @@ fn plan_names_the_contents_and_the_way_back() {
   services of shop: db, web
   data of shop: ./uploads, shop_data. Its newest backup is 5 h old
   the role of the only entry host, with the only key of its ACME account or internal CA
+The secrets on web3 cannot be deleted. If somebody may read its disk, replace
+  the passwords and keys in the variables and files of shop
+  the password and the storage keys of the backups of shop. Pass the new ones to cli volume schedule shop \
+--restic-env
+  its certificates for shop.test. Have their CA revoke them
 To bring the applications back when web3 has left, follow these steps.
   1. Install restic on web4. Run there as root: apt-get install restic
   2. Point the DNS records of shop.test, or your load balancer, to web4 only
@@ -94,6 +102,25 @@ To bring the applications back when web3 has left, follow these steps.
 ";
     assert_says(&loss, expected);
     assert!(loss.describe().ends_with(&loss.describe_remaining_work()));
+}
+
+#[test]
+fn store_host_has_the_credentials_of_all_backups_and_a_running_host_deletes_them() {
+    let mut loss = Loss { host: "web9".to_owned(), was_store: true, ..loss(&json!({"web1": 1, "web9": 1})) };
+    loss.backups.clear();
+    assert_eq!(loss.other_scheduled_projects(), [shop_name()]);
+    assert!(!loss.describe().contains("the backups of shop"));
+
+    loss.scheduled.insert(shop_name());
+    for secret in ["the backups of shop", "cli ingress up --new-key"] {
+        assert_says(&loss, secret);
+        assert!(loss.describe_remaining_work().contains(secret));
+    }
+
+    loss.kind = Kind::Running { ssh: "web9".to_owned() };
+    assert_eq!(loss.describe_secrets(), "");
+    loss.host = "web2".to_owned();
+    assert_says(&loss, "The containers of shop stay on web2, with their variables");
 }
 
 #[test]

@@ -1,0 +1,105 @@
+//! Deletes the secrets of a host that is removed from its cluster. Unlike its certificates, they cannot be
+//! revoked.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, Result};
+use cli_common::output::with_causes;
+use cli_protocol::{
+    cluster::wire::PartialFailures,
+    projects::{ROOT, backups::files::SCHEDULES, project_dir},
+};
+use overlay_api::services::domains::INGRESS;
+
+use super::{
+    aside::moved_aside,
+    projects::{self, departure},
+};
+use crate::{
+    ingress::Files,
+    runtime_api::docker::{Docker, SOCKET, filter},
+};
+
+/// Deletes the backups' credentials, Caddy with its keys, and the secrets of projects without containers.
+pub(super) async fn delete() -> Result<PartialFailures> {
+    projects::remove_backup_timers().await?;
+    for directory in schedule_directories(Path::new(SCHEDULES)) {
+        remove_tree(&directory)?;
+    }
+
+    let PartialFailures(mut failures) = remove_caddy().await?;
+    for project in departure::deployed_projects() {
+        let deleted = async {
+            let docker = Docker::connect(Path::new(SOCKET)).await.context("Docker")?;
+            departure::delete_unused_secrets(&docker, project.clone()).await
+        };
+        if let Err(error) = deleted.await {
+            failures.push(format!(
+                "the secrets of {project} remain ({}). Delete `revisions` and `files` in {ROOT}/{project} \
+                 there",
+                with_causes(&error)
+            ));
+        }
+    }
+    Ok(PartialFailures(failures))
+}
+
+/// Returns the directory of the schedules, and its copies from the clusters that the host has left before.
+fn schedule_directories(current: &Path) -> Vec<PathBuf> {
+    let Some((settings, name)) = current.parent().zip(current.file_name()) else { return Vec::new() };
+    moved_aside(settings).iter().map(|aside| aside.join(name)).chain([current.to_owned()]).collect()
+}
+
+/// Removes Caddy's containers and files, which no other command could do once the host has left. The files
+/// are deleted even if Docker does not respond.
+pub(super) async fn remove_caddy() -> Result<PartialFailures> {
+    let label = format!("com.docker.compose.project={INGRESS}");
+    let mut failures = Vec::new();
+    if Files::of_host().exist()
+        && let Err(error) = remove_containers(&label).await
+    {
+        failures.push(format!(
+            "Caddy's containers remain ({}). Run there: docker rm -f $(docker ps -aqf label={label})",
+            with_causes(&error)
+        ));
+    }
+
+    // A former entry host still has the certificates with their private keys.
+    remove_tree(Path::new(&project_dir(&INGRESS.parse()?)))?;
+    Ok(PartialFailures(failures))
+}
+
+async fn remove_containers(label: &str) -> Result<()> {
+    let docker = Docker::connect(Path::new(SOCKET)).await?;
+    for container in docker.containers(&format!("all=1&{}", filter("label", label))).await? {
+        docker.remove(container.id.as_str()).await?;
+    }
+    Ok(())
+}
+
+fn remove_tree(path: &Path) -> Result<()> {
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.with_context(|| format!("cannot delete {}", path.display())),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn schedules_of_earlier_clusters_are_found_too() {
+        let dir = tempfile::tempdir().unwrap();
+        let [earlier, current, other] =
+            ["weft.2027-01-01-120000", "weft", "weft.mine"].map(|name| dir.path().join(name).join("backups"));
+        for path in [&earlier, &current, &other] {
+            fs::create_dir_all(path).unwrap();
+        }
+        assert_eq!(schedule_directories(&current), [earlier, current]);
+    }
+}
