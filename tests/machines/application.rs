@@ -267,7 +267,7 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
         Ok(())
     })?;
     let health = app.run("cli health")?;
-    ensure!(!health.ok()?.contains("protection-ended"), "{health}");
+    ensure!(!health.health_report()?.contains("protection-ended"), "{health}");
     survives(app, "another data path", |app| {
         app.run("cli cluster up --datapath kernel --yes")?.ok().map(drop)
     })?;

@@ -30,7 +30,7 @@ fn traefik_and_prometheus_follow_the_replicas_of_all_hosts() -> Result<()> {
     swapped_addresses_misroute_no_request(ingress).context("the power cut")?;
     wait_for("a cluster without discovery problems", TIMEOUT, || {
         let health = ingress.run("cli health")?;
-        ensure!(!health.ok()?.contains("[discovery-"), "{health}");
+        ensure!(!health.health_report()?.contains("[discovery-"), "{health}");
         Ok(())
     })
 }

@@ -24,7 +24,7 @@ for host in a b; do
 done
 start_store() { ip netns exec a store --data-dir /data --listen-client-urls $store --advertise-client-urls $store & member=$!; }
 start_store
-wait_for 'the store' $TIMEOUT ip netns exec a cli health
+wait_for 'the store' $TIMEOUT ip netns exec a cli health --store-only
 
 . /fast_path.sh
 

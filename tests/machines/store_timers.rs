@@ -8,7 +8,7 @@ use weft_tests::emulated;
 const IDLE: &str = r#"
 busybox sysctl -qw net.ipv4.tcp_rmem='4096 16384 16384' net.ipv4.tcp_wmem='4096 16384 16384'
 store --data-dir /data --heartbeat-interval 1000 --election-timeout 5000 --stalled-client-timeout 100s --log-outputs stderr,/log &
-wait_for 'the store' $TIMEOUT cli health
+wait_for 'the store' $TIMEOUT cli health --store-only
 cli set /large "$(printf %0100000d 0)" >/dev/null
 ask() { printf "GET ${1:-/version} HTTP/1.1\r\nHost: localhost\r\n\r\n"; }
 closed() { echo "$1 was closed after $(($(date +%s) - begin)) s"; }

@@ -46,8 +46,8 @@ mkdir -p "$2/root/bin" /etc/cni /opt/cni
 rm -rf /etc/cni/net.d; ln -s "$1" /etc/cni/net.d; mkdir /opt/cni/bin; ln -s /usr/lib/cni/* /opt/cni/bin; ln -sf "$5" /opt/cni/bin/weft
 cp "$3" "$2/root/bin/busybox"; for name in sh ping nc; do ln -s busybox "$2/root/bin/$name"; done
 printf '[network]\nnetwork_backend = "cni"\n' >/run/containers.conf
-CONTAINERS_CONF=/run/containers.conf podman --root "$2/podman" --runtime runc --cgroup-manager cgroupfs --events-backend none \
-    run --rm --log-driver none --network weft --rootfs "$2/root" /bin/sh -c "$4"
+CONTAINERS_CONF=/run/containers.conf podman --root "$2/podman" --runtime runc --cgroup-manager cgroupfs \
+    --events-backend none run --rm --log-driver none --network weft --rootfs "$2/root" /bin/sh -c "$4"
 containerd --root "$2/lib" --state /run/containerd --address /run/c.sock --log-level warn >"$2/containerd.log" 2>&1 &
 export CONTAINERD_ADDRESS=/run/c.sock
 until ctr version >/dev/null 2>&1; do kill -0 $! || { tail -5 "$2/containerd.log" >&2; exit 1; }; sleep 0.1; done
@@ -214,7 +214,7 @@ fn cni_lists_are_repaired_or_reported_and_containers_start_without_the_store() -
             let mut cli = fabric.outside.command(programs::ours("cli")?)?;
             cli.arg("health").env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379"));
             let out = command::run(&mut cli)?;
-            ensure!(out.ok()?.contains(text) == is_expected, "{out}");
+            ensure!(out.health_report()?.contains(text) == is_expected, "{out}");
             Ok(())
         })
     };
@@ -318,7 +318,7 @@ fn pod_gets_the_dns_names_that_its_runtime_passes() -> Result<()> {
         wait_for(expected, TIMEOUT, || {
             let mut cli = fabric.outside.command(programs::ours("cli")?)?;
             let out = command::run(cli.args(args).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")))?;
-            ensure!(out.ok()?.contains(expected), "{out}");
+            ensure!(out.health_report()?.contains(expected), "{out}");
             Ok(())
         })
     };
@@ -341,6 +341,11 @@ fn pod_gets_the_dns_names_that_its_runtime_passes() -> Result<()> {
 
     pod.call("DEL", &config)?.ok()?;
     wait_cli_prints(&["health"], "containers: 0 in the overlay, 1 problem")?;
+
+    // A host without a container runtime needs no list.
+    nodes[1].host.ns.ip("link del docker0")?;
+    wait_cli_prints(&["health"], "containers: 0 in the overlay, no problems")?;
+
     watcher.kill9()?;
     wait_cli_prints(&["health"], "weft-containers.service is not running")
 }

@@ -36,7 +36,7 @@ fn cli(fabric: &Fabric, certs: &Path, args: &[&str]) -> Result<Output> {
 /// stall warnings and the warning count. Also omits the fast path, which `fast_path_by_default` tests.
 fn sections(out: &Output) -> Result<Vec<String>> {
     let out = out.clone().without_codes();
-    let (report, _) = out.ok()?.rsplit_once("\ncluster is ").with_context(|| out.to_string())?;
+    let (report, _) = out.health_report()?.rsplit_once("\ncluster is ").with_context(|| out.to_string())?;
     let sections = report.lines().skip_while(|line| line.starts_with("member "));
     let lines = sections.take_while(|line| !line.starts_with("disks: "));
     let is_left_out = |line: &str| {
@@ -128,7 +128,7 @@ fn certificate_clock_and_url_problems_are_reported_with_fixes() -> Result<()> {
     third.start()?;
     third.wait_healthy(TIMEOUT)?;
     let out = health(&fabric, certs, &[])?;
-    let text = out.ok()?;
+    let text = out.exits(1)?;
     let expected = " answers there: correct --advertise-client-urls of member etcd03, ";
     let fix = "or the proxy or DNS name in between\n";
     ensure!(text.contains(expected) && text.contains(fix), "{out}");
@@ -138,9 +138,15 @@ fn certificate_clock_and_url_problems_are_reported_with_fixes() -> Result<()> {
     );
     ensure!(text.contains("2 of 3 members are healthy\n"), "{out}");
     ensure!(text.contains("\ncluster is degraded: "), "{out}");
-    ensure!(text.ends_with(" (the exit code is 0 without --strict)\n"), "{out}");
     ensure!(text.matches("cluster is ").count() == 1, "{out}");
-    let json: serde_json::Value = serde_json::from_str(health(&fabric, certs, &["-o", "json"])?.ok()?)?;
+
+    // A readiness loop, and a script written for etcdctl, ask only for a quorum.
+    let out = health(&fabric, certs, &["--store-only"])?;
+    ensure!(out.ok()?.ends_with("2 of 3 members are healthy\nstore is healthy\n"), "{out}");
+    cli(&fabric, certs, &["cluster-health"])?.ok()?;
+
+    let json: serde_json::Value = serde_json::from_str(health(&fabric, certs, &["-o", "json"])?.exits(1)?)?;
+    ensure!(json["verdict"] == "degraded", "{json}");
     ensure!(json["healthy"] == true && json["members_healthy"] == 2, "{json}");
     ensure!(json["certificates"]["in_use"].as_array().is_some_and(|all| all.len() == 3), "{json}");
     ensure!(json["clocks"]["problems"].as_array().is_some_and(|all| all.len() == 1), "{json}");
@@ -230,7 +236,8 @@ fn host_misconfiguration_is_reported_with_a_fix() -> Result<()> {
     let mut testbed = Testbed::new(&fabric, &[KERNEL, KERNEL])?;
     let healthy = ["hosts: 2 of 2 report, no problems"];
     wait_hosts_section(&fabric, &healthy)?;
-    let json: serde_json::Value = serde_json::from_str(health_outside(&fabric, &["-o", "json"])?.ok()?)?;
+    let json: serde_json::Value =
+        serde_json::from_str(health_outside(&fabric, &["-o", "json"])?.health_report()?)?;
     let node = &json["nodes"]["by_subnet"][format!("{}/24", testbed.nodes[B].env.base)];
     let report = &node["report"];
     ensure!(node["lease_age_s"].as_u64().is_some_and(|age| age < LONG.as_secs()), "{json}");
@@ -377,12 +384,12 @@ fn check_health_waits_for_slow_host(fabric: &Fabric, testbed: &mut Testbed<'_>) 
         slow.signal(Signal::SIGCONT)?;
         health_check.join().ok().context("cli health")?
     })?;
-    ensure!(out.ok()?.contains("hosts: 2 of 2 report"), "{out}");
+    ensure!(out.health_report()?.contains("hosts: 2 of 2 report"), "{out}");
     Ok(())
 }
 
 #[test]
-fn missing_container_list_shows_in_the_log_the_metrics_and_the_strict_exit_code() -> Result<()> {
+fn missing_container_list_shows_in_the_log_the_metrics_and_the_exit_code() -> Result<()> {
     let fabric = Fabric::new(&ADDRESSES[..1])?;
     let overlay = Overlay::new(&fabric, crate::mesh_pair::CONFIG)?;
     wait_for("no problem", SOON, || {
@@ -398,8 +405,8 @@ fn missing_container_list_shows_in_the_log_the_metrics_and_the_strict_exit_code(
     node.process()?.wait_for_log("[names-no-list] ", TIMEOUT)?;
     wait_for("the problem", SOON, || {
         ensure!(metric(&node.host.ns, r#"overlayd_problems{code="names-no-list",severity="error"}"#)? == 1);
-        health_outside(&fabric, &[])?.ok()?;
-        let out = health_outside(&fabric, &["--strict"])?;
+        health_outside(&fabric, &["--store-only"])?.ok()?;
+        let out = health_outside(&fabric, &[])?;
         ensure!(out.exits(1)?.contains("\n  [names-no-list] "), "{out}");
         Ok(())
     })
@@ -424,7 +431,10 @@ fn replaced_binary_fails_the_strict_check_until_overlayd_restarts() -> Result<()
         let _overlayd = Process::spawn("overlayd", command, &overlay.file("overlayd.log"))?;
         wait_for("a report without the finding", TIMEOUT, || {
             let out = health_outside(&fabric, &[])?;
-            ensure!(out.ok()?.contains("hosts: 1 of 1 report") && !out.stdout.contains(FINDING), "{out}");
+            ensure!(
+                out.health_report()?.contains("hosts: 1 of 1 report") && !out.stdout.contains(FINDING),
+                "{out}"
+            );
             Ok(())
         })?;
 
@@ -501,7 +511,7 @@ fn repairs_are_logged_once_and_counted() -> Result<()> {
     ] {
         ns.run(tool, &args)?.ok()?;
         // A health request makes overlayd reconcile before it responds.
-        health_outside(&fabric, &[])?.ok()?;
+        health_outside(&fabric, &[])?.health_report()?;
         repaired(what, times)?;
         // A repair may be counted before it is logged.
         let line = format!("repairing flannel.1: {line}");

@@ -127,7 +127,10 @@ fn invalid_leases_are_ignored_and_reported() -> Result<()> {
     // Only the hosts know their network's broadcast address, so they report that lease themselves.
     wait_for("the hosts' reports", SOON, || {
         let health = fabric.cli("health")?;
-        ensure!(health.ok()?.contains("192.168.31.255, the broadcast address of interface eth0"), "{health}");
+        ensure!(
+            health.health_report()?.contains("192.168.31.255, the broadcast address of interface eth0"),
+            "{health}"
+        );
         Ok(())
     })?;
 
@@ -137,7 +140,7 @@ fn invalid_leases_are_ignored_and_reported() -> Result<()> {
     testbed.nodes[A].process()?.wait_for_log("all is well", SOON)?;
     let log = testbed.nodes[A].process()?.log();
     let health = fabric.cli("health")?;
-    for text in [&log, health.ok()?] {
+    for text in [&log, health.health_report()?] {
         ensure!(
             text.contains("all is well") && !text.contains("\nall is well") && !text.contains('\u{1b}'),
             "{text}"

@@ -242,7 +242,7 @@ fn encryption_status_reflects_the_hosts_and_not_the_config() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut pair = ContainerPair::new(&fabric, &[])?;
     let is_encrypted = |pair: &ContainerPair<'_>| -> Result<bool> {
-        let health: Value = serde_json::from_str(pair.health(&["-o", "json"])?.ok()?)?;
+        let health: Value = serde_json::from_str(pair.health(&["-o", "json"])?.health_report()?)?;
         health["overlay"]["encrypted"].as_bool().with_context(|| health.to_string())
     };
     pair.cli(&["set", CONFIG_KEY, &config("wireguard")])?.ok()?;

@@ -22,7 +22,7 @@ const DROPPED_QUERIES: &str = "drops the DNS queries of containers: `policy drop
 fn wait_for_finding(fabric: &Fabric, is_present: bool) -> Result<()> {
     wait_for("cli health", TIMEOUT, || {
         let out = fabric.cli("health")?;
-        ensure!(out.ok()?.contains(DROPPED_QUERIES) == is_present, "{out}");
+        ensure!(out.health_report()?.contains(DROPPED_QUERIES) == is_present, "{out}");
         Ok(())
     })
 }

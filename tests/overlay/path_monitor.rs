@@ -48,6 +48,22 @@ fn health_sees_a_blocked_tunnel_and_its_recovery_before_the_monitor() -> Result<
 }
 
 #[test]
+fn health_sees_a_new_outage_right_after_a_restart() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut pair = ContainerPair::start(&fabric, CONFIG, &[])?;
+    fabric.outside.nft(BLOCK_TUNNEL)?;
+    wait_for_health(&fabric, 1, "[path-tunnel]")?;
+
+    for node in &mut pair.nodes {
+        node.stop()?;
+    }
+    for node in &mut pair.nodes {
+        node.start()?;
+    }
+    check_health(&fabric, 1, "[path-tunnel]")
+}
+
+#[test]
 fn tunnel_that_has_never_worked_is_an_error_even_right_after_a_restart() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     fabric.outside.nft(BLOCK_TUNNEL)?;

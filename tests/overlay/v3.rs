@@ -253,7 +253,7 @@ fn a_lease_is_kept_and_lost_as_with_v2() -> Result<()> {
     ensure!(error.contains("another host advertises this host's public address 192.168.31.63"), "{error}");
     wait_for("the refusal in cli health", SOON, || {
         let out = fabric.cli("health")?;
-        ensure!(out.ok()?.contains("got no lease"), "{out}");
+        ensure!(out.health_report()?.contains("got no lease"), "{out}");
         Ok(())
     })
 }

@@ -282,7 +282,7 @@ fn slow_disks(cluster: &Cluster<'_>) -> Result<String> {
         "--endpoints",
         &format!("http://{}", cluster.members[0].endpoint().address),
     ]);
-    let report: serde_json::Value = serde_json::from_str(command::run(&mut cli)?.ok()?)?;
+    let report: serde_json::Value = serde_json::from_str(command::run(&mut cli)?.health_report()?)?;
     Ok(report["disks"]["problems"].to_string())
 }
 

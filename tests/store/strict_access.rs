@@ -62,7 +62,7 @@ impl TlsServer {
         self.assert_open()?;
         let health = self.cli("health")?;
         let problem = "[client-auth] member m0 admits clients without a certificate";
-        ensure!(health.ok()?.contains(problem), "{health}");
+        ensure!(health.health_report()?.contains(problem), "{health}");
         Ok(())
     }
 

@@ -15,6 +15,7 @@
 //! | `health`, `log` | serves the health port and `/metrics`; sets up logging | |
 
 pub(crate) mod crash_loop;
+mod docker;
 pub(crate) mod duplicate_addresses;
 pub(crate) mod exchange;
 mod explain;

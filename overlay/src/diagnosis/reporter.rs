@@ -20,6 +20,7 @@ use store_client::{ClientError, TlsFiles, pem};
 use tokio::sync::{mpsc, watch};
 use tracing::{debug, warn};
 
+use super::docker;
 use super::duplicate_addresses::DuplicateAddresses;
 use super::exchange::Exchange;
 use super::probe::examine::conntrack_fault;
@@ -76,13 +77,19 @@ impl Reporter {
     pub(crate) async fn serve(self: Arc<Self>, mut requests: watch::Receiver<u64>) {
         let mut reconciled = self.reconciled.clone();
         let mut was_refused = false;
+        // A probe right after the start could spoil the first WireGuard handshake.
+        let mut may_probe = !self.me.is_encrypted;
         loop {
             reconciled.mark_unchanged();
             let _ = self.reconcile.try_send(());
+            let paths = |prober: Arc<Prober>| async move {
+                if may_probe { prober.retest_paths(RECONCILE_TIMEOUT).await } else { prober.failing_paths() }
+            };
             let (_, paths) = tokio::join!(
                 tokio::time::timeout(RECONCILE_TIMEOUT, reconciled.changed()),
-                join_all(self.probers.iter().map(|prober| prober.retest_paths(RECONCILE_TIMEOUT)))
+                join_all(self.probers.iter().cloned().map(paths))
             );
+            may_probe = true;
             let report = NodeReport { failing_paths: paths.concat(), ..self.report().await };
 
             let value = serde_json::to_string(&report).unwrap_or_default();
@@ -215,6 +222,9 @@ impl Reporter {
         if let Some(ipv6) = &self.ipv6 {
             encryption.extend(encryption::state(ipv6).await);
         }
+        let has_docker_bridge = bridge
+            .as_ref()
+            .is_some_and(|bridge| bridge.name.is_none() && bridge.network_in(self.me.subnet).is_some());
         let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         NodeReport {
             subnet: self.me.subnet,
@@ -227,6 +237,7 @@ impl Reporter {
             mtu: self.mtu.get(),
             ip_forward: sysctl::forwards(self.me.subnet.family()),
             docker0: bridge,
+            is_docker_down: docker::is_down(has_docker_bridge),
             errors: faults.iter().map(Fault::describe).collect(),
             codes: faults.iter().map(|fault| fault.code).collect(),
             typed_errors: faults,

@@ -133,7 +133,9 @@ impl Operator<'_> {
 
     fn wait_for_health(&self, text: &str) -> Result<String> {
         wait_for(text, PROBE_TIMEOUT, || {
-            Ok(self.site.expect("cli health --total-timeout 5s", 0, text)?.stdout)
+            let out = self.site.run("cli health --total-timeout 5s")?;
+            ensure!(out.health_report()?.contains(text), "{out}");
+            Ok(out.stdout)
         })
     }
 }

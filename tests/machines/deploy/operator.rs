@@ -64,7 +64,7 @@ fn ssh_is_enough_from_creation_to_purge() -> Result<()> {
     a_jump_host_and_sudo_work(site).context("a jump host")?;
     a_damaged_history_is_reported(site).context("a damaged history")?;
     a_host_that_is_cut_off_is_avoided(site).context("a partition")?;
-    a_stopped_docker_is_one_finding(site).context("a stopped Docker")?;
+    a_stopped_docker_groups_its_services(site).context("a stopped Docker")?;
     a_reboot_leaves_no_warning(site).context("a reboot")?;
     a_lost_host_is_one_finding(site).context("a lost host")?;
     containers_survive_the_cluster(site).context("leaving")
@@ -78,7 +78,7 @@ fn one_open_store_port_hides_no_member(site: &Site<'_>) -> Result<()> {
 
     // Without SSH, the open port is still used.
     operator.nft("insert rule ip cloud out tcp dport 22 reject with tcp reset")?;
-    site.expect("cli health", 0, "1 of 3 members are healthy")?;
+    site.expect("cli health", 1, "1 of 3 members are healthy")?;
 
     operator.nft(&format!("delete table ip cloud; {ONLY_SSH}"))?;
     Ok(())
@@ -140,19 +140,19 @@ fn a_host_that_is_cut_off_is_avoided(site: &Site<'_>) -> Result<()> {
         HOSTS[1], HOSTS[2]
     ))?;
     wait_for("the majority's view", TIMEOUT, || {
-        site.expect("cli health --total-timeout 5s", 0, "cluster is degraded: no report from web1")
+        site.expect("cli health --total-timeout 5s", 1, "cluster is degraded: no report from web1")
     })?;
 
     first.nft("delete table ip cut")?;
     wait_until_healthy(site).map(drop)
 }
 
-fn a_stopped_docker_is_one_finding(site: &Site<'_>) -> Result<()> {
+fn a_stopped_docker_groups_its_services(site: &Site<'_>) -> Result<()> {
     site.on(2, "systemctl stop docker.socket docker")?;
     let report = wait_for("the host's finding", TIMEOUT, || {
         Ok(site.expect("cli health --strict", 1, "[service-down] web3: no Docker container runs")?.stdout)
     })?;
-    ensure!(report.matches("[service-").count() == 1, "{report}");
+    ensure!(report.matches("[service-").count() == 1 && report.contains("[docker-down] web3"), "{report}");
     ensure!(report.contains("elsewhere: db.shop\n") && report.contains("replicas: web.shop\n"), "{report}");
 
     site.on(2, "systemctl start docker")?;
@@ -172,7 +172,7 @@ fn a_reboot_leaves_no_warning(site: &mut Site<'_>) -> Result<()> {
 fn a_lost_host_is_one_finding(site: &mut Site<'_>) -> Result<()> {
     site.cut_power(2)?;
     let report = wait_for("all consequences", TIMEOUT, || {
-        let report = site.ok("cli health --total-timeout 5s")?;
+        let report = site.expect("cli health --total-timeout 5s", 1, "cluster is degraded")?.stdout;
         for consequence in
             ["the store member is unreachable", "other hosts cannot reach", "the containers there are not"]
         {
@@ -212,7 +212,16 @@ fn containers_survive_the_cluster(site: &mut Site<'_>) -> Result<()> {
         type=bind,src=/run/weft/docker,dst=/weft busybox sleep 9999";
     site.on(0, proxy)?;
 
-    site.ok("cli cluster remove web2 --yes --restart-docker")?;
+    site.expect(
+        "cli cluster remove web2 --yes --restart-docker",
+        0,
+        "only a cluster can isolate them: shop-",
+    )?;
+    site.on(
+        1,
+        "systemctl restart docker; test -z \"$(docker ps --quiet --filter name=shop-)\"; test -z \"$(find \
+         /etc/weft* -path '*/backups/*')\"",
+    )?;
     site.on(1, "docker restart shop-web-1 shop-worker-1")?;
 
     let purge = block("docs/install/operations.md#uninstalling", 0)?.command()?;

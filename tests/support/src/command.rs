@@ -45,6 +45,18 @@ impl Output {
         Ok(&self.stdout)
     }
 
+    /// Checks that `cli health` has found a working store, and that its exit status matches its verdict.
+    /// Returns its standard output.
+    ///
+    /// # Errors
+    /// Fails if the cluster is unhealthy, or if the status differs.
+    pub fn health_report(&self) -> Result<&str> {
+        let verdict = self.stdout.lines().next_back().unwrap_or_default();
+        let is_degraded =
+            verdict.starts_with("cluster is degraded") || verdict.contains(r#""verdict":"degraded""#);
+        self.exits(is_degraded.into())
+    }
+
     /// Removes the problem codes, such as `[ip-forward] `, from the start of each line of standard output.
     #[must_use]
     pub fn without_codes(self) -> Self {

@@ -32,7 +32,7 @@ use super::{
     dns::{self, set_settings},
     prefix,
     system::{self, remove},
-    unit::Unit,
+    unit::{Unit, service_of_cgroup},
 };
 use crate::{network, runtime_api};
 
@@ -165,8 +165,7 @@ fn options(
 /// Returns the unit of the dockerd in the host's network namespace. A rootless or containerized dockerd is
 /// ignored.
 fn running_unit() -> Option<String> {
-    let groups = read_or_empty(network::docker::dockerd_proc_dir()?.join("cgroup"));
-    groups.split(['/', '\n']).find_map(|part| part.strip_suffix(".service")).map(str::to_owned)
+    service_of_cgroup(&read_or_empty(network::docker::dockerd_proc_dir()?.join("cgroup")))
 }
 
 /// Returns the address and prefix length of docker0.

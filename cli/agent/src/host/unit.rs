@@ -2,6 +2,12 @@
 
 use cli_common::run::try_stdout;
 
+/// Returns the name of the service that a process belongs to, from the text of its `/proc/PID/cgroup`.
+pub(super) fn service_of_cgroup(cgroup: &str) -> Option<String> {
+    // The innermost service counts, because a user's manager and a system container are services too.
+    cgroup.rsplit(['/', '\n']).find_map(|part| part.strip_suffix(".service")).map(str::to_owned)
+}
+
 /// The output of `systemctl show` for a unit.
 pub(super) struct Unit(pub(super) String);
 

@@ -113,6 +113,9 @@ fn list_problems(host: &Host, is_managed: bool) -> Vec<String> {
                 .to_owned(),
         ];
     }
+    if host.published.is_none() && !host.needs_list {
+        return Vec::new();
+    }
     if host.published.is_none() {
         let fix = if is_managed {
             "run `cli cluster up`"

@@ -46,6 +46,8 @@ pub(super) struct Host {
     pub(super) drain: Drain,
     /// Whether the host has ever published containers.
     pub(super) has_ever_published: bool,
+    /// Whether the host may run containers that need names.
+    pub(super) needs_list: bool,
     /// The host's published record, or `None` if its overlayd publishes nothing.
     pub(super) published: Option<HostContainers>,
 }
@@ -91,6 +93,7 @@ impl Inventory {
                     .range(key_prefix.clone()..)
                     .next()
                     .is_some_and(|(key, _)| key.starts_with(&key_prefix)),
+                needs_list: true,
                 published: published.remove(&lease.subnet),
             }
         };

@@ -35,7 +35,7 @@ mod show;
 #[cfg(test)]
 mod tests;
 
-use std::{io::Write, time::Duration};
+use std::{collections::BTreeSet, io::Write, time::Duration};
 
 use anyhow::{Context as _, Result};
 use clap::Args;
@@ -48,6 +48,7 @@ use cli_common::{
     runtime::with_runtime,
 };
 use overlay_api::{containers::Name, dns::published, keys::Keys, wire::lease::Lease};
+use overlay_types::Subnet;
 use store_client::{Printable, v3::Client};
 use time::OffsetDateTime;
 
@@ -116,14 +117,21 @@ async fn run_async(args: &ContainersArgs, out: &mut (dyn Write + Send)) -> Resul
     Ok(Exit::Success)
 }
 
+/// The hosts whose containers [`check`] examines.
+pub(crate) struct Hosts<'a> {
+    pub(crate) leases: &'a [Lease],
+    pub(crate) roster: &'a [hosts::Host],
+    /// The subnets of the hosts that need not publish a list of containers, unless they have done so before.
+    pub(crate) exempt: BTreeSet<Subnet>,
+}
+
 /// Runs the container checks of `cli health`. Returns `None` if no host has DNS enabled, or if this client
 /// may not read the container lists.
 pub(crate) async fn check(
     store: &Client,
     keys: &Keys,
     prefix: &str,
-    leases: &[Lease],
-    roster: &[hosts::Host],
+    Hosts { leases, roster, exempt }: Hosts<'_>,
     timeout: Duration,
 ) -> Option<Findings> {
     let read = async {
@@ -140,7 +148,10 @@ pub(crate) async fn check(
         );
         return Some(findings);
     };
-    let inventory = Inventory::new(leases, published?, roster);
+    let mut inventory = Inventory::new(leases, published?, roster);
+    for host in &mut inventory.hosts {
+        host.needs_list = !exempt.contains(&host.subnet);
+    }
     let mut findings = inventory.has_dns().then(|| Findings::from_inventory(&inventory))?;
     match tokio::time::timeout(timeout, service::check(&inventory, keys, prefix, leases)).await {
         Ok(problems) => findings.problems.append(problems),

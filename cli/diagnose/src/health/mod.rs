@@ -67,6 +67,7 @@ use self::{
     member::MemberCheck,
     overlay::OverlayReport,
     report::ExtraSections,
+    verdict::Verdict,
 };
 use crate::{
     containers,
@@ -85,10 +86,11 @@ Examples:
   cli health -o json
   cli health --strict
   cli health --kube
+  until cli health --store-only; do sleep 1; done
 
-Exit codes: 0 healthy (at least one member is healthy, which requires a quorum, and no member \
-reports an alarm); 1 not healthy; 2 usage. Problems with leases, hosts, certificates, clocks and slow disks \
-are shown, but do not change the exit code without --strict; `cli help problems` explains their codes. With \
+Exit codes: 0 healthy; 1 degraded (a member, a host, a path or a service fails) or unhealthy (the store has \
+no quorum, or has an alarm); 2 usage. Risks such as an expiring certificate, an old backup or a slow disk \
+are shown, but do not change the exit code without --strict; `cli help problems` explains the codes. With \
 --kube, healthy means that every Node has reported, and that no Node has a problem")]
 pub struct HealthArgs {
     /// Key prefix of the overlay network in the store
@@ -97,8 +99,11 @@ pub struct HealthArgs {
     /// Exit with 1 if there is any problem, or if something could not be checked
     #[arg(long)]
     strict: bool,
-    /// Whether the command was invoked as `cluster-health`. If so, the member lines and the verdict are
-    /// etcdctl's.
+    /// Check only that the store has a quorum and no alarm, as a readiness loop does
+    #[arg(long, conflicts_with = "strict")]
+    store_only: bool,
+    /// Whether the command was invoked as `cluster-health`. If so, the member lines, the verdict and the
+    /// exit code are etcdctl's.
     #[arg(skip)]
     pub as_etcdctl: bool,
     #[command(flatten)]
@@ -119,6 +124,9 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
     let out = &mut Printable::lines(out);
     if args.store.output == OutputFormat::Extended {
         return Ok(wrong_usage("--output extended is for key commands; health supports simple and json"));
+    }
+    if args.kube.is_given() && args.store_only {
+        return Ok(wrong_usage("--store-only cannot be combined with the Kubernetes options"));
     }
     if args.kube.is_given() {
         return kube::run(args, out).await;
@@ -146,17 +154,47 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
     let grace = connect::response_timeout(&args.store);
     let mut checks =
         join_all(members.into_iter().map(|listed| member::check(store.v2(), listed, grace))).await;
+    if args.store_only {
+        return report_store(out, &checks, args.store.output);
+    }
+
     let (roster, collected) = collect(args, &store, report::is_any_healthy(&checks)).await;
     let mut extras = evaluate(&args.store, &checks, &roster, collected);
+    let verdict = judge(&checks, &extras, &roster);
 
     if args.store.output == OutputFormat::Json {
-        report::print_json(out, &checks, &extras)?;
+        report::print_json(out, verdict, &checks, &extras)?;
     } else {
         print_text(out, &mut checks, &mut extras, &roster, args)?;
     }
 
+    let is_healthy = verdict == Verdict::Healthy || args.as_etcdctl && verdict == Verdict::Degraded;
     let member_problems = report::member_problems(&checks);
-    Ok(args.exit(report::is_healthy(&checks), extras.problems().chain([&member_problems])))
+    Ok(args.exit(is_healthy, extras.problems().chain([&member_problems])))
+}
+
+/// Prints the report of `--store-only`, in which a minority of the members may be down.
+fn report_store(out: &mut dyn Write, checks: &[MemberCheck], format: OutputFormat) -> io::Result<Exit> {
+    let (verdict, line, exit) = if report::is_healthy(checks) {
+        (Verdict::Healthy, "store is healthy", Exit::Success)
+    } else {
+        (Verdict::Unhealthy, "store is unhealthy", Exit::Failure)
+    };
+
+    if format == OutputFormat::Json {
+        report::print_json(out, verdict, checks, &ExtraSections::default())?;
+    } else {
+        report::print_store(out, checks, &report::member_advice(checks))?;
+        writeln!(out, "{}", report::unchecked_verdict(checks).as_deref().unwrap_or(line))?;
+    }
+    Ok(exit)
+}
+
+/// Returns the verdict. The grouping of the text output changes only how many problems the last line counts.
+fn judge(checks: &[MemberCheck], extras: &ExtraSections, roster: &[Host]) -> Verdict {
+    let silent: Vec<_> = outage::silent_hosts(extras, roster).into_iter().map(|host| host.name).collect();
+    let member_problems = report::member_advice(checks);
+    verdict::evaluate(report::is_healthy(checks), &silent, extras.problems().chain([&member_problems])).0
 }
 
 /// The state of the cluster, as read through the store.
@@ -187,12 +225,15 @@ async fn collect(args: &HealthArgs, store: &v3::Client, has_quorum: bool) -> (Ve
             roster = hosts::read_cluster_hosts(store, &prefix).await;
         }
         if !leases.is_empty() {
-            sections.containers = containers::check(store, &keys, &prefix, leases, &roster, timeout).await;
-            sections.volume_backups = sections.containers.as_mut().and_then(|found| found.backups.take());
             match query::request_reports(&keys, &prefix, leases, connect::report_timeout(&args.store)).await {
                 Ok(reports) => collected.reports = Some(reports),
                 Err(error) => sections.nodes = Some(nodes::query_failed(&prefix, &error)),
             }
+
+            let exempt = collected.reports.as_ref().map(query::HostReports::without_need_for_dns);
+            let hosts = containers::Hosts { leases, roster: &roster, exempt: exempt.unwrap_or_default() };
+            sections.containers = containers::check(store, &keys, &prefix, hosts, timeout).await;
+            sections.volume_backups = sections.containers.as_mut().and_then(|found| found.backups.take());
         }
         sections.overlay = Some(overlay);
     }
@@ -272,7 +313,8 @@ fn print_text(
         return writeln!(out, "{verdict}");
     }
     let problems = extras.problems().chain([&member_problems]);
-    writeln!(out, "{}", verdict::line(report::is_healthy(checks), args.strict, &silent, problems))
+    let (_, line) = verdict::evaluate(report::is_healthy(checks), &silent, problems);
+    writeln!(out, "{line}")
 }
 
 /// Reads and checks the records of the daily backups. Backups are required only in a cluster that

@@ -179,8 +179,12 @@ impl<'a> Hosts<'a> {
         let named: Vec<_> = self.reports().map(|(_, report)| (self.name(report), report)).collect();
         let encryption_states: Vec<_> =
             named.iter().map(|(name, report)| (name.as_str(), &report.encryption[..])).collect();
+        // A host without a bridge has no containers to protect.
         let isolation_states: Vec<_> = named
             .iter()
+            .filter(|(_, report)| {
+                report.docker0.is_some() || report.isolation.is_some() || requirements.is_kubernetes
+            })
             .map(|(name, report)| (name.clone(), isolation::HostState::from_report(report)))
             .collect();
         let running = named.iter().filter(|(_, report)| !report.is_final());
@@ -365,6 +369,11 @@ fn problems(lease: &Lease, report: &NodeReport, requirements: &Requirements) -> 
     problems.extend(
         faults.into_iter().filter_map(|code| Some((code, describe_fault(code, report, requirements)?))),
     );
+    if report.is_docker_down {
+        let text = "Docker is not running: run `systemctl start docker` there, and `journalctl -u docker` if \
+                    that fails";
+        problems.push((Code::DockerDown, text.to_owned()));
+    }
     if let Some(left_s) = lease.ttl_s.filter(|left_s| left_s + RENEWAL_GRACE_S < report.renew_margin_s) {
         let text = format!(
             "the lease of {subnet} expires in {} min and is not being renewed: run `journalctl -u overlayd` \

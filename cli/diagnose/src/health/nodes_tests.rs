@@ -34,6 +34,7 @@ fn report(n: u8) -> NodeReport {
             containers_mtu: Some(1450),
             name: None,
         }),
+        is_docker_down: false,
         errors: vec![],
         codes: vec![],
         typed_errors: vec![],

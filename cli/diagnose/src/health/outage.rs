@@ -79,7 +79,8 @@ pub(super) fn group(
     silent.iter().map(|host| host.name.clone()).collect()
 }
 
-fn silent_hosts(extras: &ExtraSections, roster: &[Host]) -> Vec<SilentHost> {
+/// Returns the hosts that should report, but do not.
+pub(super) fn silent_hosts(extras: &ExtraSections, roster: &[Host]) -> Vec<SilentHost> {
     let mut silent: Vec<SilentHost> =
         extras.nodes.iter().flat_map(|section| section.silent.clone()).collect();
 

@@ -54,6 +54,19 @@ impl HostReports {
         self.earlier.get(&lease.subnet).filter(|report| report.public_ip == lease.value.public_ip)
     }
 
+    /// Returns the subnets of the hosts that have no container bridge, or whose pods use Kubernetes' DNS.
+    pub(super) fn without_need_for_dns(&self) -> BTreeSet<Subnet> {
+        let has_no_need = |report: &&NodeReport| {
+            report.docker0.is_none() || report.isolation.is_some_and(|isolation| isolation.enforces_policies)
+        };
+        self.fresh
+            .values()
+            .map(|(report, _)| report)
+            .filter(has_no_need)
+            .map(|report| report.subnet)
+            .collect()
+    }
+
     /// Queries the metrics ports of the hosts that have not reported, for [`Self::running`].
     async fn find_running(&self, leases: &[Lease]) -> BTreeMap<Subnet, i64> {
         // The address of a dead host may now belong to a host that has reported.

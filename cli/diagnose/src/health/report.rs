@@ -1,8 +1,7 @@
 //! Derives the store's health from the members' responses, and formats the report as text or JSON.
 //!
-//! The exit code follows etcdctl 3.2: the cluster is healthy if at least one member is, because a member
-//! reports healthy only after a quorum read. Unlike in etcdctl, an alarm on any member makes the cluster
-//! unhealthy.
+//! As in etcdctl 3.2, the store is healthy if at least one member is, because a member reports healthy only
+//! after a quorum read. Unlike in etcdctl, an alarm on any member makes the store unhealthy.
 
 use std::{
     collections::BTreeMap,
@@ -29,14 +28,14 @@ use super::{
     nodes::{self, HostSection},
     overlay::{self, OverlayReport},
     tls_files::{self, TlsFiles},
+    verdict::Verdict,
 };
 use crate::{
     containers::{backups::VolumeBackups, findings::Findings},
     problem::{Code, Problems, findings},
 };
 
-/// The sections of the report that follow the store's members. They affect the exit code only with
-/// `--strict`.
+/// The sections of the report that follow the store's members.
 #[derive(Default, Serialize)]
 pub(super) struct ExtraSections {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -150,6 +149,7 @@ pub(super) fn member_problems(checks: &[MemberCheck]) -> Problems {
 
 #[derive(Serialize)]
 struct ReportJson<'a> {
+    verdict: Verdict,
     healthy: bool,
     degraded: bool,
     members_total: usize,
@@ -166,8 +166,14 @@ struct ReportJson<'a> {
 
 impl<'a> ReportJson<'a> {
     /// Builds the JSON report. `problems` contains the problems of the store itself.
-    fn new(checks: &'a [MemberCheck], problems: &Problems, extras: &'a ExtraSections) -> Self {
+    fn new(
+        verdict: Verdict,
+        checks: &'a [MemberCheck],
+        problems: &Problems,
+        extras: &'a ExtraSections,
+    ) -> Self {
         Self {
+            verdict,
             healthy: is_healthy(checks),
             degraded: is_degraded(checks),
             members_total: checks.len(),
@@ -420,10 +426,11 @@ fn print_quorum(out: &mut dyn Write, checks: &[MemberCheck], conclusion: &str) -
 /// Prints the report as one JSON object on one line.
 pub(super) fn print_json(
     out: &mut dyn Write,
+    verdict: Verdict,
     checks: &[MemberCheck],
     extras: &ExtraSections,
 ) -> io::Result<()> {
-    output::print_json(out, &ReportJson::new(checks, &member_problems(checks), extras))
+    output::print_json(out, &ReportJson::new(verdict, checks, &member_problems(checks), extras))
 }
 
 /// Prints that the members could not be listed, and which certificates are a problem.
@@ -442,7 +449,7 @@ pub(super) fn print_no_members(
         let extras = &ExtraSections { certificates, ..ExtraSections::default() };
         output::print_json(
             out,
-            &ReportJson { error: Some(error), ..ReportJson::new(&[], &problems, extras) },
+            &ReportJson { error: Some(error), ..ReportJson::new(Verdict::Unhealthy, &[], &problems, extras) },
         )?;
     } else {
         match missing {
@@ -643,7 +650,7 @@ cluster is healthy
         );
         assert!(text.ends_with("cluster is unhealthy\n"), "{text}");
         let mut out = Vec::new();
-        print_json(&mut out, &checks, &ExtraSections::default()).unwrap();
+        print_json(&mut out, Verdict::Unhealthy, &checks, &ExtraSections::default()).unwrap();
         let report: serde_json::Value = serde_json::from_slice(&out).unwrap();
         assert_eq!(report["healthy"], false);
         assert_eq!(report["alarms"].as_array().unwrap().len(), 2);
@@ -673,13 +680,20 @@ cluster is healthy
     #[test]
     fn json_has_counts_and_reasons() {
         let mut out = Vec::new();
-        print_json(&mut out, &[healthy(), refused(), unstarted()], &ExtraSections::default()).unwrap();
+        print_json(
+            &mut out,
+            Verdict::Degraded,
+            &[healthy(), refused(), unstarted()],
+            &ExtraSections::default(),
+        )
+        .unwrap();
         let report: serde_json::Value = serde_json::from_slice(&out).unwrap();
         assert_eq!(
             (&report["healthy"], &report["members_total"], &report["members_healthy"]),
             (&true.into(), &3.into(), &1.into())
         );
         assert_eq!(report["degraded"], true);
+        assert_eq!(report["verdict"], "degraded");
         assert_eq!(report["members"][0]["status"], "healthy");
         assert!(report["members"][1]["reason"].as_str().unwrap().contains("connection refused"));
         assert_eq!(report["members"][2]["reason"], "no available published client urls");

@@ -1,6 +1,8 @@
-//! Sums up the whole report of `cli health` in its last line. This module performs no I/O.
+//! Sums up the whole report of `cli health`, for its last line and its exit code. This module performs no
+//! I/O.
 
 use cli_common::section::{count, english_list};
+use serde::Serialize;
 
 use super::outage::CAUSES;
 use crate::problem::{Code, Problems, Severity};
@@ -23,15 +25,23 @@ const RISKS: [Code; 11] = [
     Code::UpgradeUnfinished,
 ];
 
-/// Returns the verdict. `silent` names the hosts that should report, but do not.
-pub(super) fn line<'a>(
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Verdict {
+    Healthy,
+    /// The store works, but something else fails.
+    Degraded,
+    Unhealthy,
+}
+
+/// Returns the verdict, and the line that states it. `silent` names the hosts that should report, but do not.
+pub(super) fn evaluate<'a>(
     is_store_healthy: bool,
-    is_strict: bool,
     silent: &[String],
     sections: impl Iterator<Item = &'a Problems>,
-) -> String {
+) -> (Verdict, String) {
     if !is_store_healthy {
-        return "cluster is unhealthy".to_owned();
+        return (Verdict::Unhealthy, "cluster is unhealthy".to_owned());
     }
 
     let mut others = Vec::new();
@@ -42,23 +52,23 @@ pub(super) fn line<'a>(
         }
     }
 
-    let hint = if is_strict { "" } else { " (the exit code is 0 without --strict)" };
     if !silent.is_empty() {
         let more = if others.is_empty() {
             String::new()
         } else {
             format!(", and {}", count(others.len(), "other problem"))
         };
-        return format!("cluster is degraded: no report from {}{more}{hint}", english_list(silent));
+        let hosts = english_list(silent);
+        return (Verdict::Degraded, format!("cluster is degraded: no report from {hosts}{more}"));
     }
 
     let problems = count(others.len(), "problem");
     if others.is_empty() {
-        "cluster is healthy".to_owned()
+        (Verdict::Healthy, "cluster is healthy".to_owned())
     } else if others.iter().all(|code| RISKS.contains(code)) {
-        format!("cluster is healthy, apart from {problems} above")
+        (Verdict::Healthy, format!("cluster is healthy, apart from {problems} above"))
     } else {
-        format!("cluster is degraded: {problems}{hint}")
+        (Verdict::Degraded, format!("cluster is degraded: {problems}"))
     }
 }
 
@@ -71,7 +81,9 @@ mod tests {
         for code in codes {
             problems.add(*code, ["web3"], String::new());
         }
-        line(true, true, silent, [&problems].into_iter())
+        let (verdict, line) = evaluate(true, silent, [&problems].into_iter());
+        assert_eq!(verdict == Verdict::Degraded, line.starts_with("cluster is degraded"), "{line}");
+        line
     }
 
     #[test]

@@ -299,6 +299,7 @@ fn exited_hosts_are_reported_with_their_exit_reason() {
         mtu: 1450,
         ip_forward: Some(true),
         docker0: None,
+        is_docker_down: false,
         errors: vec![error.to_owned()],
         codes: vec![],
         typed_errors: vec![],

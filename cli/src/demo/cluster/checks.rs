@@ -26,7 +26,7 @@ const TCP_BYTES: usize = 1 << 20;
 impl DemoCluster {
     /// Shows `cli health` on the first host.
     pub(super) fn health(&self) -> Result<()> {
-        let output = self.run_cli("health")?;
+        let output = retry_for(TRAFFIC_TIMEOUT, || self.run_cli("health"))?;
         self.progress.detail(&output);
         Ok(())
     }

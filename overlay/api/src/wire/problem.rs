@@ -136,6 +136,9 @@ codes! {
         permission or raise the quota shown in the message.",
     IpForward Error "IP forwarding is disabled on a host or on one of its interfaces." => "Run the command \
         in the message, and make the setting persist across reboots.",
+    DockerDown Error "Docker is not running on a host on which its service is enabled, or on which it has \
+        set up the container bridge." => "Run `systemctl start docker` there. If the host no longer needs \
+        Docker, run `systemctl mask docker`.",
     BridgeAddress Error "A container bridge is not configured with the host's subnet." => "Restart the \
         container runtime with the options that `cli docker-opts` generates.",
     DuplicateAddress Error "Several containers or pods on a host have the same IP address." => "Make sure \

@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout, timeout_at};
 use tracing::{debug, info};
 
 use super::{Prober, echoes};
-use crate::diagnosis::rounds::monitor::{INTERVAL, MonitoredPath, Pings, Replies, SMALL_PINGS};
+use crate::diagnosis::rounds::monitor::{INTERVAL, MonitoredPath, Pings, Replies, SMALL_PINGS, SavedPath};
 use crate::diagnosis::rounds::round::ProbeRound;
 use crate::host::kernel::activity;
 use crate::host::kernel::bridge::Bridge;
@@ -47,21 +47,21 @@ const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 /// The maximum number of packets that are read without yielding.
 const MAX_READS: usize = 1024;
 
-/// Monitors the paths until the task is aborted. The failing ones are kept in `file`, so that they do not
-/// look healthy after a restart.
+/// Monitors the paths until the task is aborted. Their states are kept in `file`, so that a failing
+/// path does not look healthy after a restart.
 pub(crate) async fn monitor_paths(prober: Arc<Prober>, file: PathBuf) {
     let saved: Vec<_> = state_file::load(&file).unwrap_or_default();
     let first_round = Instant::now() + first_round_delay(prober.me.is_encrypted);
-    for failure in &saved {
-        lock(&prober.monitor).restore(*failure, first_round);
+    for path in &saved {
+        lock(&prober.monitor).restore(*path, first_round);
     }
-    if !saved.is_empty() {
+    if saved.iter().any(SavedPath::is_failure) {
         prober.path_failed.notify_one();
     }
-    prober.saved_failures.send_replace(saved);
+    prober.saved_paths.send_replace(saved);
 
     tokio::select! {
-        () = state_file::keep_saved(file, prober.saved_failures.subscribe()) => {}
+        () = state_file::keep_saved(file, prober.saved_paths.subscribe()) => {}
         () = run_rounds(&prober) => {}
     }
 }
@@ -77,7 +77,7 @@ async fn run_rounds(prober: &Prober) {
             if let Some(peers) = targets.borrow_and_update().as_deref() {
                 lock(&prober.monitor).set_peers(prober.me.subnet, peers, first_round);
             }
-            prober.save_failures();
+            prober.save_paths();
         }
         let due = lock(&prober.monitor).take_due(Instant::now());
         // Keepalives test whether an idle path stays open. Other packets would spoil that test, so the rounds
@@ -136,15 +136,15 @@ impl Prober {
                 None => info!("the path to {name} works"),
             }
         }
-        self.save_failures();
+        self.save_paths();
         echoes
     }
 
-    fn save_failures(&self) {
+    fn save_paths(&self) {
         let monitor = lock(&self.monitor);
-        let failures = monitor.failures_to_save();
-        if *self.saved_failures.borrow() != failures {
-            self.saved_failures.send_replace(failures);
+        let paths = monitor.paths_to_save();
+        if *self.saved_paths.borrow() != paths {
+            self.saved_paths.send_replace(paths);
         }
     }
 

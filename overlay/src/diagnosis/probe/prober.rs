@@ -19,7 +19,7 @@ use super::tracer::Tracer;
 use super::{Identity, ProbeContext};
 use crate::diagnosis::rounds::heard::EchoCounts;
 use crate::diagnosis::rounds::keepalive::Keepalives;
-use crate::diagnosis::rounds::monitor::{PathMonitor, SavedFailure};
+use crate::diagnosis::rounds::monitor::{PathMonitor, SavedPath};
 use crate::isolation::Isolation;
 
 /// How many peers [`sample_peers`] selects.
@@ -45,7 +45,7 @@ pub(crate) struct Prober {
     /// The keepalive state, or `None` if the backend needs no keepalives.
     pub(super) keepalives: Option<std::sync::Mutex<Keepalives>>,
     pub(super) monitor: std::sync::Mutex<PathMonitor>,
-    pub(super) saved_failures: watch::Sender<Vec<SavedFailure>>,
+    pub(super) saved_paths: watch::Sender<Vec<SavedPath>>,
     /// Notified when a monitored path starts to fail.
     pub(super) path_failed: Notify,
     /// The addresses of unreachable peers for which several NICs answer, with their MAC addresses.
@@ -76,7 +76,7 @@ impl Prober {
             keepalives: context.keepalive_interval.map(|turn| Keepalives::new(turn).into()),
             monitor: PathMonitor::new(context.keepalive_interval.is_some(), is_id_address(me.public_ip))
                 .into(),
-            saved_failures: watch::Sender::default(),
+            saved_paths: watch::Sender::default(),
             path_failed: Notify::new(),
             address_conflicts: std::sync::Mutex::default(),
             me,

@@ -69,13 +69,22 @@ pub(crate) struct Replies {
     pub expired: Option<bool>,
 }
 
-/// A failing path, as it is saved for the next start.
+/// The code with which a working path is saved. It says what the next start knows about that path.
+const WORKED: Code = Code::PathNotTested;
+
+/// A path that fails or has worked, as it is saved for the next start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SavedFailure {
+pub(crate) struct SavedPath {
     subnet: Subnet,
     host: Subnet,
     public_ip: IpAddr,
     code: Code,
+}
+
+impl SavedPath {
+    pub(crate) fn is_failure(&self) -> bool {
+        self.code != WORKED
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -223,12 +232,17 @@ impl PathMonitor {
         Self { required_rounds, is_behind_nat, is_idle: false, paths: BTreeMap::new() }
     }
 
-    /// Resumes a failure of the previous run. It is reported until a round disproves it.
-    pub(crate) fn restore(&mut self, saved: SavedFailure, first_round: Instant) {
-        let SavedFailure { subnet, host, public_ip, code } = saved;
+    /// Resumes a path of the previous run. A failure is reported until a round disproves it. A path that has
+    /// worked may have failed since, so it counts as silent until its first round.
+    pub(crate) fn restore(&mut self, saved: SavedPath, first_round: Instant) {
+        let SavedPath { subnet, host, public_ip, code } = saved;
         let mut path = MonitoredPath::new(ProbeTarget { subnet, host, public_ip, skip: None }, first_round);
-        path.needs_echoes = true;
+        path.needs_echoes = saved.is_failure();
         match code {
+            WORKED => {
+                path.best_round = RoundResult::Lossy;
+                path.is_silent = true;
+            }
             Code::PathTunnel => {
                 path.best_round = RoundResult::Lossy;
                 path.silent_rounds = self.required_rounds;
@@ -243,14 +257,13 @@ impl PathMonitor {
         self.paths.insert(subnet, path);
     }
 
-    pub(crate) fn failures_to_save(&self) -> Vec<SavedFailure> {
-        let save = |(ProbeTarget { subnet, host, public_ip, .. }, code)| SavedFailure {
-            subnet,
-            host,
-            public_ip,
-            code,
+    pub(crate) fn paths_to_save(&self) -> Vec<SavedPath> {
+        let save = |path: &MonitoredPath| {
+            let ProbeTarget { subnet, host, public_ip, .. } = path.peer;
+            let worked = (path.best_round > RoundResult::Unanswered).then_some(WORKED);
+            Some(SavedPath { subnet, host, public_ip, code: path.problem(self.required_rounds).or(worked)? })
         };
-        self.problems().into_iter().map(save).collect()
+        self.paths.values().filter_map(save).collect()
     }
 
     /// Discards the evidence about a path that gets no further rounds, so that its failure does not last

@@ -192,7 +192,7 @@ fn every_failure_survives_a_restart_and_ends_with_its_cause() {
         before.run(loss, ROUNDS_PER_MINUTE);
 
         let mut after = Simulation::new(2);
-        after.monitor.restore(before.monitor.failures_to_save()[0], after.now);
+        after.monitor.restore(before.monitor.paths_to_save()[0], after.now);
         after.monitor.set_peers(host(0).subnet, &[host(1)], after.now);
         for _ in 0..ROUNDS_PER_MINUTE {
             assert_eq!(after.monitor.problems(), [(host(1), code)]);
@@ -200,7 +200,23 @@ fn every_failure_survives_a_restart_and_ends_with_its_cause() {
         }
 
         after.run(HEALTHY, 3);
-        assert_eq!(after.monitor.failures_to_save(), []);
+        assert!(!after.monitor.paths_to_save()[0].is_failure());
+    }
+}
+
+#[test]
+fn a_path_that_has_worked_is_suspect_after_a_restart_until_it_answers() {
+    let mut before = Simulation::new(1);
+    assert_eq!(before.monitor.paths_to_save(), []);
+    before.run(HEALTHY, 1);
+    before.run(CUT_OFF, 1);
+
+    let mut after = Simulation::new(2);
+    after.monitor.restore(before.monitor.paths_to_save()[0], after.now);
+    assert_eq!(after.monitor.problems(), []);
+    for (loss, rounds, suspects) in [(CUT_OFF, 0, 1), (CUT_OFF, 1, 1), (HEALTHY, 1, 0)] {
+        after.run(loss, rounds);
+        assert_eq!(after.monitor.silent_paths().len(), suspects, "{loss:?}");
     }
 }
 

@@ -23,7 +23,7 @@ use super::switch;
 use crate::host::{
     aside, docker,
     system::{port_owner, read_trimmed},
-    unit::Unit,
+    unit::{Unit, service_of_cgroup},
 };
 
 /// The units that run only a part of overlayd.
@@ -57,10 +57,7 @@ impl Process {
 
     /// Returns the name of the systemd service whose cgroup has the process.
     fn unit(&self) -> Option<String> {
-        self.text("cgroup")
-            .rsplit(['/', '\n'])
-            .find_map(|part| part.strip_suffix(".service"))
-            .map(str::to_owned)
+        service_of_cgroup(&self.text("cgroup"))
     }
 
     fn arguments(&self) -> Vec<String> {
@@ -158,9 +155,9 @@ async fn inspect(process: &Process, service: Service) -> Result<Daemon> {
         (Some(own_unit), flags)
     };
 
-    // The agent reads the store with these files, from another working directory.
-    for flag in ["trusted-ca-file", "peer-cert-file", "peer-key-file"] {
-        if let Some(path) = flags.get_mut(flag) {
+    // The agent reads these files from another working directory.
+    for flag in ["trusted-ca-file", "peer-cert-file", "peer-key-file", "kubeconfig-file"] {
+        if let Some(path) = flags.get_mut(flag).filter(|path| !path.is_empty()) {
             *path = process.resolve(path)?.display().to_string();
         }
     }
@@ -187,7 +184,7 @@ async fn inspect(process: &Process, service: Service) -> Result<Daemon> {
         Service::Overlayd => overlayd_state(process, &flags)?,
     };
     let shown = |path: PathBuf| path.display().to_string();
-    Ok(Daemon {
+    let daemon = Daemon {
         service,
         own_unit,
         version,
@@ -197,7 +194,10 @@ async fn inspect(process: &Process, service: Service) -> Result<Daemon> {
         ca_key: ca_key.map(shown),
         state_dir: state_dir.map(shown),
         network_config,
-    })
+    };
+
+    daemon.kubeconfig_to_copy().map(switch::read_kubeconfig).transpose()?;
+    Ok(daemon)
 }
 
 /// Returns the certificates in a PEM file. The file may also have a private key, which must not leave the

@@ -308,10 +308,14 @@ impl Plan<'_> {
         // `for_each_target` prints the failures, and `up` retries with new settings.
         let _ =
             cluster.for_each_target(|target| has_network && target.machine.runs("overlayd"), restart).await;
-        if self.first.machine.facts.weft.backup_timer.as_deref() == Some("enabled") {
-            // The restored store has records only of backups older than the restored one, so run the backup
-            // job now.
-            let _ = self.first.apply(remote, Operation::StartBackups).await;
+
+        // The restored store has records only of backups older than the restored one, or none at all, so
+        // every store host runs its backup job now.
+        let has_timer = |target: &Target| {
+            target.host.is_store && target.machine.facts.weft.backup_timer.as_deref() == Some("enabled")
+        };
+        for target in cluster.targets.iter_mut().filter(|target| has_timer(target)) {
+            let _ = target.apply(remote, Operation::StartBackups).await;
         }
         Ok(is_verified)
     }

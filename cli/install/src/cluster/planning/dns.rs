@@ -108,8 +108,8 @@ fn is_declined(inspected: &InspectedHost) -> bool {
 }
 
 /// Returns whether the host gets DNS. Without a container runtime, a new host gets no additional services
-/// that run as root until it has one. An adopted host, such as a Kubernetes master, may never get one, and
-/// `cli health` would keep missing its list of containers.
+/// that run as root until it has one. An adopted host gets it like the others, because it may have a
+/// runtime that this command does not detect.
 fn needs_dns(inspected: &InspectedHost) -> bool {
     has_runtime(inspected) || inspected.file(adoption::RECORD).is_some()
 }

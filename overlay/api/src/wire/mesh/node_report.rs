@@ -58,6 +58,9 @@ pub struct NodeReport {
     pub ip_forward: Option<bool>,
     /// The container bridge of this subnet. It is `docker0` unless its `name` is set.
     pub docker0: Option<ContainerBridge>,
+    /// Whether Docker should be running, but is not. Releases up to 0.7.0 do not report it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_docker_down: bool,
     /// The problems that overlayd cannot fix itself, such as other programs' firewall rules, entries that the
     /// kernel rejects, or a lost address. Each message says what to do.
     #[serde(rename = "complaints")]
@@ -153,7 +156,8 @@ impl NodeReport {
     pub fn all_codes(&self) -> Vec<Code> {
         let warnings = self.warnings.iter().filter_map(|warning| warning.code);
         let paths = self.failing_paths.iter().map(|path| path.code);
-        self.codes.iter().copied().chain(self.faults()).chain(paths).chain(warnings).collect()
+        let docker = self.is_docker_down.then_some(Code::DockerDown);
+        self.codes.iter().copied().chain(self.faults()).chain(docker).chain(paths).chain(warnings).collect()
     }
 
     /// Returns whether overlayd wrote this report on exit.
