@@ -7,7 +7,7 @@ use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use hyper_util::client::proxy::matcher::Matcher;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use yaml_rust2::parser::{Event, Parser};
 use yaml_rust2::{ScanError, Yaml, YamlLoader};
 
@@ -61,6 +61,41 @@ impl Access {
     }
 }
 
+/// Returns a kubeconfig with only the current context of `file`. It embeds the certificates and the key, so
+/// it works for a user who cannot read their files.
+///
+/// # Errors
+/// Fails if a file is unreadable or invalid, or if the credentials change over time.
+pub fn self_contained(file: &Path) -> Result<String> {
+    let mut config = Kubeconfig::default();
+    config.add(&std::fs::read(file)?, file.parent().unwrap_or(Path::new("")))?;
+    let (context, _) = config.entry("context", config.current_context()?)?;
+
+    let mut copy =
+        json!({"current-context": "weft", "contexts": [{"name": "weft", "context": context.clone()}]});
+    for (kind, files) in
+        [("cluster", &["certificate-authority"][..]), ("user", &["client-certificate", "client-key"])]
+    {
+        let Some(name) = string(context, kind) else { continue };
+        let (entry, directory) = config.entry(kind, name)?;
+        if let Some(field) =
+            ["exec", "tokenFile", "auth-provider"].iter().find(|field| !entry[field].is_null())
+        {
+            bail!("its user has {field}, which a copy cannot follow: use a token or a client-certificate");
+        }
+
+        let mut entry = entry.as_object().cloned().unwrap_or_default();
+        for field in files {
+            if let Some(file @ Credential::File(_)) = pem(&entry.clone().into(), field, directory)? {
+                entry.insert(format!("{field}-data"), BASE64_STANDARD.encode(file.read()?).into());
+            }
+            entry.remove(*field);
+        }
+        copy[format!("{kind}s")] = json!([{"name": name, kind: entry}]);
+    }
+    Ok(format!("{copy:#}\n"))
+}
+
 /// The parsed kubeconfig files, each with the directory to which its paths are relative.
 #[derive(Default)]
 pub(crate) struct Kubeconfig(Vec<(Value, PathBuf)>);
@@ -75,9 +110,7 @@ impl Kubeconfig {
 
     /// Returns the settings of `context`, or else of the current context. `url` overrides the server.
     pub(crate) fn access(&self, context: Option<&str>, url: Option<&str>) -> Result<Access> {
-        let current = context
-            .or_else(|| self.0.iter().find_map(|(config, _)| string(config, "current-context")))
-            .context("it has no current-context: choose one with `kubectl config use-context`")?;
+        let current = context.map_or_else(|| self.current_context(), Ok)?;
         let (context, _) = self.entry("context", current)?;
         let (cluster, directory) = self.entry("cluster", string(context, "cluster").unwrap_or_default())?;
         let server = Server::parse(url.or(string(cluster, "server")).context("its cluster has no server")?)?;
@@ -123,6 +156,11 @@ impl Kubeconfig {
             .filter_map(|(name, value)| Some((name, value?.to_owned())))
             .collect();
         Ok(access)
+    }
+
+    fn current_context(&self) -> Result<&str> {
+        let current = self.0.iter().find_map(|(config, _)| string(config, "current-context"));
+        current.context("it has no current-context: choose one with `kubectl config use-context`")
     }
 
     /// Returns the context, cluster or user with this name, and the directory of the file that defines it.

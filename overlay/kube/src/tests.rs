@@ -395,3 +395,30 @@ fn stale_flanneld_route_must_resemble_a_route_to_an_existing_node() {
     );
     assert!(stale_routes(&routes[1..]).is_empty());
 }
+
+#[test]
+fn self_contained_kubeconfig_embeds_files_and_omits_other_users() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("ca.pem"), "the CA").unwrap();
+    let copy_with = |user: &str| {
+        let file = dir.path().join("config");
+        let text = format!(
+            "current-context: a\n\
+             contexts: [{{name: a, context: {{cluster: b, user: c}}}}]\n\
+             clusters: [{{name: b, cluster: {{server: 'https://m:6443', certificate-authority: ca.pem}}}}]\n\
+             users: [{{name: c, user: {user}}}, {{name: admin, user: {{token: almighty}}}}]"
+        );
+        std::fs::write(&file, text).unwrap();
+        self_contained(&file)
+    };
+
+    let copy = copy_with("{token: limited}").unwrap();
+    assert!(!copy.contains("almighty") && !copy.contains("ca.pem"), "{copy}");
+    let access = Access::from_kubeconfig(&copy, Path::new("/missing"), None).unwrap();
+    assert_eq!(access.ca.unwrap().read().unwrap(), b"the CA");
+    assert_eq!(access.login.token.unwrap().read().unwrap(), b"limited");
+
+    for user in ["{tokenFile: token}", "{exec: {command: login}}", "{client-key: missing.pem}"] {
+        assert!(copy_with(user).is_err(), "{user}");
+    }
+}

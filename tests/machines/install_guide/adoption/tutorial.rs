@@ -10,7 +10,8 @@ use anyhow::{Context as _, Result, ensure};
 use weft_tests::cluster::Server;
 use weft_tests::command::Output;
 use weft_tests::compose_hosts::ComposeHosts;
-use weft_tests::fabric::{Fabric, HOSTS};
+use weft_tests::fabric::{Fabric, HOSTS, ROUTER};
+use weft_tests::kube::{ADMIN_TOKEN, ApiServer, PORT};
 use weft_tests::manual::block;
 use weft_tests::programs;
 use weft_tests::tutorial::{self, ENDPOINTS, Installation, NETWORK_CONFIG};
@@ -280,6 +281,7 @@ fn manage(site: &mut Site<'_>) -> Result<()> {
         ./client set /shop later; ./client kv put /shop later; cli cluster restore store.db --yes")?;
     site.expect("./client get /shop; ./client kv get --print-value-only /shop", 0, "saved\nsaved\n")?;
     site.on(0, "weft-cli --endpoints http://127.0.0.1:2379 get /shop")?;
+    site.ok("test -z \"$(cli health | grep backup-missed)\"")?;
 
     site.0.cut_power(0)?;
     site.expect(
@@ -296,4 +298,46 @@ fn manage(site: &mut Site<'_>) -> Result<()> {
     ))?;
     site.expect("next/cli cluster upgrade --yes", 0, "the new binaries run on 3 hosts")?;
     site.wait_connected()
+}
+
+#[test]
+fn network_policies_survive_the_adoption_and_a_stopped_docker_is_reported() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let api = ApiServer::new(&fabric)?;
+    let site = install(&fabric)?;
+    let result = adopts_with_policies(&site, &api).and_then(|()| reports_a_stopped_docker(&site));
+    site.with_journals(result)
+}
+
+fn adopts_with_policies(site: &Site<'_>, api: &ApiServer<'_>) -> Result<()> {
+    // As in the guide, only root can read the kubeconfig and the CA.
+    api.add_node("web2", HOSTS[1], &[])?;
+    let ca = fs::read_to_string(api.file("ssl/ca.pem"))?;
+    let server = format!("https://{ROUTER}:{PORT}");
+    let kubeconfig = serde_json::json!({
+        "current-context": "weft",
+        "contexts": [{"name": "weft", "context": {"cluster": "weft", "user": "weft"}}],
+        "clusters": [{"name": "weft", "cluster": {"server": server, "certificate-authority": "ca.pem"}}],
+        "users": [{"name": "weft", "user": {"token": ADMIN_TOKEN}}],
+    });
+    let enable = format!(
+        "install -d -m 700 /etc/kubernetes; cd /etc/kubernetes; echo '{ca}' >ca.pem; echo '{kubeconfig}' >config
+        printf '\\nFLANNELD_%s' NETWORK_POLICY=true KUBECONFIG_FILE=$PWD/config >>/opt/kubernetes/cfg/flanneld
+        systemctl restart flanneld"
+    );
+    site.on(1, &enable)?;
+
+    site.expect(&adopt()?, 0, "web2: keep enforcing NetworkPolicies")?;
+    site.wait_healthy()?;
+    site.expect("cli health -o json", 0, r#""enforces_policies":true"#)?;
+    site.on(1, "stat -c '%a %U' /etc/weft/overlayd.kubeconfig | grep -x '600 weft-overlay'").map(drop)
+}
+
+fn reports_a_stopped_docker(site: &Site<'_>) -> Result<()> {
+    site.on(2, "systemctl stop docker")?;
+    site.expect("cli health", 1, "[docker-down] web3")?;
+    site.expect("cli health --store-only", 0, "store is healthy")?;
+
+    site.on(2, "systemctl start docker")?;
+    site.wait_healthy()
 }

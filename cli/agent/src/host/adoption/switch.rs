@@ -66,6 +66,11 @@ async fn apply(Switch { daemon, settings, ca, certificates }: &Switch) -> Result
     for (name, pem) in certificates {
         install_certificate(name, pem)?;
     }
+    if let Some(path) = daemon.kubeconfig_to_copy() {
+        write(adoption::KUBECONFIG, 0o600, &read_kubeconfig(path)?)?;
+        // With an older systemd, overlayd runs as root, and this user may not exist.
+        stdout(&["chown", "weft-overlay", adoption::KUBECONFIG], STEP_TIMEOUT).await.ok();
+    }
     write(files::env_file(service), 0o640, settings)?;
     if service == Service::Overlayd {
         docker::take_over().await?;
@@ -87,6 +92,11 @@ async fn apply(Switch { daemon, settings, ca, certificates }: &Switch) -> Result
         "overlayd has not kept the host's subnet"
     );
     Ok(())
+}
+
+/// Returns the contents for [`adoption::KUBECONFIG`]. They never leave the host.
+pub(super) fn read_kubeconfig(path: &str) -> Result<String> {
+    overlay_kube::self_contained(Path::new(path)).with_context(|| format!("the kubeconfig {path}"))
 }
 
 fn write(path: &str, mode: u32, text: &str) -> Result<()> {

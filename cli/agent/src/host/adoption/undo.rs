@@ -150,6 +150,8 @@ fn replaced_files(service: Service, daemon: Option<&Daemon>) -> Vec<String> {
             let others = [settings::FILE, files::CNI_CONF[1], dockerd::DROP_IN, dockerd::COMMAND_DROP_IN];
             paths.extend(others.map(str::to_owned));
             paths.push(adoption::drop_in("docker"));
+            paths
+                .extend(daemon.and_then(Daemon::kubeconfig_to_copy).map(|_| adoption::KUBECONFIG.to_owned()));
         }
     }
     paths

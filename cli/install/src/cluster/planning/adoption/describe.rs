@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use cli_common::output::to_line;
 use cli_protocol::cluster::{
-    adoption::{DIR, flags},
+    adoption::{DIR, KUBECONFIG, flags},
     dockerd::{self, Setup},
     files,
     wire::Service,
@@ -12,7 +12,7 @@ use cli_protocol::cluster::{
 use cli_ssh::finding::Finding;
 use overlay_api::{config::network::NetworkConfig, protection::Protection};
 
-use super::{AdoptedHost, Adoption, PlannedSwitch, subnet_env_after_switch};
+use super::{AdoptedHost, Adoption, PlannedSwitch, settings::enforces_policies, subnet_env_after_switch};
 use crate::cluster::planning::{layout::Layout, plan::VERSION};
 
 impl Adoption {
@@ -127,6 +127,12 @@ fn describe_switch(host: &AdoptedHost, switch: &PlannedSwitch) -> Vec<String> {
         if !kept.is_empty() {
             lines.push(format!("carry over {} to {env_file}", kept.join(", ")));
         }
+    }
+    if enforces_policies(daemon) {
+        lines.push("keep enforcing NetworkPolicies, and leave Weft's DNS off".to_owned());
+    }
+    if let Some(path) = daemon.kubeconfig_to_copy() {
+        lines.push(format!("copy the current context of {} to {KUBECONFIG}", to_line(path)));
     }
     if let (Service::Store, Some(dir)) = (service, &daemon.state_dir) {
         lines.push(format!("move the member's data from {dir} to {}", files::DATA));

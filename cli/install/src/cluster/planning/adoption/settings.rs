@@ -2,10 +2,11 @@
 
 use cli_common::{hosts::Host, output::shell_word};
 use cli_protocol::cluster::{
-    adoption::{Daemon, ExistingStore, flags},
+    adoption::{Daemon, ExistingStore, KUBECONFIG, flags},
     files,
     store_wire::{Enforcement, Member, StoreState},
 };
+use weft_common::flags::parse_bool;
 
 use super::{Candidate, identify};
 
@@ -61,7 +62,19 @@ pub(super) fn of_overlayd(
     if candidate.machine.facts.docker.is_none() && daemon.flag("cni-conf").is_none() {
         chosen.push(("cni-conf", String::new()));
     }
+
+    // `cli cluster up` would turn on DNS, which excludes NetworkPolicies.
+    if enforces_policies(daemon) {
+        chosen.push(("dns", "false".to_owned()));
+    }
+    if daemon.kubeconfig_to_copy().is_some() {
+        chosen.push(("kubeconfig-file", KUBECONFIG.to_owned()));
+    }
     render(candidate, daemon, chosen)
+}
+
+pub(super) fn enforces_policies(daemon: &Daemon) -> bool {
+    daemon.flag("network-policy").and_then(parse_bool) == Some(true)
 }
 
 /// Returns the daemon's environment file with its kept flags, and with the `chosen` ones.

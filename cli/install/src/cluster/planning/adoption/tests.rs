@@ -208,6 +208,25 @@ fn settings_keep_their_effect_under_the_packaged_units() {
 }
 
 #[test]
+fn host_with_network_policies_keeps_them_and_gets_no_dns() {
+    let mut site = tutorial();
+    let flags = [("network-policy", "true"), ("kubeconfig-file", "/etc/kubernetes/overlayd.kubeconfig")];
+    site.flags(Service::Overlayd).extend(flags.map(|(name, value)| (name.to_owned(), value.to_owned())));
+
+    for (name, expected) in [
+        ("FLANNELD_NETWORK_POLICY", "true"),
+        ("FLANNELD_KUBECONFIG_FILE", "/etc/weft/overlayd.kubeconfig"),
+        ("FLANNELD_DNS", "false"),
+    ] {
+        assert_eq!(site.setting(Service::Overlayd, name).unwrap(), expected);
+    }
+
+    let layout = with_work(site.plan().unwrap().1, Scope::Everywhere);
+    let gets_dns: Vec<_> = layout.targets.iter().map(|target| target.work.dns.is_pending()).collect();
+    assert_eq!(gets_dns, [true, false, true]);
+}
+
+#[test]
 fn tunnel_keeps_an_address_other_than_the_members() {
     let mut site = tutorial();
     let ip = Ipv4Addr::new(10, 9, 0, 2);
