@@ -48,6 +48,11 @@ fn expect_output(out: &Output, text: &str) -> Result<()> {
     Ok(())
 }
 
+fn expect_finding(health: &Output, text: &str) -> Result<()> {
+    ensure!(health.health_report()?.contains(text), "no `{text}` in {health}");
+    Ok(())
+}
+
 /// Builds `/root/newer.deb`, which simulates the next release: it has a higher version and different files
 /// under /etc.
 fn build_newer_package(root: &Root) -> Result<()> {
@@ -622,16 +627,16 @@ fn the_older_unit_sets_the_filter_at_boot(
     Ok(machine)
 }
 
-/// Without permission to load BPF programs, overlayd uses the user-space data path. During a restart,
-/// systemd's file descriptor store holds the descriptors on which packets queue.
+/// While the user-space data path restarts, systemd's file descriptor store holds the descriptors on which
+/// packets queue.
 ///
 /// overlayd drops packets that were queued for 5 s, so this checks only the descriptors that the next process
 /// receives. `tests/overlay` checks that the packets arrive.
 fn systemd_keeps_packet_queues_across_restarts(machine: &Machine) -> Result<()> {
     let dir = "/etc/systemd/system/overlayd.service.d";
-    let deny_bpf = "[Service]\\nSystemCallFilter=~bpf\\nSystemCallErrorNumber=EPERM\\n";
+    let drop_in = "[Service]\\nEnvironment=FLANNELD_DATAPATH_USER_SPACE=true\\n";
     machine
-        .run(&format!("mkdir {dir}; printf '{deny_bpf}' >{dir}/bpf.conf; systemctl daemon-reload"))?
+        .run(&format!("mkdir {dir}; printf '{drop_in}' >{dir}/user-space.conf; systemctl daemon-reload"))?
         .ok()?;
     machine.run("systemctl restart overlayd")?.ok()?;
     expect_output(&machine.run(DATAPATH)?, "overlayd's own data path")?;
@@ -703,11 +708,11 @@ fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<
     wait_restored()?;
     machine.run(&format!("systemctl stop overlayd-cni; rm {dir}/*"))?.ok()?;
     wait_for("the missing CNI config to be reported", TIMEOUT, || {
-        expect_output(&machine.run(HEALTH)?, "10-weft.conflist is missing")
+        expect_finding(&machine.run(HEALTH)?, "10-weft.conflist is missing")
     })?;
     machine.run(&format!("rmdir {dir}; mkdir -m 700 {dir}"))?.ok()?;
     wait_for("the new directory to be noticed", TIMEOUT, || {
-        expect_output(&machine.run(HEALTH)?, "10-weft.conflist can no longer be read")
+        expect_finding(&machine.run(HEALTH)?, "10-weft.conflist can no longer be read")
     })?;
     let owners = machine.run(&format!("systemctl restart overlayd; stat -c '%a %U %G' {dir} {dir}/*"))?;
     ensure!(owners.ok()? == "710 root weft-overlay\n644 root root\n", "{owners}");

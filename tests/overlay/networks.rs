@@ -77,7 +77,7 @@ fn two_networks_share_hosts_and_port() -> Result<()> {
 #[test]
 fn two_networks_share_hosts_and_port_with_the_rust_data_path() -> Result<()> {
     two_networks(RUST)?;
-    without_tc_programs(|| two_networks(&["-datapath=rust", "-datapath-queues=2"]))
+    without_tc_programs(|| two_networks(&["-datapath=rust", "-datapath-user-space", "-datapath-queues=2"]))
 }
 
 fn two_networks(flags: &[&str]) -> Result<()> {

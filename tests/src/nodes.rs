@@ -253,7 +253,7 @@ fn all_flags(dir: &Path, flags: &[&str]) -> Vec<String> {
 }
 
 /// Starts overlayd and waits until it is ready. If the flags include [`PORTABLE`], an older kernel is
-/// simulated, so that overlayd uses the user-space data path.
+/// simulated.
 fn start(host: &Host, dir: &Path, flags: &[String], manager: &NotifySocket) -> Result<(Process, SubnetEnv)> {
     let start = || start_and_wait(host, dir, flags, manager);
     let is_portable = PORTABLE.iter().all(|flag| flags.iter().any(|given| given == flag));

@@ -30,9 +30,9 @@ pub const RUST: &[&str] = &["-datapath=rust"];
 pub const RUST_OUTSIDE: &[&str] = &["-datapath=rust", "-datapath-fast-path-external"];
 /// The flags for the kernel data path.
 pub const KERNEL: &[&str] = &["-datapath=kernel"];
-/// The flags for the user-space data path, which overlayd uses on kernels that are too old for our eBPF
-/// programs. The last flag has no effect on overlayd. It tells the fixtures to simulate such a kernel.
-pub const PORTABLE: &[&str] = &["-datapath=rust", "-datapath-tier=portable"];
+/// The flags for the user-space data path. With them, the fixtures also simulate a kernel that is too old for
+/// our eBPF programs.
+pub const PORTABLE: &[&str] = &["-datapath=rust", "-datapath-user-space"];
 /// The combinations of flags for the three hosts: A and B both with eBPF, both in user space, and one of
 /// each.
 pub const DATA_PATH_COMBINATIONS: [[&[&str]; 3]; 3] =

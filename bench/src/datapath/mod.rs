@@ -83,7 +83,8 @@ impl DatapathBenchArgs {
     /// Returns the overlayd flags that these options select.
     fn flags(&self) -> Vec<&str> {
         let datapath = if self.both_kernel { "-datapath=kernel" } else { "-datapath=rust" };
-        std::iter::once(datapath).chain(self.rust_flag.iter().map(String::as_str)).collect()
+        let user_space = self.workers.then_some("-datapath-user-space");
+        std::iter::once(datapath).chain(user_space).chain(self.rust_flag.iter().map(String::as_str)).collect()
     }
 }
 

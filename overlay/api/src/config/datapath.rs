@@ -25,6 +25,15 @@ pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
     let choice = parsed.value("datapath");
     let choice =
         choice.map(|c| c.parse().map_err(|_| invalid_value("datapath", c, "must be kernel, rust or auto")));
+    let choice = choice.transpose()?;
+    let user_space = parsed.bool("datapath-user-space");
+    if user_space && choice == Some(DatapathChoice::Kernel) {
+        return Err(invalid_value(
+            "datapath",
+            "kernel",
+            "contradicts -datapath-user-space: remove one of them",
+        ));
+    }
     let queues = usize::try_from(number(parsed, "datapath-queues", 16)?).unwrap_or(0);
     if queues == 0 {
         return Err(invalid_value("datapath-queues", "0", "must be 1 to 16"));
@@ -35,7 +44,7 @@ pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
         return Err(invalid_value("datapath-flows", &max_flows.to_string(), &why));
     }
     Ok(DatapathOptions {
-        choice: choice.transpose()?,
+        choice,
         wireguard: wireguard(text(parsed, "wireguard-implementation"))?,
         site: site(parsed)?,
         spin: Duration::from_micros(number(parsed, "datapath-spin-us", 1000)?),
@@ -45,11 +54,7 @@ pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
         fast_path: given_bool(parsed, "datapath-fast-path"),
         fast_path_external: given_bool(parsed, "datapath-fast-path-external"),
         max_flows,
-        without_cap_bpf: if parsed.bool("kube-subnet-mgr") {
-            DatapathChoice::Kernel
-        } else {
-            DatapathChoice::Rust
-        },
+        user_space,
         obsolete_flags: OBSOLETE_FLAGS.into_iter().filter(|name| parsed.source(name).is_some()).collect(),
     })
 }
@@ -154,10 +159,8 @@ pub struct DatapathOptions {
     pub fast_path_external: Option<bool>,
     /// `-datapath-flows`: the capacity of the fast path's flow cache.
     pub max_flows: u32,
-    /// The data path that replaces `rust` if overlayd may not load eBPF programs. `Rust` then runs in user
-    /// space. Kubernetes gets `Kernel`, because an upgrade of flannel's chart removes the capability from all
-    /// Nodes.
-    pub without_cap_bpf: DatapathChoice,
+    /// `-datapath-user-space`: whether VXLAN is forwarded in user space although the kernel could do it.
+    pub user_space: bool,
     /// Flags that were given and have no effect any more.
     pub obsolete_flags: Vec<&'static str>,
 }
@@ -175,7 +178,7 @@ impl Default for DatapathOptions {
             fast_path: None,
             fast_path_external: None,
             max_flows: 65_536,
-            without_cap_bpf: DatapathChoice::Rust,
+            user_space: false,
             obsolete_flags: Vec::new(),
         }
     }

@@ -225,26 +225,33 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Value,
         "",
         "data path to use: kernel, rust or auto; defaults to Backend.Datapath in the network config, or else \
-         auto, which uses the eBPF fast path unless a firewall rule needs every packet",
+         auto. Both rust and auto use the eBPF fast path unless a firewall rule needs every packet",
+    ),
+    flag(
+        "datapath-user-space",
+        Kind::Bool,
+        "false",
+        "vxlan backend: forward packets in user space even if the kernel has VXLAN devices; this is slower, \
+         and works only while overlayd runs",
     ),
     flag(
         "datapath-spin-us",
         Kind::Value,
         "50",
-        "rust data path: microseconds that a thread may busy-poll for the next packet (0 to 1000; 0 disables \
-         busy polling)",
+        "user-space data path: microseconds that a thread may busy-poll for the next packet (0 to 1000; 0 \
+         disables busy polling)",
     ),
     flag(
         "datapath-queues",
         Kind::Value,
         "1",
-        "rust data path: number of queues, each with its own thread (1 to 16)",
+        "user-space data path: number of queues, each with its own thread (1 to 16)",
     ),
     flag(
         "datapath-cpus",
         Kind::Value,
         "",
-        "rust data path: CPUs to pin the threads to, one per queue, such as 0,2",
+        "user-space data path: CPUs to pin the threads to, one per queue, such as 0,2",
     ),
     flag(
         "datapath-source-check",

@@ -162,7 +162,7 @@ fn the_data_path_is_chosen_and_tuned_by_flags() {
         source_check: false,
         fast_path: None,
         max_flows: 65_536,
-        without_cap_bpf: DatapathChoice::Rust,
+        user_space: false,
         obsolete_flags: vec!["datapath-inject"],
     };
     assert_eq!(c.datapath, expected);

@@ -11,7 +11,6 @@ use std::os::fd::AsFd as _;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use anyhow::{anyhow, ensure};
 use futures_util::future::BoxFuture;
 use nix::errno::Errno;
 use overlay_api::config::DatapathOptions;
@@ -29,7 +28,6 @@ use tracing::{info, warn};
 
 use super::DataPath;
 use super::status::ecn_mismatches;
-use crate::backend::BackendContext;
 use crate::backend::device::{Device, DeviceError, inner_mtu};
 use crate::backend::fast_path::FastPathSupport;
 use crate::backend::status::DeviceStatus;
@@ -39,13 +37,6 @@ use crate::host::system::mutex::lock;
 use crate::host::system::retry::retry_while_taken;
 use crate::host::underlay::iface::External;
 use crate::problem::{log_info, should_log};
-
-pub(super) const NO_DEVICES: &str = "the kernel has no VXLAN devices (module vxlan missing?)";
-
-/// The error of a process that may not load eBPF programs.
-#[derive(Debug, thiserror::Error)]
-#[error("BPF: {0}; run overlayd as root or with CAP_BPF, and before Linux 5.11 with `ulimit -l unlimited`")]
-pub(super) struct BpfDenied(std::io::Error);
 
 /// A `flannel.<VNI>` device with its routes and entries.
 pub struct KernelVxlan {
@@ -134,18 +125,6 @@ impl KernelVxlan {
     /// Turns the source check on or off. It needs nftables, but no eBPF program.
     pub(super) fn with_source_check(self, checks_source: bool) -> Self {
         Self { checks_source, ..self }
-    }
-
-    /// Loads the eBPF programs for [`Self::open_with`].
-    ///
-    /// # Errors
-    /// Fails if this host cannot run the programs.
-    pub async fn load_programs(context: &BackendContext) -> anyhow::Result<TunnelCounters> {
-        ensure!(context.netlink.has_vxlan().await?, NO_DEVICES);
-        TunnelCounters::load().map_err(|error| match error.kind() {
-            std::io::ErrorKind::PermissionDenied => BpfDenied(error).into(),
-            _ => anyhow!("BPF: {error}"),
-        })
     }
 
     /// Opens the device for `-datapath=rust`, with eBPF programs that are already loaded. See [`Self::open`].

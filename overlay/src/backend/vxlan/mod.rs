@@ -14,17 +14,17 @@ mod queues;
 mod status;
 pub(crate) mod userspace;
 
+use std::io;
 use std::path::Path;
 
 use futures_util::future::BoxFuture;
 use overlay_api::config::network::vxlan::{VxlanConfig, device_name};
 use overlay_api::wire::problem::Code;
-use overlay_datapath::kernel::tap;
 use overlay_datapath::kernel::tunnel::TunnelCounters;
 use overlay_types::{DatapathChoice, Family, HostId, Mtu, Vni, VtepMac};
 use tracing::{info, warn};
 
-use self::kernel::{BpfDenied, KernelVxlan};
+use self::kernel::KernelVxlan;
 use self::userspace::{HostOptions, UserspaceVxlan};
 use super::routed::{RouteMode, Routed};
 use super::{Backend, BackendContext, DataPath, DeviceError, DualStackPaths, HostSetup, open_each};
@@ -90,8 +90,7 @@ impl Backend for Vxlan {
             // Stop a resumed IPv6 user-space data path first if it will be replaced. Otherwise it would hold
             // the UDP port that the kernel's IPv4 device needs.
             if ipv6.resumed.is_some()
-                && let (_, None | Some(Ok(_))) =
-                    choose_datapath(&ipv6.context, &self.config, &ipv6.host_options).await?
+                && user_space_reason(&ipv6.context, &self.config, &ipv6.host_options).await?.is_none()
             {
                 stop_userspace(ipv6.resumed.take(), &ipv6.host_options);
             }
@@ -142,36 +141,36 @@ pub async fn open(
     }
     // Earlier releases attached programs to the uplinks, and left their descriptors with systemd.
     service_manager::remove_stored_fds("weft");
-    let (wanted, programs) = choose_datapath(context, config, &host_options).await?;
+    let wanted = requested_datapath(config, &host_options);
+    let user_space_reason = user_space_reason(context, config, &host_options).await?;
     free_port(&netlink, config.vni).await?;
-    if let Some(Err(why)) = programs {
-        log_persistent(
-            Code::SlowPath,
-            &format!("overlayd forwards packets in user space, which takes more CPU time: {why}"),
-        );
+    if let Some(why) = user_space_reason {
+        if !host_options.options.user_space {
+            log_persistent(
+                Code::SlowPath,
+                &format!("overlayd forwards packets in user space, which takes more CPU time: {why}"),
+            );
+        }
         let vxlan = UserspaceVxlan::open(
             netlink,
             config,
             external,
             host_options,
             mac_seed,
-            (resumed, why.to_string()),
+            (resumed, why.to_owned()),
         )
         .await?;
         info!(device = vxlan.device(), "using the rust data path (requested: {wanted})");
         return Ok(Box::new(vxlan));
     }
+
     stop_userspace(resumed, &host_options);
-    let (name, vxlan) = if let Some(Ok(programs)) = programs {
-        let options = &host_options.options;
-        (
-            "the rust data path",
-            KernelVxlan::open_with(programs, netlink, config, external, mac_seed, options).await?,
-        )
+    let options = &host_options.options;
+    let (name, vxlan) = if let Some(programs) = load_rust_programs(wanted) {
+        let vxlan = KernelVxlan::open_with(programs, netlink, config, external, mac_seed, options).await?;
+        ("the rust data path", vxlan)
     } else {
-        // Keep the source check on a host whose user-space data path would have performed it.
-        let checks_source =
-            wanted == DatapathChoice::Rust && host_options.options.source_check && tap::usable().is_ok();
+        let checks_source = wanted == DatapathChoice::Rust && options.source_check;
         let vxlan = KernelVxlan::open(netlink, config, external, mac_seed).await?;
         ("the kernel's VXLAN device", vxlan.with_source_check(checks_source))
     };
@@ -179,43 +178,42 @@ pub async fn open(
     Ok(Box::new(vxlan))
 }
 
-/// Returns the requested data path and the one to use: `None` for `kernel`, `Some(Ok(_))` with the loaded
-/// eBPF programs for `rust`, or `Some(Err(_))` with the reason for falling back to the user-space data path.
-async fn choose_datapath(
+fn requested_datapath(config: &VxlanConfig, host_options: &HostOptions) -> DatapathChoice {
+    host_options.options.choice.or(config.datapath).unwrap_or_default()
+}
+
+/// Returns why this host forwards packets in user space, or `None` if it uses the kernel's device.
+async fn user_space_reason(
     context: &BackendContext,
     config: &VxlanConfig,
     host_options: &HostOptions,
-) -> Result<(DatapathChoice, Option<anyhow::Result<TunnelCounters>>), DeviceError> {
-    let wanted = host_options.options.choice.or(config.datapath).unwrap_or_default();
-    let programs = match wanted {
-        DatapathChoice::Kernel => None,
-        DatapathChoice::Rust => match (KernelVxlan::load_programs(context).await, tap::usable()) {
-            (Err(why), _)
-                if why.is::<BpfDenied>()
-                    && host_options.options.without_cap_bpf == DatapathChoice::Kernel =>
-            {
-                let text = format!(
-                    "using the kernel data path, although rust was requested: {why}. `cli kube install` adds \
-                     that capability if the DaemonSet lacks it"
-                );
-                log_persistent(Code::SlowPath, &text);
-                None
-            }
-            (Err(why), Err(error)) if context.netlink.has_vxlan().await? => {
-                let text = format!(
-                    "using the kernel data path, although rust was requested: {why}. The user-space data \
-                     path is also unavailable: {error}"
-                );
-                log_persistent(Code::SlowPath, &text);
-                None
-            }
-            (programs, _) => Some(programs),
-        },
-        // Check before changing the device, which may be the previous run's.
-        DatapathChoice::Auto if context.netlink.has_vxlan().await? => None,
-        DatapathChoice::Auto => Some(Err(anyhow::anyhow!(kernel::NO_DEVICES))),
+) -> Result<Option<&'static str>, DeviceError> {
+    if host_options.options.user_space {
+        return Ok(Some("overlayd runs with -datapath-user-space"));
+    }
+    if requested_datapath(config, host_options) == DatapathChoice::Kernel
+        || context.netlink.has_vxlan().await?
+    {
+        return Ok(None);
+    }
+    Ok(Some("the kernel has no VXLAN devices (module vxlan missing?)"))
+}
+
+/// Loads the eBPF programs of the `rust` data path, if it is `wanted` and the host can run them.
+fn load_rust_programs(wanted: DatapathChoice) -> Option<TunnelCounters> {
+    if wanted != DatapathChoice::Rust {
+        return None;
+    }
+
+    let report = |error: &io::Error| {
+        let text = format!(
+            "using the kernel data path, although rust was requested: BPF: {error}. It needs Linux 5.10, root \
+             or CAP_BPF, and before Linux 5.11 `ulimit -l unlimited`. In Kubernetes, `cli kube install` adds \
+             that capability. On a host without eBPF, pass -datapath=auto"
+        );
+        log_persistent(Code::SlowPath, &text);
     };
-    Ok((wanted, programs))
+    TunnelCounters::load().inspect_err(report).ok()
 }
 
 /// Takes down this network's VXLAN devices in `external` (collect-metadata) mode, which Weft 0.2.0 created.
