@@ -1055,14 +1055,7 @@ impl<'f> Cluster<'f> {
         self.becomes(ALLOWED, REFUSED)?;
         // Save and reload the ruleset, as `nftables.service` does.
         for host in &self.fabric.hosts {
-            let saved = wait_for(
-                "overlayd to remove its trace tables, which no other process may change",
-                SOON,
-                || {
-                    let saved = host.ns.run("nft", "list ruleset")?.ok()?.to_owned();
-                    (!saved.contains("overlayd-probes")).then_some(saved).context("they still exist")
-                },
-            )?;
+            let saved = host.ns.run("nft", "list ruleset")?.ok()?.to_owned();
             host.ns.load_saved_rules(&saved)?;
         }
         self.becomes(ALLOWED, REFUSED)

@@ -291,11 +291,7 @@ fn waiting_clients_are_reset_before_a_rebooted_host_starts_containers() -> Resul
         Ok(())
     })?;
 
-    // overlayd traces the broken path with a temporary table, which no other process may write.
-    let saved = wait_for("the end of the trace", TIMEOUT, || {
-        let saved = a.node.host.ns.run("nft", "list ruleset inet")?.ok()?.to_owned();
-        (!saved.contains("overlayd-probes")).then_some(saved).context("its table still exists")
-    })?;
+    let saved = a.node.host.ns.run("nft", "list ruleset inet")?.ok()?.to_owned();
     a.node.host.ns.load_saved_rules(&saved)?;
     b.node.host.ns.nft("delete table ip silent")?;
     b.run(&["blog", "shop"])?;

@@ -1,22 +1,18 @@
 //! A temporary nftables table that exists only while connectivity probes are being traced.
 //!
-//! The table is owned by a netlink socket (`NFT_TABLE_F_OWNER`, Linux 5.12), so the kernel deletes it even if
-//! this process crashes. On older kernels, a leftover table stays until the next table of that name is
-//! opened.
+//! The table has no owner (`NFT_TABLE_F_OWNER`), because a ruleset that was saved with it could not be loaded
+//! while it exists. After a crash, it stays until the next table of that name is opened.
 
 use std::collections::BTreeSet;
 use std::io;
 
 use netlink_sys::{AsyncSocket as _, TokioSocket};
-use nix::libc;
 
 use super::nftables::batch::{
     DELETE_RULES, DELETE_TABLE, NEW_CHAIN, NEW_RULE, NEW_TABLE, commit, message, nested, number, text,
 };
 use super::nftables::{ARP, BRIDGE, INET, NETDEV, PROBE_TABLE_PREFIX, PROTOCOL};
 
-/// `NFT_TABLE_F_OWNER`.
-const OWNER: u32 = 2;
 /// The chain priority that runs before all other chains.
 const FIRST_PRIORITY: u32 = i32::MIN.cast_unsigned();
 /// The hook `NF_INET_PRE_ROUTING`, which has the same number as `NF_ARP_IN` and `NF_NETDEV_INGRESS`.
@@ -33,20 +29,13 @@ pub(super) struct ProbeTable {
     table: String,
     /// The families in which this process has created the table.
     families: BTreeSet<u8>,
-    /// The table flags that the kernel has accepted.
-    flags: Option<u32>,
 }
 
 impl ProbeTable {
     pub(super) fn open(name: &str) -> io::Result<Self> {
         let mut socket = TokioSocket::new(PROTOCOL)?;
         socket.socket_mut().bind_auto()?;
-        let table = Self {
-            socket,
-            table: format!("{PROBE_TABLE_PREFIX}{name}"),
-            families: BTreeSet::new(),
-            flags: None,
-        };
+        let table = Self { socket, table: format!("{PROBE_TABLE_PREFIX}{name}"), families: BTreeSet::new() };
         for family in [INET, BRIDGE, ARP, NETDEV] {
             let _ = table.change(&[message(DELETE_TABLE, family, &[text(1, &table.table)])]);
         }
@@ -63,32 +52,19 @@ impl ProbeTable {
         rules: &[Vec<u8>],
     ) -> io::Result<()> {
         let chain = format!("hook{hook}{}", device.unwrap_or_default());
-        let create = |flags: u32| {
-            // The attribute numbers are `NFTA_TABLE_*`, `NFTA_CHAIN_*`, `NFTA_HOOK_*` and `NFTA_RULE_*`.
-            let table = text(1, &self.table);
-            let name = text(3, &chain);
-            let device = device.map_or_else(Vec::new, |device| text(3, device));
-            let hook = nested(4, &[number(1, hook), number(2, FIRST_PRIORITY), device]);
-            let mut all = vec![
-                message(NEW_TABLE, family, &[table.clone(), number(2, flags)]),
-                message(NEW_CHAIN, family, &[table.clone(), name, hook, text(7, "filter")]),
-            ];
-            let rule =
-                |rule: &Vec<u8>| message(NEW_RULE, family, &[table.clone(), text(2, &chain), rule.clone()]);
-            all.extend(rules.iter().map(rule));
-            self.change(&all).map(|()| flags)
-        };
-        let flags = match self.flags {
-            // A transaction that fails in an existing table removes its new hook again, which empties the
-            // packet queues.
-            Some(flags) => create(flags)?,
-            None => create(OWNER).or_else(|error| match error.raw_os_error() {
-                Some(libc::EOPNOTSUPP | libc::EINVAL) => create(0),
-                _ => Err(error),
-            })?,
-        };
+        // The attribute numbers are `NFTA_TABLE_*`, `NFTA_CHAIN_*`, `NFTA_HOOK_*` and `NFTA_RULE_*`.
+        let table = text(1, &self.table);
+        let device = device.map_or_else(Vec::new, |device| text(3, device));
+        let hook = nested(4, &[number(1, hook), number(2, FIRST_PRIORITY), device]);
+        let mut all = vec![
+            message(NEW_TABLE, family, std::slice::from_ref(&table)),
+            message(NEW_CHAIN, family, &[table.clone(), text(3, &chain), hook, text(7, "filter")]),
+        ];
+        let rule =
+            |rule: &Vec<u8>| message(NEW_RULE, family, &[table.clone(), text(2, &chain), rule.clone()]);
+        all.extend(rules.iter().map(rule));
+        self.change(&all)?;
 
-        self.flags = Some(flags);
         self.families.insert(family);
         Ok(())
     }
@@ -107,7 +83,7 @@ impl ProbeTable {
             return;
         }
 
-        // Another program may have deleted one of the tables, if they have no owner.
+        // Another program may have deleted one of the tables.
         for deletion in deletions {
             let _ = self.change(&[deletion]);
         }

@@ -24,6 +24,7 @@ use super::nftables::batch::{attribute, equal, expression, load, match_protocol,
 use super::nftables::{ARP, BRIDGE, INET, NETDEV};
 use super::probe_table::{ARP_OUT, IN, OUT, ProbeTable};
 use super::responses::messages;
+use super::rule_effects;
 use super::trace_events::{NEIGHBOUR_DISCOVERY, parse_event};
 use super::traced::{IP_IN_IP, TCP, TraceEvent, UDP, icmp};
 
@@ -90,7 +91,10 @@ impl Tracing {
         table.install(INET, OUT, None, &ip)?;
         let mut optional_hooks = vec![(BRIDGE, IN, None, &both), (BRIDGE, OUT, None, &both)];
         optional_hooks.extend([(ARP, IN, None, &arp), (ARP, ARP_OUT, None, &arp)]);
-        optional_hooks.extend(scope.devices.iter().map(|device| (NETDEV, IN, Some(device.as_str()), &both)));
+        // A saved ruleset fails to load if it names a missing device, so hook only those that others have.
+        let hooked = rule_effects::hooked_devices().unwrap_or_default();
+        let devices = scope.devices.iter().filter(|device| hooked.iter().any(|(name, _)| name == *device));
+        optional_hooks.extend(devices.map(|device| (NETDEV, IN, Some(device.as_str()), &both)));
         for (family, hook, device, rules) in optional_hooks {
             if let Err(error) = table.install(family, hook, device, rules) {
                 debug!(family, hook, device, "cannot trace packets at this hook: {error}");
@@ -215,23 +219,34 @@ mod tests {
 
     #[test]
     #[ignore = "needs root: tests/run"]
-    fn tables_exist_only_while_tracing() {
-        in_namespace(async {
+    fn tables_exist_only_while_tracing_and_can_be_saved_and_loaded() {
+        let endpoints: [IpAddr; 2] = ["172.17.5.254", "fd00:17::fe"].map(|address| address.parse().unwrap());
+        in_namespace(async move {
             let tables = || run("nft", &["list", "tables"]);
-            let probe_endpoint = Some([172, 17, 5, 254].into());
-            let wanted = TraceScope {
-                vni: Vni::DEFAULT,
-                family: Family::V4,
-                encapsulation: Encapsulation::Udp(8472),
-                devices: vec!["lo".to_owned()],
-                probe_endpoint,
-            };
-            let tracing = Tracing::start(&wanted).unwrap();
-            for family in ["inet", "bridge", "arp", "netdev"] {
-                assert!(tables().contains(&format!("table {family} overlayd-probes-1")), "{}", tables());
+            run("nft", &["table netdev t { chain c { type filter hook ingress device lo priority 0; }; }"]);
+            let tables_before = tables();
+
+            for endpoint in endpoints {
+                run("ip", &["link", "add", "flannel.1", "type", "bridge"]);
+                let wanted = TraceScope {
+                    vni: Vni::DEFAULT,
+                    family: Family::of(endpoint),
+                    encapsulation: Encapsulation::Udp(8472),
+                    devices: vec!["lo".to_owned(), "flannel.1".to_owned()],
+                    probe_endpoint: Some(endpoint),
+                };
+                let tracing = Tracing::start(&wanted).unwrap();
+                for family in ["inet", "bridge", "arp", "netdev"] {
+                    assert!(tables().contains(&format!("table {family} overlayd-probes-1")), "{}", tables());
+                }
+
+                // At boot, the ruleset is loaded before the tunnel's device exists.
+                let reload = r#"saved=$(nft list ruleset); ip link del flannel.1
+                    printf 'flush ruleset\n%s\n' "$saved" | nft -f -"#;
+                run("sh", &["-ec", reload]);
+                drop(tracing);
+                assert_eq!(tables(), tables_before);
             }
-            drop(tracing);
-            assert_eq!(tables(), "");
         });
     }
 }
