@@ -24,12 +24,13 @@ pub mod host {
 }
 
 pub mod leftovers {
+    pub use crate::backend::fast_path::restore_timeouts;
     pub use crate::daemon::leftovers::{remove, remove_filter};
     pub use crate::isolation::remove as remove_separation;
 }
 
 pub mod sysctl {
-    pub use crate::host::kernel::sysctl::{forwarding, forwards, reset_tcp_timeouts};
+    pub use crate::host::kernel::sysctl::{forwarding, forwards};
 }
 
 pub mod wireguard {

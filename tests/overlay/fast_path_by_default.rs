@@ -1,5 +1,5 @@
 //! Tests on which hosts `-datapath=auto` uses the eBPF fast path: on new ones whose firewall allows it, but
-//! not on those that were upgraded.
+//! not on those that were upgraded. Also tests that `-datapath=rust` is as safe.
 
 use std::fs;
 
@@ -13,6 +13,8 @@ use weft_tests::flows::Path;
 use weft_tests::flows::connection::Connection;
 use weft_tests::flows::stamped::{StampedFlow, wait_for_arrivals};
 use weft_tests::nodes::{Node, Overlay};
+use weft_tests::older_kernel::without_tc_programs;
+use weft_tests::testbed::{A, B, RUST, Testbed, VXLAN};
 use weft_tests::tutorial::NETWORK_CONFIG;
 use weft_tests::wait::{SOON, wait_for};
 
@@ -41,7 +43,7 @@ fn wait_declined(node: &Node<'_>, text: &str) -> Result<()> {
 fn wait_health(fabric: &Fabric, lines: &[&str]) -> Result<()> {
     wait_for("the fast path in cli health", SOON, || {
         let out = fabric.cli("health")?;
-        let text = out.ok()?;
+        let text = out.health_report()?;
         ensure!(lines.iter().all(|line| text.contains(line)), "{out}");
         Ok(())
     })
@@ -103,6 +105,43 @@ fn host_uses_the_fast_path_only_while_no_rule_needs_every_packet() -> Result<()>
     wait_declined(&nodes[0], "counts packets")?;
     ensure!(!has_programs(host, &containers[0].port())?, "a program has stayed attached");
     exchange()
+}
+
+#[test]
+fn rust_data_path_shows_every_packet_to_a_rule_that_needs_it() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let testbed = Testbed::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    let host = &fabric.hosts[A].ns;
+    let connection = Connection::open(testbed.path(A, B))?;
+    wait_taken(&through(&testbed.nodes), || connection.exchange(1 << 20))?;
+
+    host.nft(
+        "table ip own { chain c { type filter hook forward priority -1; meta l4proto tcp limit rate \
+         100000/second burst 100000 packets counter accept; }; }",
+    )?;
+    wait_blocker_reported(&testbed.nodes[A], "nft -a list chain ip own c")?;
+    let before = host.nft_packet_count("ip own")?;
+    (0..100).try_for_each(|_| connection.exchange(1))?;
+    ensure!(host.nft_packet_count("ip own")? >= before + 200, "the rule has missed packets");
+
+    host.nft("delete table ip own")?;
+    wait_taken(&through(&testbed.nodes), || connection.exchange(1 << 20))
+}
+
+#[test]
+fn rust_data_path_without_ebpf_uses_the_kernels_device_and_checks_sources() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, NETWORK_CONFIG)?;
+    let mut nodes = without_tc_programs(|| Ok([overlay.node(0, RUST)?, overlay.node(1, RUST)?]))?;
+    let containers = [nodes[0].container("a")?, nodes[1].container("b")?];
+    let host = &fabric.hosts[0].ns;
+    let device = host.ip("-d link show flannel.1")?;
+    ensure!(device.contains("vxlan id 1"), "{device}");
+    host.run("nft", "list table ip overlayd-sources-1")?.ok()?;
+
+    let connection = Connection::open(path(&containers[0], &containers[1]))?;
+    nodes.iter_mut().try_for_each(Node::stop)?;
+    connection.exchange(100_000)
 }
 
 #[test]

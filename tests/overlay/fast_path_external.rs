@@ -7,7 +7,7 @@ use weft_tests::fabric::{Fabric, HOSTS, ROUTER};
 use weft_tests::fast_path::{check_not_taken, for_a_second, status, wait_external_enabled, wait_taken};
 use weft_tests::flows::connection::Connection;
 use weft_tests::flows::udp::SocketPair;
-use weft_tests::testbed::{A, RUST, VXLAN_EXTERNAL};
+use weft_tests::testbed::{A, RUST, VXLAN, VXLAN_EXTERNAL};
 use weft_tests::trips::{Family, Trip, Trips, with_both_families};
 use weft_tests::wait::{SILENCE, SOON, wait_for};
 
@@ -30,7 +30,7 @@ fn check_cut_within_a_second(Connection { client, server }: &mut Connection) -> 
 fn external_fast_path_follows_the_firewall_rules() -> Result<()> {
     const LIMIT: &str = "DOCKER-USER -m limit --limit 10000/second -j RETURN";
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let trips = Trips::new(&fabric, VXLAN_EXTERNAL, RUST)?;
+    let trips = Trips::new(&fabric, VXLAN, RUST)?;
     let directions = trips.directions(Trip::Published);
 
     let mut connections = Vec::new();

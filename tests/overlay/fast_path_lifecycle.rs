@@ -24,11 +24,12 @@ use weft_tests::wait::{SOON, wait_for};
 /// with the kernel's clock, and the test checks only later packets.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Adds an nftables counter for the datagrams that the host forwards.
+/// Adds an nftables counter for the datagrams that the host forwards. Without a verdict, the rule would keep
+/// them on the slow path.
 fn count_forwarded(host: &Namespace) -> Result<()> {
     host.nft(
         "table inet seen { chain forward { type filter hook forward priority -10; meta l4proto udp \
-         counter; }; }",
+         counter accept; }; }",
     )
 }
 

@@ -33,7 +33,7 @@ const REJECT: &str = "*filter\n-A FORWARD -m state --state RELATED,ESTABLISHED -
                       -A FORWARD -j REJECT --reject-with icmp-host-prohibited\nCOMMIT\n";
 
 /// Returns the rules that dockerd 28 adds to `filter` at startup, and to `raw` for a container.
-fn dockerd_28(container: Ipv4Addr) -> String {
+pub(crate) fn dockerd_28(container: Ipv4Addr) -> String {
     format!(
         "*filter\n:FORWARD DROP [0:0]\n:DOCKER - [0:0]\n:DOCKER-BRIDGE - [0:0]\n:DOCKER-CT - [0:0]\n\
          :DOCKER-FORWARD - [0:0]\n-A DOCKER ! -i docker0 -o docker0 -j DROP\n\
@@ -48,7 +48,7 @@ fn dockerd_28(container: Ipv4Addr) -> String {
 
 /// Returns the table that dockerd 29 creates for a container with `--firewall-backend=nftables`. `accepting`
 /// is an optional extra accept rule.
-fn dockerd_29(container: Ipv4Addr, accepting: &str) -> String {
+pub(crate) fn dockerd_29(container: Ipv4Addr, accepting: &str) -> String {
     format!(
         "add table ip docker-bridges\ndelete table ip docker-bridges\ntable ip docker-bridges {{
             map filter-forward-in-jumps {{
@@ -477,6 +477,8 @@ fn suggested_commands_unblock_the_overlay_in_ufw() -> Result<()> {
         parse_fix(&nodes[1].process()?.wait_for_log("`ufw-user-input -s 192.168.31.63/32 -p udp", SOON)?)?;
     machine.run(&fix["run: ".len()..])?.ok()?;
     wait_reachable(&containers)?;
+    // ufw's log rules need every packet of a UDP flow.
+    machine.run("ufw logging off")?.ok()?;
     let rule = format!("deny proto udp from {}", containers[0].address);
     let [shut, open] = ["prepend", "delete"].map(|verb| format!("ufw route {verb} {rule}"));
     check_firewall_applies_to_fast_path(&machine, &mut nodes, &containers, &shut, &open)?;

@@ -711,10 +711,10 @@ fn transit_is_allowed_only_between_an_external_client_and_a_remote_replica() {
         ([other, replica], [other, replica], false),
         ([other, base], [base, replica], false),
     ] {
-        let allows = |external_flows, tcp: Option<TcpHeader>| {
+        let allows = |transit_flows, tcp: Option<TcpHeader>| {
             let [before, after] =
                 [before, after].map(|[from, to]| parse(&ip_packet(from, to, tcp.clone(), 0)).flow);
-            Settings { external_flows, ..settings() }.allows_transit(&before, &after)
+            Settings { transit_flows, ..settings() }.allows_transit(&before, &after)
         };
 
         assert_eq!(allows(Protocols::TCP, Some(ack_header())), expected, "{before:?} to {after:?}");

@@ -139,7 +139,8 @@ pub struct Settings {
     /// Always 0. It is the key of the maps that have a single entry, because a key on the BPF stack would cost
     /// a speculation barrier.
     pub zero: u32,
-    pub padding: u32,
+    /// The protocols whose external flows may also pass through this host to another host's container.
+    pub transit_flows: Protocols,
     /// Non-zero if the overlay device is an L3 device that needs a route attached to each packet, as `ipip`
     /// does.
     pub needs_route: u32,
@@ -220,7 +221,7 @@ impl Settings {
     /// Returns whether a flow may take the fast path from the network back to the network. That is allowed only
     /// for a published port whose replica is on another host, which sees an address of this host's subnet.
     pub fn allows_transit(&self, before: &Flow, after: &Flow) -> bool {
-        if !self.external_flows.includes(before.protocol) {
+        if !self.transit_flows.includes(before.protocol) {
             return false;
         }
 

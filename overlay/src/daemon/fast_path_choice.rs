@@ -14,19 +14,19 @@ pub(super) fn choose(
     was_upgraded: bool,
 ) -> Result<Options, &'static str> {
     let flags = &config.datapath;
-    let overlay = match flags.choice.or(network.datapath).unwrap_or_default() {
+    let is_requested = match flags.choice.or(network.datapath).unwrap_or_default() {
         DatapathChoice::Kernel if flags.choice.is_some() => {
             return Err("overlayd runs with -datapath=kernel");
         }
         DatapathChoice::Kernel => return Err("the network config has Backend.Datapath=kernel"),
-        DatapathChoice::Rust => Policy::Always,
-        DatapathChoice::Auto => Policy::WhenSafe,
+        DatapathChoice::Rust => true,
+        DatapathChoice::Auto => false,
     };
     if flags.fast_path == Some(false) {
         return Err("overlayd runs with -datapath-fast-path=false");
     }
 
-    if overlay == Policy::WhenSafe {
+    if !is_requested {
         if matches!(&network.backend, BackendConfig::Vxlan(vxlan) if vxlan.gbp || vxlan.learning) {
             return Err("it does not support Backend.GBP and Backend.Learning");
         }
@@ -40,10 +40,11 @@ pub(super) fn choose(
         }
     }
 
-    let external = match flags.fast_path_external {
-        Some(true) => Policy::Always,
-        None if network.external_fast_path => Policy::WhenSafe,
-        Some(false) | None => Policy::Never,
+    let external = match (flags.fast_path_external, network.external_fast_path) {
+        (Some(true), _) => Policy::Always,
+        (Some(false), _) | (None, Some(false)) => Policy::Never,
+        (None, Some(true) | None) => Policy::WhenSafe,
     };
-    Ok(Options { overlay, external, max_flows: flags.max_flows })
+    let has_transit = flags.fast_path_external.or(network.external_fast_path) == Some(true);
+    Ok(Options { is_requested, external, has_transit, max_flows: flags.max_flows })
 }

@@ -11,6 +11,7 @@ const DELIVERED: [&str; 2] = ["05", "06"];
 
 pub struct Socket<'a> {
     pub address: SocketAddr,
+    pub remote: SocketAddr,
     /// Whether the socket accepts new clients.
     pub is_listening: bool,
     /// Whether the socket is a connection whose peer may still expect data.
@@ -24,8 +25,19 @@ pub fn parse(line: &str) -> Option<Socket<'_>> {
     let [_, local, remote, state, _, _, _, _, _, inode, ..] = columns[..] else { return None };
     let is_listening = state == LISTEN || state == UNCONNECTED && remote.ends_with(":0000");
 
+    let is_open = state != LISTEN && state != UNCONNECTED && !DELIVERED.contains(&state);
+    Some(Socket {
+        address: parse_address(local)?,
+        remote: parse_address(remote)?,
+        is_listening,
+        is_open,
+        inode,
+    })
+}
+
+fn parse_address(text: &str) -> Option<SocketAddr> {
     // The address consists of 32-bit words in the host's byte order.
-    let (address, port) = local.split_once(':')?;
+    let (address, port) = text.split_once(':')?;
     let mut bytes = Vec::new();
     for start in (0..address.len()).step_by(8) {
         bytes.extend(u32::from_str_radix(address.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
@@ -34,8 +46,5 @@ pub fn parse(line: &str) -> Option<Socket<'_>> {
         Ok(bytes) => IpAddr::from(bytes),
         Err(bytes) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
     };
-
-    let address = SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?);
-    let is_open = state != LISTEN && state != UNCONNECTED && !DELIVERED.contains(&state);
-    Some(Socket { address, is_listening, is_open, inode })
+    Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
 }

@@ -1,21 +1,22 @@
 //! Tests that overlayd releases the conntrack entries of dead connections, and of no others.
 
 use std::io::{ErrorKind, Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use nix::sys::signal::Signal;
 use nix::sys::socket::{setsockopt, sockopt};
 use weft_tests::fabric::{Fabric, HOSTS};
-use weft_tests::fast_path::{in_a_second, wait_listed};
+use weft_tests::fast_path::in_a_second;
 use weft_tests::flows::connection::Connection;
 use weft_tests::flows::{Path, Ports};
+use weft_tests::nodes::Node;
 use weft_tests::ns::Namespace;
-use weft_tests::testbed::{A, B, KERNEL, RUST, RUST_OUTSIDE, Testbed, VXLAN, VXLAN_EXTERNAL};
+use weft_tests::process::Process;
+use weft_tests::testbed::{A, B, KERNEL, RUST, Testbed, VXLAN, VXLAN_EXTERNAL};
 use weft_tests::trips::{Trips, with_both_families};
-use weft_tests::wait::{SOON, TIMEOUT, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 use super::faults::{TINY_CACHE, during_churn};
 use super::player::FAULT_RULES;
@@ -82,6 +83,7 @@ fn hidden_socket_keeps_its_entry_and_releases_continue_on_the_kernel_path() -> R
     let path = testbed.path(A, B);
     let address = path.address;
     path.to.sh("iptables -t nat -A PREROUTING -p tcp --dport 80 -j REDIRECT --to-ports 15006")?;
+    let _sidecar = run_process_in(path.to)?;
     let listener = path.to.enter(|| TcpListener::bind((address, 15_006)))??;
     let client = path.from.enter(|| TcpStream::connect((address, 80)))??;
     let hidden = Connection { client, server: listener.accept()?.0 };
@@ -105,50 +107,50 @@ fn hidden_socket_keeps_its_entry_and_releases_continue_on_the_kernel_path() -> R
 }
 
 #[test]
-fn forwarded_connection_is_released_as_on_the_kernel_path_unless_it_may_have_been_fast() -> Result<()> {
+fn entry_whose_socket_no_pass_has_seen_is_released_unless_the_container_may_hide_it() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut testbed = Testbed::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
-    let host = &fabric.hosts[A].ns;
-    let server = testbed.containers[B].address.into();
-    // The host passes a port on to the other host's container, as it does for a NodePort.
-    host.sh(&format!("iptables -t nat -A PREROUTING -p tcp --dport 30080:30081 -j DNAT --to {server}"))?;
-
-    // The second run follows one with the external fast path.
-    for (port, runs, is_released) in [(30_080, &[RUST][..], true), (30_081, &[RUST_OUTSIDE, RUST], false)] {
-        for flags in runs {
-            testbed.nodes[A].stop()?;
-            testbed.nodes[A].start_with(flags)?;
-            wait_listed(&testbed.nodes[A], "ports", &testbed.containers[A].port())?;
-        }
-
-        // overlayd must not see the sockets, because it would then have proof of their end.
-        let path = Path { from: &fabric.outside, to: &testbed.containers[B].ns, address: server };
-        let ports = Ports { listening: port, dialled: Some((HOSTS[A], port).into()), source: 0 };
-        testbed.nodes[A].process()?.signal(Signal::SIGSTOP)?;
-        let Connection { mut client, server: accepted } = Connection::at(path, ports)?;
-        path.to.nft(&format!(
-            "table ip t {{ chain c {{ type filter hook input priority 0; tcp dport {port} drop; }}; }}"
-        ))?;
-
-        // The last packet leaves the entry as if it had been idle for a long time.
-        let established = "net/netfilter/nf_conntrack_tcp_timeout_established";
-        host.sysctl(established, "431000")?;
-        client.write_all(b"anybody there?")?;
-        wait_for("the last packet", SOON, || {
-            ensure!(conntrack_entry(host, server, port)?.1 <= 431_000);
-            Ok(())
-        })?;
+    let hosts = [&fabric.hosts[A].ns, &fabric.hosts[B].ns];
+    let _processes = [run_process_in(&testbed.containers[A].ns)?, run_process_in(&testbed.containers[B].ns)?];
+    let address = testbed.path(A, B).address;
+    let at = |listening| Ports { listening, ..Ports::default() };
+    let unseen_death = |testbed: &mut Testbed<'_>, port| {
+        testbed.nodes.iter_mut().try_for_each(Node::kill9)?;
+        let Connection { client, server } = Connection::at(testbed.path(A, B), at(port))?;
         close_silently(client)?;
-        close_silently(accepted)?;
-        host.sysctl(established, "432000")?;
-        testbed.nodes[A].process()?.signal(Signal::SIGCONT)?;
+        close_silently(server)?;
+        testbed.nodes.iter_mut().try_for_each(Node::start)?;
+        wait_for_pass(&hosts, testbed.path(A, B))
+    };
 
-        wait_for_pass(&[host], testbed.path(A, B))?;
-        let entry = conntrack_entry(host, server, port).ok();
-        let is_kept = entry.as_ref().is_some_and(|(_, seconds)| *seconds > CLOSE_SECONDS);
-        ensure!(is_kept != is_released, "{entry:?} after {runs:?}");
+    // A lookup does not find a socket that is bound to a device.
+    let bound = Connection::at(testbed.path(A, B), at(7000))?;
+    for socket in [&bound.client, &bound.server] {
+        setsockopt(socket, sockopt::BindToDevice, &"eth0".into())?;
     }
-    Ok(())
+    unseen_death(&mut testbed, 7001)?;
+    for host in hosts {
+        wait_entry_lasts_days(host, address, 7000)?;
+        let (state, seconds) = conntrack_entry(host, address, 7001)?;
+        ensure!(seconds <= 125, "{state} for {seconds} s");
+    }
+    bound.exchange(1000)?;
+
+    // A's container has a nested network, and B's has forwarded a packet.
+    testbed.containers[A].ns.ip("link add nested up type bridge")?;
+    let router = &testbed.containers[B].ns;
+    router.sysctl("net/ipv4/ip_forward", "1")?;
+    router.sh(&format!("iptables -t nat -A PREROUTING -p udp --dport 9 -j DNAT --to {}", HOSTS[B]))?;
+    testbed.containers[A].ns.enter(|| UdpSocket::bind("0.0.0.0:0")?.send_to(&[0], (address, 9)))??;
+    unseen_death(&mut testbed, 7002)?;
+    hosts.iter().try_for_each(|host| wait_entry_lasts_days(host, address, 7002))
+}
+
+/// Gives a namespace a process, as every real container has.
+fn run_process_in(namespace: &Namespace) -> Result<Process> {
+    let mut command = namespace.command("sleep")?;
+    command.arg("3600");
+    Process::spawn("sleep", command, std::path::Path::new("/dev/null"))
 }
 
 /// Closes a socket without sending a packet, as the kernel does when it gives up on the peer.
@@ -159,7 +161,7 @@ pub(super) fn close_silently(socket: TcpStream) -> Result<()> {
 }
 
 /// Waits until overlayd on these hosts has seen the sockets that exist now. The proof is that it releases the
-/// entry of a newer connection, for which it has to see that connection's socket first.
+/// entry of a newer connection.
 pub(super) fn wait_for_pass(hosts: &[&Namespace], path: Path<'_>) -> Result<()> {
     let mut connections =
         (0..TIMEOUT.as_secs()).map(|_| Connection::open(path)).collect::<Result<Vec<_>>>()?;
@@ -177,8 +179,7 @@ pub(super) fn wait_for_pass(hosts: &[&Namespace], path: Path<'_>) -> Result<()> 
         let mut rest = Vec::new();
         for host in &waiting {
             let entries = established_entries(host)?;
-            let is_kept =
-                |port: &u16| entries.iter().any(|entry| entry.0 == *port && entry.1 > CLOSE_SECONDS);
+            let is_kept = |port: &u16| entries.iter().any(|entry| entry.0 == *port && entry.1 > 3600);
             if ports[connections.len()..].iter().all(is_kept) {
                 rest.push(*host);
             }

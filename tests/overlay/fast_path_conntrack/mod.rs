@@ -7,6 +7,7 @@ mod dead;
 mod faults;
 mod full;
 mod life;
+mod outside;
 mod player;
 mod stray_reset;
 mod sysctls;

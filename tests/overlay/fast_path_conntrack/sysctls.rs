@@ -4,6 +4,7 @@ use anyhow::Result;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::fast_path::{check_not_taken, through, wait_blocker_reported, wait_taken};
 use weft_tests::flows::connection::{Connection, wait_acknowledged};
+use weft_tests::ns::Namespace;
 use weft_tests::testbed::{A, B, RUST, Testbed, VXLAN};
 use weft_tests::wait::{SOON, wait_for};
 
@@ -35,6 +36,23 @@ fn short_entries_are_extended_when_the_timeouts_are_raised() -> Result<()> {
     for (name, value, raised) in [("established", 500_000, "max_retrans"), ("close_wait", 3600, "fin_wait")] {
         host.sysctl(&format!("{PREFIX}_{name}"), &value.to_string())?;
         wait_for(raised, SOON, || host.sh(&format!("grep -x {value} /proc/sys/{PREFIX}_{raised}")))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn ruleset_with_the_default_timeouts_can_be_saved_and_loaded() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let _testbed = Testbed::with_docker(&fabric, VXLAN, &[RUST])?;
+    for family in ["ip", "ip6"] {
+        let saved = wait_for("the table of timeouts", SOON, || {
+            Ok(fabric.hosts[A]
+                .ns
+                .run("nft", &format!("list table {family} overlayd-timeouts"))?
+                .ok()?
+                .to_owned())
+        })?;
+        Namespace::new("saved")?.nft(&saved)?;
     }
     Ok(())
 }

@@ -126,6 +126,11 @@ impl Programs {
         let _ = self.endpoints.set(Endpoint::new(address(ip), mac, port), 0);
     }
 
+    /// Returns whether [`Self::drain_resets`] has anything to do.
+    pub fn has_resets(&self) -> bool {
+        self.activity.get(0).ok().map(|activity| activity.resets) != self.reported_resets.get(0).ok()
+    }
+
     /// Passes the two socket addresses of each TCP connection that was reset since the last call to `report`,
     /// and then forgets them. Returns `None` if there are none. Until `report` returns, the programs block
     /// new connections between the same addresses.

@@ -92,12 +92,6 @@ impl ForeignConfig {
         found.chain(self.offloads_off.get(&device.index).copied().map(Conflict::OffloadOff)).collect()
     }
 
-    /// Returns the chain of a rule that gives TCP connections their own conntrack timeouts.
-    pub(super) fn timeout_policy(&self) -> Option<&str> {
-        let (_, chain) = self.rules.rules.iter().find(|(effect, _)| *effect == Effect::TimeoutPolicy)?;
-        Some(chain)
-    }
-
     /// Returns the ports whose flows must stay on the slow path, because a conntrack helper may inspect them.
     ///
     /// # Errors

@@ -11,7 +11,6 @@
 //! | `plan` | decides at which devices the programs belong |
 //! | `reconciler` | attaches and detaches the programs as containers come and go |
 //! | `unattached_ports` | counts the packets at ports without programs |
-//! | `resets` | reports TCP resets to conntrack |
 //! | `timeouts` | keeps conntrack's entries of live connections, and releases those of dead ones |
 //! | `flow_cache` | measures how full the flow cache is |
 //! | `switch` | turns the fast path on and off, and reports its status |
@@ -22,14 +21,12 @@ mod flow_cache;
 mod permission;
 mod plan;
 mod reconciler;
-mod resets;
 mod switch;
 mod timeouts;
 mod unattached_ports;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
@@ -41,7 +38,6 @@ use overlay_datapath::kernel::fast_path::Programs;
 use overlay_datapath::kernel::tunnel::PeerMap;
 use overlay_datapath::status::Source;
 use overlay_types::{Subnet, Vni};
-use tokio::sync::watch;
 use tracing::info;
 
 pub(crate) use self::firewall::Policy;
@@ -49,13 +45,12 @@ use self::permission::Permission;
 use self::plan::AttachPlan;
 use self::reconciler::{PolledState, Reconciler};
 use self::switch::Switch;
-use self::timeouts::OwnSubnets;
+pub use self::timeouts::restore_timeouts;
+use self::timeouts::{Releaser, TimeoutPolicy};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::notifications::TopologyChanges;
-use crate::host::kernel::tcp_sockets::HostSockets;
 use crate::host::kernel::topology::LinkInfo;
 use crate::host::kernel::traffic_control::{Slot, TcHook};
-use crate::host::system::file::write_atomically;
 use crate::problem::log_persistent;
 
 const STARTING: &str = "overlayd is starting";
@@ -87,9 +82,13 @@ pub(crate) struct FamilyConfig {
 /// What the operator wants of the fast path.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Options {
-    /// The policy for traffic between containers. It is not [`Policy::Never`].
-    pub overlay: Policy,
+    /// Whether the operator has asked for the fast path, so that its status says "off" instead of "declined",
+    /// and a failure to load it is a problem.
+    pub is_requested: bool,
     pub external: Policy,
+    /// Whether external traffic includes that which the host passes on to another host's container. It has no
+    /// socket here, so its dead connections keep their conntrack entries for long.
+    pub has_transit: bool,
     pub max_flows: u32,
 }
 
@@ -99,16 +98,12 @@ pub(crate) struct Host {
     pub vni: Vni,
     pub families: Vec<FamilyConfig>,
     pub support: FastPathSupport,
-    /// The runtime file that exists if external traffic may have used the fast path since the host booted.
-    pub external_marker: PathBuf,
 }
 
 impl Host {
-    fn own_subnets(&self) -> OwnSubnets {
-        OwnSubnets {
-            subnets: self.families.iter().map(|config| config.subnet).collect(),
-            has_carried_external: self.external_marker.exists(),
-        }
+    /// Returns the subnets in which each connection on the fast path has an end.
+    fn reach(&self, has_transit: bool) -> Vec<Subnet> {
+        self.families.iter().map(|config| if has_transit { config.network } else { config.subnet }).collect()
     }
 }
 
@@ -123,10 +118,10 @@ pub(crate) fn start(
     let switch = Arc::new(Switch::new(source, choice.map_or(0, |options| options.max_flows)));
     let task = match choice {
         Ok(options) => {
-            if options.overlay == Policy::WhenSafe {
-                switch.decline(STARTING);
-            } else {
+            if options.is_requested {
                 switch.turn_off(STARTING);
+            } else {
+                switch.decline(STARTING);
             }
             run(host, options, Arc::clone(&switch)).boxed()
         }
@@ -140,12 +135,10 @@ pub(crate) fn start(
 }
 
 async fn run(host: Host, options: Options, switch: Arc<Switch>) {
-    let Prepared { programs, sockets, tunnel, changes } = match prepare(&host, options).await {
+    let Prepared { programs, releaser, tunnel, changes } = match prepare(&host, options).await {
         Ok(prepared) => prepared,
         Err(why) => {
-            if options.overlay == Policy::WhenSafe {
-                info!("the fast path is off: {why}");
-            } else {
+            if options.is_requested {
                 log_persistent(
                     Code::SlowPath,
                     &format!(
@@ -153,19 +146,24 @@ async fn run(host: Host, options: Options, switch: Arc<Switch>) {
                          routing: {why}"
                     ),
                 );
+            } else {
+                info!("the fast path is off: {why}");
             }
             switch.turn_off(&why.to_string());
             return stay_off(host).await;
         }
     };
 
-    let own_subnets = host.own_subnets();
     let reconciler = Reconciler {
+        reach: host.reach(options.has_transit),
+        has_transit: options.has_transit,
+        timeouts: TimeoutPolicy::default(),
         netlink: host.netlink,
         slot: Slot::fast_path(host.vni),
         families: host.families,
         tunnel,
-        permission: Permission::new(options.overlay, options.external),
+        is_requested: options.is_requested,
+        permission: Permission::new(options.external),
         programs: Arc::clone(&programs),
         switch,
         polled: PolledState::default(),
@@ -173,17 +171,12 @@ async fn run(host: Host, options: Options, switch: Arc<Switch>) {
         attached: BTreeMap::new(),
         last_logged: None,
     };
-    let known_sockets = watch::Sender::default();
-    tokio::join!(
-        resets::report_to_conntrack(programs, sockets, known_sockets.subscribe()),
-        timeouts::keep_releasing(own_subnets, known_sockets),
-        reconciler.run(changes)
-    );
+    tokio::join!(releaser.run(Some(programs)), reconciler.run(changes));
 }
 
 struct Prepared {
     programs: Arc<Programs>,
-    sockets: HostSockets,
+    releaser: Releaser,
     tunnel: Option<Vtep>,
     changes: TopologyChanges,
 }
@@ -195,10 +188,11 @@ async fn prepare(host: &Host, options: Options) -> anyhow::Result<Prepared> {
         FastPathSupport::Device => (None, None),
         FastPathSupport::Uplink { vtep, peers } => (Some(vtep), Some(peers)),
     };
+    let reach = host.reach(options.has_transit);
     let loading = tokio::task::spawn_blocking(move || {
-        Ok((Programs::load(peers, options.max_flows)?, HostSockets::open()?))
+        Ok((Programs::load(peers, options.max_flows)?, Releaser::open(reach)?))
     });
-    let (programs, sockets) =
+    let (programs, releaser) =
         loading.await.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| {
             anyhow!(
                 "cannot load the eBPF programs, which need Linux 5.10 or later, and root or CAP_BPF: {error}"
@@ -206,19 +200,13 @@ async fn prepare(host: &Host, options: Options) -> anyhow::Result<Prepared> {
         })?;
     let changes = TopologyChanges::open()
         .map_err(|error| anyhow!("cannot subscribe to device notifications: {error}"))?;
-
-    if options.external != Policy::Never {
-        let marker = &host.external_marker;
-        write_atomically(marker, "")
-            .map_err(|error| anyhow!("cannot write {}: {error}", marker.display()))?;
-    }
-    Ok(Prepared { programs: Arc::new(programs), sockets, tunnel, changes })
+    Ok(Prepared { programs: Arc::new(programs), releaser, tunnel, changes })
 }
 
 /// Cleans up after the fast path of an earlier overlayd process: removes its idle tc filters, and keeps
 /// releasing the entries of dead connections if it has raised conntrack's timeouts.
 async fn stay_off(host: Host) {
-    let own_subnets = host.own_subnets();
+    let reach = host.reach(false);
     let Host { netlink, vni, .. } = host;
     let slot = Slot::fast_path(vni);
     let devices = netlink.topology().await.unwrap_or_default();
@@ -226,7 +214,7 @@ async fn stay_off(host: Host) {
         let _ = netlink.remove_filter(device, hook, slot).await;
     }
 
-    timeouts::keep_releasing(own_subnets, watch::Sender::default()).await;
+    tokio::join!(TimeoutPolicy::default().maintain(), Releaser::run_without_programs(reach));
 }
 
 /// Returns the devices and directions that have a tc filter with the priority and handle of `slot`.

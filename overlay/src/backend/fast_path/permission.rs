@@ -10,11 +10,9 @@ use super::firewall::{Policy, Traffic};
 /// The reason for keeping traffic on the slow path until the rules have been read again.
 pub(super) const RULES_ARE_CHANGING: &str = "the firewall rules are changing";
 
-/// The policies, and what is known about the host's rules.
+/// The policy for external traffic, and what is known about the host's rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Permission {
-    /// The policy for traffic between containers.
-    pub(super) overlay: Policy,
     pub(super) external: Policy,
     /// The rule that needs every packet, by kind of traffic. It is `None` until the rules have been read.
     pub(super) unsafe_rules: Option<BTreeMap<Traffic, String>>,
@@ -23,12 +21,12 @@ pub(super) struct Permission {
 }
 
 impl Permission {
-    pub(super) fn new(overlay: Policy, external: Policy) -> Self {
-        Self { overlay, external, unsafe_rules: None, legacy_table: None }
+    pub(super) fn new(external: Policy) -> Self {
+        Self { external, unsafe_rules: None, legacy_table: None }
     }
 
     fn policy(&self, traffic: Traffic) -> Policy {
-        if traffic == Traffic::External { self.external } else { self.overlay }
+        if traffic == Traffic::External { self.external } else { Policy::WhenSafe }
     }
 
     /// Returns the kinds of traffic that depend on the firewall rules.
@@ -52,8 +50,7 @@ impl Permission {
         match self.external {
             Policy::Always => return Ok(Protocols::ALL),
             Policy::Never => {
-                return Err("it needs Backend.ExternalFastPath in the network config, and no \
-                            -datapath-fast-path-external=false");
+                return Err("Backend.ExternalFastPath or -datapath-fast-path-external is false");
             }
             Policy::WhenSafe => {}
         }

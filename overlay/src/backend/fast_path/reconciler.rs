@@ -21,11 +21,11 @@ use tracing::info;
 
 use super::FamilyConfig;
 use super::conflicts::ForeignConfig;
-use super::firewall::{self, Policy, Traffic};
+use super::firewall::{self, Traffic};
 use super::permission::{Permission, RULES_ARE_CHANGING};
 use super::plan::{AttachMode, AttachPlan, PlanInputs};
 use super::switch::{Findings, Switch};
-use super::timeouts;
+use super::timeouts::TimeoutPolicy;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::kernel::notifications::TopologyChanges;
 use crate::host::kernel::rule_effects::{self, RuleEffects};
@@ -76,7 +76,14 @@ pub(super) struct Reconciler {
     /// The priority and handle of this network's tc filters.
     pub(super) slot: Slot,
     pub(super) families: Vec<FamilyConfig>,
+    /// The subnets in which each connection on the fast path has an end.
+    pub(super) reach: Vec<Subnet>,
+    /// See [`super::Options::has_transit`].
+    pub(super) has_transit: bool,
+    pub(super) timeouts: TimeoutPolicy,
     pub(super) tunnel: Option<Vtep>,
+    /// See [`super::Options::is_requested`].
+    pub(super) is_requested: bool,
     pub(super) permission: Permission,
     pub(super) polled: PolledState,
     pub(super) programs: Arc<Programs>,
@@ -146,10 +153,8 @@ impl Reconciler {
         self.polled.foreign.tcx_links = tcx_links;
 
         let before = self.permission.clone();
-        if !self.permission.analysed_traffic().is_empty() {
-            let legacy_table = |config: &FamilyConfig| firewall::legacy_table(config.network.family());
-            self.permission.legacy_table = self.families.iter().find_map(legacy_table);
-        }
+        let legacy_table = |config: &FamilyConfig| firewall::legacy_table(config.network.family());
+        self.permission.legacy_table = self.families.iter().find_map(legacy_table);
 
         // A host without nftables has no generation either.
         self.polled.are_rules_current = generation == self.polled.generation && before.unsafe_rules.is_some();
@@ -252,12 +257,13 @@ impl Reconciler {
             plan.limitations.insert(format!("packets cannot bypass the VXLAN device, because {rule}"));
         }
 
+        if plan.blocker.is_none() {
+            plan.blocker = self.permission.obstacle(Traffic::Tcp).map(str::to_owned);
+        }
+
         // Unless the operator has asked for the fast path, a host that cannot use it is left untouched.
-        let with_fix =
-            |rule| format!("{rule}; -datapath=rust uses the fast path regardless, and bypasses such rules");
-        let blocker = plan.blocker.clone().or(self.permission.obstacle(Traffic::Tcp).map(with_fix));
-        if self.permission.overlay == Policy::WhenSafe && blocker.is_some() {
-            return AttachPlan { blocker, ..AttachPlan::default() };
+        if !self.is_requested && plan.blocker.is_some() {
+            return AttachPlan { blocker: plan.blocker, ..AttachPlan::default() };
         }
         plan
     }
@@ -303,24 +309,33 @@ impl Reconciler {
     }
 
     /// Makes conntrack keep the entries of TCP connections of which it sees only samples.
-    fn prepare_conntrack(&self) -> anyhow::Result<()> {
+    fn prepare_conntrack(&mut self) -> anyhow::Result<()> {
+        let PolledState { foreign, generation, has_conntrack, .. } = &self.polled;
+        let user_policy = foreign.rules.timeout_policy();
+        let is_usable = *has_conntrack && user_policy.is_none() && self.plan.blocker.is_none();
+        // Until the rules have been read, nothing is known about other policies or the use of conntrack.
+        if self.polled.rules_due.is_some() {
+            let reach = if is_usable { &self.reach[..] } else { &[] };
+            self.timeouts.update(reach, &foreign.rules, *generation)?;
+        }
+
         ensure!(
-            self.polled.has_conntrack,
+            *has_conntrack,
             "conntrack does not respond over netlink: run `modprobe nf_conntrack_netlink`"
         );
         // A policy has its own copy of the short timeouts.
-        if let Some(chain) = self.polled.foreign.timeout_policy() {
+        if let Some(chain) = user_policy {
             bail!("a rule assigns conntrack timeouts: see `nft list chain {}`", chain.escape_debug());
         }
-        timeouts::raise()
+        Ok(())
     }
 
     /// Returns the protocols that may take the fast path, and adds the reasons for the others to
     /// `limitations`.
-    fn enable_protocols(&self, limitations: &mut Vec<String>) -> Protocols {
+    fn enable_protocols(&mut self, limitations: &mut Vec<String>) -> Protocols {
         let tcp_obstacle = self.prepare_conntrack().err();
         if let Some(why) = &tcp_obstacle {
-            limitations.push(format!("TCP stays on the slow path, because {why}"));
+            limitations.push(format!("TCP stays on the slow path, because {why:#}"));
         }
         let udp_obstacle = self.permission.obstacle(Traffic::Udp);
         if let Some(why) = udp_obstacle {
@@ -347,20 +362,21 @@ impl Reconciler {
 
     /// Publishes the current settings to the programs and to the status report. This is also the heartbeat.
     fn publish(&mut self) {
-        let is_optional = self.permission.overlay == Policy::WhenSafe;
-        if is_optional && let Some(blocker) = self.plan.blocker.clone() {
+        let mut limitations: Vec<String> = self.plan.limitations.iter().cloned().collect();
+        let mut protocols = self.enable_protocols(&mut limitations);
+        if !self.is_requested
+            && let Some(blocker) = self.plan.blocker.clone()
+        {
             self.log_change(false, &blocker);
             self.switch.decline(&blocker);
             return;
         }
 
-        let mut limitations: Vec<String> = self.plan.limitations.iter().cloned().collect();
-        let mut protocols = self.enable_protocols(&mut limitations);
         let is_on = self.plan.blocker.is_none();
         let mut reason = self.plan.blocker.clone().unwrap_or_else(|| limitations.join("; "));
         self.log_change(is_on, &reason);
         // This is not logged, because kube-proxy changes the rules all the time.
-        if is_optional && !self.polled.are_rules_current {
+        if is_on && !self.polled.are_rules_current {
             protocols = Protocols::NONE;
             reason = format!("all packets take the slow path while {RULES_ARE_CHANGING}");
         }
@@ -386,6 +402,7 @@ impl Reconciler {
             ..FastPathReport::default()
         };
 
+        let external_flows = external_flows.unwrap_or(Protocols::NONE);
         let (first, last) = sysctl::local_ports().unwrap_or_default();
         let settings = Settings {
             ipv4: self.prefixes(Family::V4),
@@ -393,7 +410,8 @@ impl Reconciler {
             tunnel: self.plan.tunnel_device.and(self.tunnel).unwrap_or_default(),
             tunnel_device: self.plan.tunnel_device.unwrap_or(0),
             source_ports: SourcePorts { first, last },
-            external_flows: external_flows.unwrap_or(Protocols::NONE),
+            external_flows,
+            transit_flows: if self.has_transit { external_flows } else { Protocols::NONE },
             detach_socket: self.plan.queues_by_socket.into(),
             helper_ports: self.plan.helper_ports,
             protocols,

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_ROUTE;
-use nix::libc::{EACCES, EINVAL, ENODEV};
+use nix::libc::{EACCES, EINVAL, ENODEV, IFF_LOOPBACK, IFF_UP};
 use overlay_types::{Family, Subnet};
 
 use super::bulk::{REQUEST_ACK, REQUEST_DUMP, query};
@@ -227,19 +227,23 @@ pub(super) fn addresses_by_namespace() -> io::Result<Vec<(IpAddr, Option<u32>)>>
     Ok(found)
 }
 
-/// Returns the subnets of the addresses of the host's bridges.
+/// Returns whether all active devices of another namespace, except for `lo`, lead to this host.
 ///
 /// # Errors
 /// Fails if a netlink request fails.
-pub(crate) fn bridge_subnets() -> io::Result<Vec<Subnet>> {
+pub(super) fn has_only_devices_to_host(namespace: u32) -> io::Result<bool> {
     let socket = Socket::new(NETLINK_ROUTE)?;
-    let bridges = query(&socket, LINKS, 0, &[0; 12], |body| bridge_info(body).and(read_u32(body, 4)))?;
+    socket.set_netlink_get_strict_chk(true)?;
+    let peer_inside = |link: Link| link.peer.filter(|_| link.namespace == Some(namespace));
+    let peers = query(&socket, LINKS, 0, &[0; 12], |body| peer_inside(parse_link(body, &[])?))?;
 
-    // The second byte of `struct ifaddrmsg` is the prefix length.
-    query(&socket, ADDRESSES, 0, &[0; 4], |body| {
-        bridges.contains(&read_u32(body, 4)?).then_some(())?;
-        Subnet::containing(address(responses::attribute(body, 8, 1)?)?, *body.get(1)?)
-    })
+    // Attribute 46 is `IFLA_TARGET_NETNSID`. The flags of `struct ifinfomsg` follow the index.
+    let request = [&[0; 12], &attribute(46, &namespace.to_ne_bytes())[..]].concat();
+    let active = empty_if_inaccessible(query(&socket, LINKS, 0, &request, |body| {
+        let flags = read_u32(body, 8)?.cast_signed();
+        (flags & (IFF_UP | IFF_LOOPBACK) == IFF_UP).then_some(read_u32(body, 4)?)
+    }))?;
+    Ok(!active.is_empty() && active.iter().all(|index| peers.contains(index)))
 }
 
 /// Sets the `IFLA_LINKINFO` attributes of a device, unless it has just been deleted.

@@ -5,24 +5,23 @@
 //! The attribute numbers are from `linux/netfilter/nf_tables.h`.
 
 use std::collections::BTreeSet;
-use std::io;
+use std::{fs, io};
 
 use netlink_sys::Socket;
 use overlay_bpf::packet::TCP;
+use overlay_types::Family;
 
 use super::nftables::instruction::Instruction::{self, Equals, Load, Match, Object, Other, Target};
-use super::nftables::instruction::Operand::Payload;
+use super::nftables::instruction::Operand::{Conntrack, Payload};
 use super::nftables::{
-    self, GET_CHAIN, INET, NETDEV, PROBE_TABLE_PREFIX, PROTOCOL, TABLE, list, ruleset, text, value,
+    self, GET_CHAIN, GET_OBJECT, INET, NETDEV, PROBE_TABLE_PREFIX, PROTOCOL, TABLE, TIMEOUT_POLICY, TIMEOUTS,
+    family_number, list, ruleset, text, value,
 };
 use super::responses::{attribute, attributes};
 use super::traffic_control::TcHook;
 
-const GET_OBJECT: u16 = (10 << 8) | 0x13;
 /// `NFT_OBJECT_CT_HELPER`.
 const HELPER: u32 = 3;
-/// `NFT_OBJECT_CT_TIMEOUT`.
-const TIMEOUT_POLICY: u32 = 7;
 /// The tables that are not scanned. kube-proxy fills them with tens of thousands of rules, and they see only
 /// the first packet of a connection.
 const SKIPPED_TABLES: [&str; 2] = ["nat", "kube-proxy"];
@@ -34,6 +33,8 @@ pub(crate) struct RuleEffects {
     pub(crate) hooked: BTreeSet<(String, TcHook)>,
     /// The effect of each rule that has one, and its location as `family table chain`.
     pub(crate) rules: Vec<(Effect, String)>,
+    /// The families of the tables that need conntrack, as `NFPROTO_*` numbers.
+    tracking: BTreeSet<u8>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,24 +53,71 @@ pub(crate) fn generation() -> Option<u32> {
     nftables::generation(&Socket::new(PROTOCOL).ok()?).ok()
 }
 
+/// Returns the names of the tables of `iptables-legacy`, whose changes the generation ID does not show.
+pub(crate) fn legacy_tables(family: Family) -> io::Result<Vec<String>> {
+    let ip = if family == Family::V4 { "ip" } else { "ip6" };
+    match fs::read_to_string(format!("/proc/thread-self/net/{ip}_tables_names")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        names => Ok(names?.lines().map(str::to_owned).collect()),
+    }
+}
+
 impl RuleEffects {
     pub(crate) fn read() -> io::Result<Self> {
         let socket = Socket::new(PROTOCOL)?;
-        let mut found = Self::default();
-        for family in [NETDEV, INET] {
-            found.hooked.extend(list(GET_CHAIN, family, devices_of)?.into_iter().flatten());
-        }
+        let mut found = Self { hooked: hooked_devices()?, ..Self::default() };
         let object_types = list(GET_OBJECT, 0, relevant_type)?;
         for table in ruleset::tables(&socket)? {
-            if table.family == NETDEV || SKIPPED_TABLES.contains(&table.name.as_str()) {
+            if table.family == NETDEV || table.name == TIMEOUTS {
                 continue;
             }
-            found.rules.extend(ruleset::rules(&socket, table.family, &[&table.name], |names, rule| {
-                Some((effect(&rule.instructions, &object_types)?, names.join(" ")))
-            })?);
+            if SKIPPED_TABLES.contains(&table.name.as_str()) {
+                found.tracking.insert(table.family);
+                continue;
+            }
+
+            let examine = |names: [String; 3], rule: ruleset::Rule| {
+                let effect =
+                    effect(&rule.instructions, &object_types).map(|effect| (effect, names.join(" ")));
+                let is_tracking = rule.instructions.iter().any(needs_conntrack);
+                (effect.is_some() || is_tracking).then_some((effect, is_tracking))
+            };
+            for (effect, is_tracking) in ruleset::rules(&socket, table.family, &[&table.name], examine)? {
+                found.rules.extend(effect);
+                if is_tracking {
+                    found.tracking.insert(table.family);
+                }
+            }
         }
         Ok(found)
     }
+
+    /// Returns whether a rule makes conntrack track the packets of this family.
+    pub(crate) fn is_tracked(&self, family: Family) -> bool {
+        self.tracking.contains(&INET) || self.tracking.contains(&family_number(family))
+    }
+
+    /// Returns the chain of another program's rule that gives TCP connections their own conntrack timeouts.
+    pub(crate) fn timeout_policy(&self) -> Option<&str> {
+        let (_, chain) = self.rules.iter().find(|(effect, _)| *effect == Effect::TimeoutPolicy)?;
+        Some(chain)
+    }
+}
+
+fn needs_conntrack(instruction: &Instruction) -> bool {
+    if let Match { name, .. } | Other(name) = instruction {
+        return ["conntrack", "state", "nat", "masq", "redir"].contains(&name.as_str());
+    }
+    matches!(instruction, Load { operand: Conntrack(_), .. })
+}
+
+/// Returns the name and direction of each device to which another program has attached a chain.
+pub(super) fn hooked_devices() -> io::Result<BTreeSet<(String, TcHook)>> {
+    let mut hooked = BTreeSet::new();
+    for family in [NETDEV, INET] {
+        hooked.extend(list(GET_CHAIN, family, devices_of)?.into_iter().flatten());
+    }
+    Ok(hooked)
 }
 
 /// Returns the devices to which a chain is attached. Skips the chains that trace our probes.
@@ -82,10 +130,14 @@ fn devices_of(chain: &[u8]) -> Option<Vec<(String, TcHook)>> {
     (!is_ours).then(|| device_list.chain(attribute(hook, 0, 3)).map(|name| (text(name), direction)).collect())
 }
 
-/// Returns the type of a named object, unless it is a timeout policy for another protocol than TCP.
+/// Returns the type of a named object, unless it is our own timeout policy, or one for another protocol than
+/// TCP.
 fn relevant_type(message: &[u8]) -> Option<u32> {
     let object = message.get(4..)?;
     let kind = value(object, 3)?;
+    if text(attribute(object, 0, TABLE)?) == TIMEOUTS {
+        return None;
+    }
     // `NFTA_CT_TIMEOUT_L4PROTO` in `NFTA_OBJ_DATA`.
     if kind == TIMEOUT_POLICY && attribute(attribute(object, 0, 4)?, 0, 2)? != [TCP] {
         return None;
@@ -101,8 +153,7 @@ fn effect(instructions: &[Instruction], object_types: &[u32]) -> Option<Effect> 
     for instruction in instructions {
         match instruction {
             Other(name) | Target(name, _) if name == "dup" || name == "TEE" => return Some(Effect::Mirror),
-            // The helper's name in `struct xt_ct_target_info`.
-            Target(name, info) if name == "CT" && *info.get(12)? != 0 => return Some(Effect::Helper(port)),
+            Target(name, info) if name == "CT" && has_helper(info) => return Some(Effect::Helper(port)),
             Object(Some(HELPER)) => return Some(Effect::Helper(port)),
             Object(None) if object_types.contains(&HELPER) => return Some(Effect::Helper(port)),
             Object(None | Some(TIMEOUT_POLICY)) if object_types.contains(&TIMEOUT_POLICY) => {
@@ -122,6 +173,11 @@ fn effect(instructions: &[Instruction], object_types: &[u32]) -> Option<Effect> 
         reads_port = matches!(instruction, Load { operand: Payload { header: 2, offset: 2, length: 2 }, .. });
     }
     None
+}
+
+/// Returns whether a `struct xt_ct_target_info` has the name of a helper.
+pub(crate) fn has_helper(info: &[u8]) -> bool {
+    info.get(12).is_some_and(|first| *first != 0)
 }
 
 /// Returns the destination port of a `struct xt_tcp` or `xt_udp`, if it matches a single port and has no

@@ -8,7 +8,9 @@ use tokio::sync::mpsc::Sender;
 use tracing::debug;
 
 use super::nftables::batch::{DELETE_ELEMENTS, DELETE_RULES, NEW_ELEMENTS, NEW_RULE};
-use super::nftables::{ISOLATION, PROBE_TABLE_PREFIX, PROTOCOL, REPLICA_CHAINS, SERVICES, SOURCES, TABLE};
+use super::nftables::{
+    ISOLATION, PROBE_TABLE_PREFIX, PROTOCOL, REPLICA_CHAINS, SERVICES, SOURCES, TABLE, TIMEOUTS,
+};
 use super::notifications::notify;
 use super::responses::{ResponseMessage, attribute, messages};
 
@@ -43,13 +45,14 @@ async fn listen(changed: &Sender<()>) -> io::Result<()> {
     }
 }
 
-/// Returns whether a notification is a relevant change. Three kinds are ignored:
+/// Returns whether a notification is a relevant change. Four kinds are ignored:
 ///
 /// - Changes to the probe tracing tables of any overlayd. These tables drop nothing, and a change triggers
 ///   probing, so two daemons on one host would keep triggering each other.
 /// - Changes to the elements of our own sets. The source check's sets change with every lease and renewal,
 ///   and the network isolation sets with every container.
 /// - Changes to the load balancer's lists of replicas.
+/// - Changes to the tables of conntrack timeouts, which drop nothing either.
 fn is_change(message: ResponseMessage<'_>) -> bool {
     let has_table_prefix = |prefix: &str| {
         attribute(message.body, 4, TABLE).is_some_and(|table| table.starts_with(prefix.as_bytes()))
@@ -58,6 +61,7 @@ fn is_change(message: ResponseMessage<'_>) -> bool {
         || attribute(message.body, 4, 2).is_some_and(|chain| chain.starts_with(REPLICA_CHAINS.as_bytes()));
     match message.kind {
         NEW_GENERATION => false,
+        _ if has_table_prefix(TIMEOUTS) => false,
         NEW_ELEMENTS | DELETE_ELEMENTS => ![SOURCES, ISOLATION, SERVICES].into_iter().any(has_table_prefix),
         NEW_RULE | DELETE_RULES if has_table_prefix(SERVICES) => !lists_replicas(),
         _ => !has_table_prefix(PROBE_TABLE_PREFIX),

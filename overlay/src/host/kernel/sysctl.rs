@@ -1,9 +1,10 @@
 //! Reads and writes the sysctls (`/proc/sys`) that overlayd depends on, in this process's network namespace.
 
+use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 
-use anyhow::{Context as _, bail};
+use anyhow::bail;
 use overlay_types::Family;
 
 /// Writes a parameter. In a container `/proc/sys` is read-only and nothing may be mounted over it, so a
@@ -125,91 +126,116 @@ pub(crate) fn accept_local(device: &str) -> io::Result<()> {
     write(&format!("/proc/sys/net/ipv4/conf/{device}/accept_local"), "1")
 }
 
+/// One of conntrack's timeouts for TCP. The values are the `CTA_TIMEOUT_TCP_*` attributes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Timeout {
+    SynSent = 1,
+    SynReceived,
+    Established,
+    FinWait,
+    CloseWait,
+    LastAck,
+    TimeWait,
+    Close,
+    /// The limit after repeated segments or a zero window.
+    MaxRetrans = 10,
+    /// The limit while data is unacknowledged.
+    Unacknowledged,
+}
+
+impl Timeout {
+    pub(crate) const ALL: [Self; 10] = [
+        Self::SynSent,
+        Self::SynReceived,
+        Self::Established,
+        Self::FinWait,
+        Self::CloseWait,
+        Self::LastAck,
+        Self::TimeWait,
+        Self::Close,
+        Self::MaxRetrans,
+        Self::Unacknowledged,
+    ];
+
+    fn sysctl(self) -> &'static str {
+        match self {
+            Self::SynSent => "timeout_syn_sent",
+            Self::SynReceived => "timeout_syn_recv",
+            Self::Established => "timeout_established",
+            Self::FinWait => "timeout_fin_wait",
+            Self::CloseWait => "timeout_close_wait",
+            Self::LastAck => "timeout_last_ack",
+            Self::TimeWait => "timeout_time_wait",
+            Self::Close => "timeout_close",
+            Self::MaxRetrans => "timeout_max_retrans",
+            Self::Unacknowledged => "timeout_unacknowledged",
+        }
+    }
+
+    /// Reads the timeout in seconds. Returns `None` if conntrack is not loaded.
+    pub(crate) fn read(self) -> Option<u32> {
+        read_tcp_tracking(self.sysctl())
+    }
+}
+
+/// The seconds of each [`Timeout`].
+pub(crate) type TcpTimeouts = BTreeMap<Timeout, u32>;
+
+/// The timeouts that the eBPF fast path raises, each with the timeout that it is raised to, and with the
+/// kernel's default value.
+pub(crate) const RAISED_TIMEOUTS: [(Timeout, Timeout, u32); 4] = [
+    // Conntrack may miss the ACK of data, the end of a series of duplicate ACKs, or the opening of a window.
+    (Timeout::Unacknowledged, Timeout::Established, 300),
+    (Timeout::MaxRetrans, Timeout::Established, 300),
+    // It may also miss the ACK of a FIN, which leads to the next state.
+    (Timeout::FinWait, Timeout::CloseWait, 120),
+    (Timeout::LastAck, Timeout::TimeWait, 30),
+];
+
+/// The settings without which packets and resets outside the tracked window would be INVALID.
+const RELAXED_TRACKING: [(&str, u32); 2] = [("be_liberal", 1), ("ignore_invalid_rst", 1)];
+
+/// Returns conntrack's timeouts for TCP, or `None` if it is not loaded.
+pub(crate) fn tcp_timeouts() -> Option<TcpTimeouts> {
+    Timeout::ALL.into_iter().map(|timeout| Some((timeout, timeout.read()?))).collect()
+}
+
 /// Makes conntrack accept and keep TCP connections of which it sees only sampled packets, as with the eBPF
 /// fast path. Returns the settings that were changed.
 ///
 /// # Errors
-/// Fails if a parameter cannot be written. Parameters that an older kernel lacks are skipped. It is also an
-/// error if conntrack is not loaded, because a rule could load it later with the default values, which would
-/// break connections.
-pub(crate) fn track_sampled_connections() -> anyhow::Result<Vec<String>> {
-    let current = |name| {
-        read_tcp_tracking(name)
-            .context("conntrack is not loaded, so it cannot be configured: run `modprobe nf_conntrack`")
-    };
-    let established = current("timeout_established")?;
-
-    raise_tcp_tracking(&[
-        // Otherwise packets and resets outside the tracked window would be INVALID.
-        ("be_liberal", 1),
-        ("ignore_invalid_rst", 1),
-        // Conntrack may miss the ACK of data, the end of a series of duplicate ACKs, or the opening of a
-        // window.
-        ("timeout_unacknowledged", established),
-        ("timeout_max_retrans", established),
-        // It may also miss the ACK of a FIN, which leads to the next state.
-        ("timeout_fin_wait", current("timeout_close_wait")?),
-        ("timeout_last_ack", current("timeout_time_wait")?),
-    ])
+/// Fails if a parameter cannot be written. Parameters that an older kernel lacks are skipped.
+pub(crate) fn track_sampled_connections(current: &TcpTimeouts) -> anyhow::Result<Vec<String>> {
+    let too_short =
+        RAISED_TIMEOUTS.iter().filter(|(timeout, minimum, _)| current[timeout] < current[minimum]);
+    let minimums = too_short.map(|(timeout, minimum, _)| (timeout.sysctl(), current[minimum]));
+    raise_tcp_tracking(&RELAXED_TRACKING.into_iter().chain(minimums).collect::<Vec<_>>())
 }
 
-/// Conntrack's timeouts for established TCP connections, in seconds.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct TcpTimeouts {
-    pub established: u32,
-    /// The limit while data is unacknowledged.
-    pub unacknowledged: u32,
-    /// The limit after repeated segments or a zero window.
-    pub max_retrans: u32,
-}
-
-/// Returns conntrack's timeouts for TCP, or `None` if it is not loaded.
-pub(crate) fn tcp_timeouts() -> Option<TcpTimeouts> {
-    let read = |name: &str| u32::try_from(read_tcp_tracking(&format!("timeout_{name}"))?).ok();
-    Some(TcpTimeouts {
-        established: read("established")?,
-        unacknowledged: read("unacknowledged")?,
-        max_retrans: read("max_retrans")?,
-    })
-}
-
-/// The kernel's default for [`TcpTimeouts::unacknowledged`].
-pub(crate) const DEFAULT_UNACKNOWLEDGED_SECONDS: u32 = 300;
-
-/// Returns the timeouts if [`track_sampled_connections`] has raised them since the host booted.
-pub(crate) fn raised_tcp_timeouts() -> Option<TcpTimeouts> {
-    let timeouts = tcp_timeouts()?;
-    let is_relaxed =
-        ["be_liberal", "ignore_invalid_rst"].iter().all(|name| read_tcp_tracking(name) != Some(0));
+/// Returns whether [`track_sampled_connections`] has raised the timeouts since the host booted.
+pub(crate) fn are_tcp_timeouts_raised() -> bool {
+    let (timeout, minimum, default) = RAISED_TIMEOUTS[0];
     // kube-proxy may have lowered the timeout for established connections since.
-    let is_raised = timeouts.unacknowledged >= timeouts.established
-        && timeouts.unacknowledged > DEFAULT_UNACKNOWLEDGED_SECONDS;
-    (is_relaxed && is_raised).then_some(timeouts)
+    timeout.read().is_some_and(|seconds| seconds > default && Some(seconds) >= minimum.read())
+        && RELAXED_TRACKING.iter().all(|(name, _)| read_tcp_tracking(name) != Some(0))
 }
 
-/// Gives the timeouts that [`track_sampled_connections`] has raised the kernel's default values, for a host
-/// that leaves the network. Nothing releases the entries of dead connections there any more.
+/// Gives the timeouts that [`track_sampled_connections`] has raised the kernel's default values.
 ///
 /// # Errors
 /// Fails if a parameter cannot be written.
-pub fn reset_tcp_timeouts() -> io::Result<()> {
-    if raised_tcp_timeouts().is_none() {
+pub(crate) fn reset_tcp_timeouts() -> io::Result<()> {
+    if !are_tcp_timeouts_raised() {
         return Ok(());
     }
-
-    let defaults =
-        [("unacknowledged", "300"), ("max_retrans", "300"), ("fin_wait", "120"), ("last_ack", "30")];
-    defaults
-        .into_iter()
-        .try_for_each(|(name, value)| write(&tcp_tracking_path(&format!("timeout_{name}")), value))
+    RAISED_TIMEOUTS.iter().try_for_each(|(timeout, _, default)| {
+        write(&tcp_tracking_path(timeout.sysctl()), &default.to_string())
+    })
 }
 
 /// Returns the number of conntrack's entries, and their maximum.
-pub(crate) fn conntrack_usage() -> Option<(u64, u64)> {
-    let read = |name| {
-        let text = fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}")).ok()?;
-        text.trim().parse().ok()
-    };
+pub(crate) fn conntrack_usage() -> Option<(u32, u32)> {
+    let read = |name| read_number(&format!("/proc/sys/net/netfilter/nf_conntrack_{name}"));
     Some((read("count")?, read("max")?))
 }
 
@@ -231,12 +257,19 @@ fn tcp_tracking_path(name: &str) -> String {
     format!("/proc/sys/net/netfilter/nf_conntrack_tcp_{name}")
 }
 
-fn read_tcp_tracking(name: &str) -> Option<u64> {
-    fs::read_to_string(tcp_tracking_path(name)).ok()?.trim().parse().ok()
+fn read_tcp_tracking(name: &str) -> Option<u32> {
+    read_number(&tcp_tracking_path(name))
+}
+
+/// Reads a parameter with a single `read` call, because the fast path polls many of them.
+fn read_number(path: &str) -> Option<u32> {
+    let mut bytes = [0; 16];
+    let length = fs::File::open(path).ok()?.read(&mut bytes).ok()?;
+    str::from_utf8(&bytes[..length]).ok()?.trim().parse().ok()
 }
 
 /// Raises conntrack's TCP parameters to these minimums, and returns the settings that were changed.
-fn raise_tcp_tracking(minimums: &[(&str, u64)]) -> anyhow::Result<Vec<String>> {
+fn raise_tcp_tracking(minimums: &[(&str, u32)]) -> anyhow::Result<Vec<String>> {
     let mut changed = Vec::new();
     for &(name, minimum) in minimums {
         if read_tcp_tracking(name).is_none_or(|current| current >= minimum) {

@@ -15,12 +15,13 @@ mod rule;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::{fs, io};
+use std::io;
 
 use overlay_types::Family;
 
 pub(super) use self::packet::Traffic;
 use crate::host::kernel::nftables::ruleset;
+use crate::host::kernel::rule_effects;
 
 /// When a kind of traffic uses the fast path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,10 +35,6 @@ pub(crate) enum Policy {
 /// For each kind of traffic, describes the first nftables rule that may need every packet.
 pub(super) fn unsafe_rules(kinds: &[Traffic], families: &[Family]) -> io::Result<BTreeMap<Traffic, String>> {
     let mut found = BTreeMap::new();
-    if kinds.is_empty() {
-        return Ok(found);
-    }
-
     let tables = ruleset::foreign_tables()?;
     for &traffic in kinds {
         let check = |table| families.iter().try_for_each(|family| chains::check(table, *family, traffic));
@@ -52,15 +49,14 @@ pub(super) fn unsafe_rules(kinds: &[Traffic], families: &[Family]) -> io::Result
 /// rules.
 pub(super) fn legacy_table(family: Family) -> Option<String> {
     let ip = if family == Family::V4 { "ip" } else { "ip6" };
-    match fs::read_to_string(format!("/proc/thread-self/net/{ip}_tables_names")) {
+    match rule_effects::legacy_tables(family) {
         Ok(tables) => {
-            let table = tables.lines().find(|table| *table != "nat")?;
+            let table = tables.iter().find(|table| *table != "nat")?;
             Some(format!(
                 "overlayd cannot follow the rules of {ip}tables-legacy. If `{ip}tables-legacy -t {table} -S` \
                  lists none, remove the table with `modprobe -r {ip}table_{table}` or a reboot"
             ))
         }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => Some(format!("overlayd cannot read /proc/net/{ip}_tables_names: {error}")),
     }
 }

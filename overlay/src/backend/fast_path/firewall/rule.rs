@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use super::packet::{Byte, Holds, Packet};
 use crate::host::kernel::nftables::instruction::{Instruction, Register, VERDICT_REGISTER, Verdict};
 use crate::host::kernel::nftables::ruleset::Set;
+use crate::host::kernel::rule_effects::has_helper;
 
 /// The targets of iptables whose effect the fast path sees in a sampled packet, or that need only one packet.
 const OBSERVABLE_TARGETS: [&str; 5] = ["CLASSIFY", "CONNMARK", "DSCP", "MARK", "TOS"];
@@ -102,6 +103,10 @@ impl Evaluation<'_> {
             Instruction::Target(name, _) if name == "REJECT" => self.set_verdict(Verdict::Final),
             Instruction::Target(name, _) if OBSERVABLE_TARGETS.contains(&name.as_str()) => {
                 self.set_verdict(Verdict::Continue);
+            }
+            // The flows of a conntrack helper stay on the slow path because of their ports.
+            Instruction::Target(name, info) if name == "CT" && has_helper(info) => {
+                self.set_verdict(Verdict::Continue)
             }
             Instruction::Target(name, _) | Instruction::Other(name) => {
                 return Err(Hazard::Uses(name.clone()));

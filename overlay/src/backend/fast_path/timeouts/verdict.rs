@@ -4,80 +4,73 @@
 //! |---|---|
 //! | exists | never. If a stray RST has made the entry expire soon, it gets its full timeout back |
 //! | was found by an earlier pass, and is gone | at once |
-//! | was never found, and nobody has answered | after five minutes, as on the kernel's path |
-//! | was never found, and the connection is outside the fast path's [`Reach`] | after five minutes with unacknowledged data, as on the kernel's path |
-//! | was never found | only as [the last resort](ABANDONED_SECONDS) |
+//! | is missing in an ordinary container | after [two minutes](UNSEEN_SECONDS) |
+//! | may be one of a container's sockets, such as a sidecar's | never |
+//! | is invisible, and nobody has answered | after five minutes, as on the kernel's path |
+//! | is invisible | only as the last resort, if the table is nearly full |
 //!
 //! A pass that is late, fails or never runs therefore only keeps entries for longer.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
-use std::net::SocketAddr;
 
 use overlay_types::Subnet;
 
 use crate::host::kernel::conntrack::CLOSED_SECONDS;
 use crate::host::kernel::conntrack::tcp::{Connection, Key};
-use crate::host::kernel::sysctl::DEFAULT_UNACKNOWLEDGED_SECONDS;
-use crate::host::kernel::tcp_sockets::{Place, Sockets};
+use crate::host::kernel::tcp_sockets::{Place, Search, Sockets};
 
-/// If the table is nearly full, entries with unacknowledged data are released after this idle time. RFC 5382
+/// The idle time after which the kernel's path forgets a connection with unacknowledged data.
+const UNACKNOWLEDGED_SECONDS: u32 = 300;
+/// The time that remains for a connection whose socket was never found. A server that has responded with a
+/// SYN cookie can still create the socket for two minutes.
+const UNSEEN_SECONDS: u32 = 125;
+/// The idle time after which the last resort also takes connections that never used the fast path. RFC 5382
 /// (REQ-5) lets any NAT abandon a connection then.
 const ABANDONED_SECONDS: u32 = 124 * 60;
-/// The share of the table above which it is nearly full, in percent.
-const NEARLY_FULL_PERCENT: u64 = 90;
+/// The remaining time below which an entry may have one of the short timeouts, and may not be idle at all.
+const SHORT_SECONDS: u32 = 3600;
+/// The time that remains for an entry of the last resort.
+const URGENT_SECONDS: u32 = 1;
 
-/// Returns by how many entries a table of `max` entries is over the limit for the last resort.
-pub(super) fn excess(count: u64, max: u64) -> usize {
+/// Returns by how many entries a table of `max` entries is more than 90% full.
+pub(super) fn excess(count: u32, max: u32) -> usize {
     // A maximum of 0 means that there is no limit.
     if max == 0 {
         return 0;
     }
-    usize::try_from(count.saturating_sub(max * NEARLY_FULL_PERCENT / 100)).unwrap_or(0)
+    count.saturating_sub(max - max / 10) as usize
 }
 
-/// The addresses of the connections that may have used a fast path on this host. Conntrack has seen every
-/// packet of all others, so it is right about their unacknowledged data.
-#[derive(Debug, Default)]
-pub(super) struct Reach {
-    /// The subnets of this host's containers, including those of other overlay networks.
-    pub subnets: Vec<Subnet>,
-    /// The subnets among them whose fast path has carried no external traffic since the host booted.
-    pub without_external: Vec<Subnet>,
+/// What a pass has learned about a connection's socket.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Record {
+    FoundAt(Place),
+    /// The connection may be alive, although a lookup finds no socket.
+    Hidden,
 }
 
-impl Reach {
-    fn includes(&self, key: &Key) -> bool {
-        let is_in =
-            |subnets: &[Subnet], end: SocketAddr| subnets.iter().any(|subnet| subnet.contains(end.ip()));
-        let [[client, _], [server, translated_client]] = key.ends;
-        if is_in(&self.subnets, client) || is_in(&self.subnets, server) {
-            return true;
-        }
-
-        // A published port whose replica is on another host gets a source address in this host's subnet.
-        is_in(&self.subnets, translated_client) && !is_in(&self.without_external, translated_client)
-    }
-}
-
-/// Where the sockets of the tracked connections were found. A hash stands for each connection, to save
-/// memory.
+/// The records of the last pass. A hash stands for each connection, to save memory.
 #[derive(Default)]
-pub(in crate::backend::fast_path) struct KnownSockets {
+pub(super) struct KnownSockets {
     hasher: RandomState,
-    /// The list is sorted. It has `None` for a connection whose socket was never found.
-    places: Vec<(u64, Option<Place>)>,
+    /// The list is sorted by the hashes.
+    records: Vec<(u64, Record)>,
 }
 
 impl KnownSockets {
-    fn get(&self, hash: u64) -> Option<&Option<Place>> {
-        let index = self.places.binary_search_by_key(&hash, |(other, _)| *other).ok()?;
-        Some(&self.places[index].1)
+    fn get(&self, key: &Key) -> Option<Record> {
+        let index = self.records.binary_search_by_key(&self.hasher.hash_one(key), |(hash, _)| *hash).ok()?;
+        Some(self.records[index].1)
     }
 
-    /// Returns whether a pass has seen the connection, but no socket. A missing socket then proves nothing.
-    pub(in crate::backend::fast_path) fn is_hidden(&self, key: &Key) -> bool {
-        self.get(self.hasher.hash_one(key)) == Some(&None)
+    fn push(&mut self, key: &Key, record: Record) {
+        self.records.push((self.hasher.hash_one(key), record));
+    }
+
+    /// Returns whether a missing socket proves nothing about this connection.
+    pub(super) fn is_hidden(&self, key: &Key) -> bool {
+        self.get(key) == Some(Record::Hidden)
     }
 }
 
@@ -86,24 +79,26 @@ impl KnownSockets {
 pub(super) struct Verdicts {
     /// The entries of live connections that are about to expire.
     pub expiring: Vec<Key>,
-    pub dead: Vec<Key>,
-    /// The entries that are released as the last resort.
-    pub abandoned: Vec<Key>,
+    /// The entries to release, each with its remaining seconds. The last verdict on an entry counts.
+    pub released: Vec<(Key, u32)>,
+    /// How many of them the last resort has chosen without proof.
+    pub abandoned: usize,
 }
 
 /// Examines the entries of one pass.
 pub(super) struct Judge<'a, S> {
     before: &'a KnownSockets,
     sockets: &'a S,
-    reach: &'a Reach,
+    /// The subnets whose connections may take the fast path.
+    subnets: &'a [Subnet],
     /// The timeout that each packet gives to an entry.
     full_timeout: u32,
-    excess: usize,
-    places: Vec<(u64, Option<Place>)>,
-    expiring: Vec<Key>,
-    dead: Vec<Key>,
-    /// The candidates for the last resort, with their remaining seconds.
-    abandoned: Vec<(u32, Key)>,
+    known: KnownSockets,
+    verdicts: Verdicts,
+    /// The connections whose socket was never found.
+    unseen: Vec<Connection>,
+    /// The number of entries that will be gone within seconds.
+    leaving: usize,
     error: Option<io::Error>,
 }
 
@@ -111,12 +106,11 @@ impl<'a, S: Sockets> Judge<'a, S> {
     pub(super) fn new(
         before: &'a KnownSockets,
         sockets: &'a S,
-        reach: &'a Reach,
+        subnets: &'a [Subnet],
         full_timeout: u32,
-        excess: usize,
     ) -> Self {
-        let (places, expiring, dead, abandoned) = Default::default();
-        Self { before, sockets, reach, full_timeout, excess, places, expiring, dead, abandoned, error: None }
+        let (known, verdicts, unseen) = Default::default();
+        Self { before, sockets, subnets, full_timeout, known, verdicts, unseen, leaving: 0, error: None }
     }
 
     pub(super) fn examine(&mut self, connection: &Connection) {
@@ -126,58 +120,87 @@ impl<'a, S: Sockets> Judge<'a, S> {
     }
 
     fn try_examine(&mut self, connection: &Connection) -> io::Result<()> {
-        let Connection { key, seconds_left, is_answered, is_unacknowledged } = *connection;
-        let hash = self.before.hasher.hash_one(key);
-        let record = self.before.get(hash).copied();
-        let was_at = record.flatten();
+        let key = &connection.key;
+        let record = self.before.get(key);
+        let is_expiring = connection.seconds_left <= CLOSED_SECONDS;
 
         // Look at the known place first, because a socket outlives the removal of its address.
-        let place = match was_at {
-            Some(place) if self.sockets.exists_at(&key, place)? => Some(place),
-            _ => self.sockets.find(&key)?,
+        let place = match record {
+            Some(Record::FoundAt(place)) if self.sockets.exists_at(key, place)? => Some(place),
+            _ => self.sockets.find(key)?,
         };
-        let is_expiring = seconds_left <= CLOSED_SECONDS;
-
-        // Remember a lost socket too, because each packet from its peer restores the entry's timeout. A new
-        // entry that is expiring has just been reset, so its missing socket does not count as hidden.
-        if place.is_some() || record.is_some() || !is_expiring {
-            self.places.push((hash, place.or(was_at)));
-        }
-
-        if place.is_some() && is_expiring {
-            self.expiring.push(key);
-        }
-        if place.is_some() || is_expiring {
+        if let Some(place) = place {
+            self.known.push(key, Record::FoundAt(place));
+            if is_expiring {
+                self.verdicts.expiring.push(*key);
+            }
             return Ok(());
         }
 
-        let idle_seconds = self.full_timeout.saturating_sub(seconds_left);
-        let has_short_timeout = !is_answered || (is_unacknowledged && !self.reach.includes(&key));
-        if was_at.is_some() || (has_short_timeout && idle_seconds >= DEFAULT_UNACKNOWLEDGED_SECONDS) {
-            self.dead.push(key);
-        } else if self.excess > 0 && is_unacknowledged && idle_seconds >= ABANDONED_SECONDS {
-            self.abandoned.push((seconds_left, key));
+        if !is_expiring && !matches!(record, Some(Record::FoundAt(_))) {
+            self.unseen.push(*connection);
+            return Ok(());
         }
+
+        // Remember a lost socket too, because each packet from its peer restores the entry's timeout.
+        if let Some(record) = record {
+            self.known.push(key, record);
+        }
+        if !is_expiring {
+            self.verdicts.released.push((*key, CLOSED_SECONDS));
+        }
+        self.leaving += 1;
         Ok(())
     }
 
-    /// Returns the sockets that the next pass has to know, and the entries to change.
+    /// Returns the records for the next pass, and the entries to change in a table with this [`excess`].
     ///
     /// # Errors
     /// Fails if a socket could not be looked up.
-    pub(super) fn finish(mut self) -> io::Result<(KnownSockets, Verdicts)> {
+    pub(super) fn finish(mut self, excess: usize) -> io::Result<(KnownSockets, Verdicts)> {
         if let Some(error) = self.error {
             return Err(error);
         }
 
-        self.places.sort_unstable();
-        let known = KnownSockets { hasher: self.before.hasher.clone(), places: self.places };
+        // The search must follow the listing, or it would miss the sockets of the newest entries.
+        let keys: Vec<Key> = self.unseen.iter().map(|connection| connection.key).collect();
+        let results = self.sockets.search(&keys)?;
 
-        // The entries that have been idle longest go first.
-        self.abandoned.sort_unstable_by_key(|(seconds_left, _)| *seconds_left);
-        self.abandoned.truncate(self.excess.saturating_sub(self.dead.len()));
-        let abandoned = self.abandoned.into_iter().map(|(_, key)| key).collect();
-        Ok((known, Verdicts { expiring: self.expiring, dead: self.dead, abandoned }))
+        // The candidates for the last resort: whether each may be alive, its remaining seconds, and its key.
+        let mut candidates = Vec::new();
+        for (Connection { key, seconds_left, is_answered }, result) in self.unseen.into_iter().zip(results) {
+            if result == Search::Absent {
+                if seconds_left > UNSEEN_SECONDS {
+                    self.verdicts.released.push((key, UNSEEN_SECONDS));
+                }
+                candidates.push((false, seconds_left, key));
+                continue;
+            }
+
+            self.known.push(&key, Record::Hidden);
+            if result == Search::Plausible || seconds_left <= SHORT_SECONDS.min(self.full_timeout / 2) {
+                continue;
+            }
+            let idle_seconds = self.full_timeout.saturating_sub(seconds_left);
+            let min_idle_seconds =
+                if key.has_end_in(self.subnets) { UNACKNOWLEDGED_SECONDS } else { ABANDONED_SECONDS };
+            if !is_answered && idle_seconds >= UNACKNOWLEDGED_SECONDS {
+                self.verdicts.released.push((key, CLOSED_SECONDS));
+                self.leaving += 1;
+            } else if idle_seconds >= min_idle_seconds {
+                candidates.push((true, seconds_left, key));
+            }
+        }
+
+        // The dead connections go first, and then those that have been idle longest.
+        candidates.sort_unstable_by_key(|(may_be_alive, seconds_left, _)| (*may_be_alive, *seconds_left));
+        for (may_be_alive, _, key) in candidates.into_iter().take(excess.saturating_sub(self.leaving)) {
+            self.verdicts.released.push((key, URGENT_SECONDS));
+            self.verdicts.abandoned += usize::from(may_be_alive);
+        }
+
+        self.known.records.sort_unstable_by_key(|(hash, _)| *hash);
+        Ok((self.known, self.verdicts))
     }
 }
 

@@ -4,11 +4,11 @@ use std::io;
 use std::net::SocketAddr;
 
 use netlink_sys::Socket;
-use overlay_types::Family;
+use overlay_types::{Family, Subnet};
 
 use super::{
-    CHANGE, ESTABLISHED, HAS_SEEN_REPLY, LIST, ORIGINAL, REPLY, STATE, STATUS, TIMEOUT, message, parse_tuple,
-    send, tcp_state, tuple,
+    CHANGE, ESTABLISHED, HAS_SEEN_REPLY, LIST, ORIGINAL, REPLY, STATUS, TIMEOUT, message, parse_tuple, send,
+    tcp_state, tuple,
 };
 use crate::host::kernel::bulk::{REQUEST_ACK, query};
 use crate::host::kernel::nftables::PROTOCOL;
@@ -19,10 +19,6 @@ use crate::host::kernel::responses;
 const GET: [u16; 2] = [LIST[0], REQUEST_ACK];
 /// `CTA_ZONE`.
 const ZONE: u16 = 18;
-/// `CTA_PROTOINFO_TCP_FLAGS_ORIGINAL` and `CTA_PROTOINFO_TCP_FLAGS_REPLY`.
-const FLAGS: [u16; 2] = [4, 5];
-/// `IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED`.
-const UNACKNOWLEDGED: u8 = 0x10;
 
 /// Identifies the entry of a TCP connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -33,6 +29,13 @@ pub(crate) struct Key {
     pub zone: u16,
 }
 
+impl Key {
+    /// Returns whether the client or the server has an address in one of these subnets.
+    pub(crate) fn has_end_in(&self, subnets: &[Subnet]) -> bool {
+        self.ends.iter().any(|[local, _]| subnets.iter().any(|subnet| subnet.contains(local.ip())))
+    }
+}
+
 /// An entry in the state `ESTABLISHED`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Connection {
@@ -40,8 +43,6 @@ pub(crate) struct Connection {
     pub seconds_left: u32,
     /// Whether conntrack has seen packets in both directions.
     pub is_answered: bool,
-    /// Whether conntrack has seen data, but not its acknowledgement.
-    pub is_unacknowledged: bool,
 }
 
 /// Passes each established connection to `visit`.
@@ -97,8 +98,6 @@ fn parse(entry: &[u8]) -> Option<Connection> {
 
     let field = |kind| responses::attribute(entry, 4, kind);
     let integer = |kind| Some(u32::from_be_bytes(field(kind)?.try_into().ok()?));
-    let tcp = responses::attribute(field(STATE)?, 0, 1)?;
-    let flags = |kind| responses::attribute(tcp, 0, kind)?.first().copied();
 
     let key = Key {
         ends: [parse_tuple(field(ORIGINAL)?)?, parse_tuple(field(REPLY)?)?],
@@ -108,6 +107,5 @@ fn parse(entry: &[u8]) -> Option<Connection> {
         key,
         seconds_left: integer(TIMEOUT)?,
         is_answered: integer(STATUS)? & HAS_SEEN_REPLY != 0,
-        is_unacknowledged: (flags(FLAGS[0])? | flags(FLAGS[1])?) & UNACKNOWLEDGED != 0,
     })
 }

@@ -20,6 +20,8 @@ pub(crate) const NEW_SET: u16 = (10 << 8) | 9;
 pub(crate) const DELETE_SET: u16 = (10 << 8) | 0xb;
 pub(crate) const NEW_ELEMENTS: u16 = (10 << 8) | 0xc;
 pub(crate) const DELETE_ELEMENTS: u16 = (10 << 8) | 0xe;
+pub(crate) const NEW_OBJECT: u16 = (10 << 8) | 0x12;
+pub(crate) const DELETE_OBJECT: u16 = (10 << 8) | 0x14;
 
 /// Applies the encoded changes in one atomic transaction. The socket must be non-blocking.
 pub(crate) fn commit(socket: &Socket, changes: &[u8]) -> io::Result<()> {
@@ -75,7 +77,9 @@ pub(crate) fn message(kind: u16, family: u8, attributes: &[Vec<u8>]) -> Vec<u8> 
     const CREATE: u16 = 0xc01;
     let (flags, subsystem) = match kind {
         BEGIN | END => (REQUEST, 10_u16),
-        DELETE_TABLE | DELETE_CHAIN | DELETE_RULES | DELETE_SET | DELETE_ELEMENTS => (REQUEST, 0),
+        DELETE_TABLE | DELETE_CHAIN | DELETE_RULES | DELETE_SET | DELETE_ELEMENTS | DELETE_OBJECT => {
+            (REQUEST, 0)
+        }
         _ => (CREATE, 0),
     };
     let body = attributes.concat();

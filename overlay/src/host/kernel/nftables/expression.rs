@@ -135,6 +135,8 @@ pub(crate) enum Expression<'a> {
     DestinationNat(IpAddr, Option<u16>),
     /// Gives this packet the destination address that it had before DNAT.
     RestoreDestination(Family),
+    /// Gives a new connection the conntrack timeouts of this policy.
+    SetTimeouts(&'a str),
     Goto(&'a str),
     Jump(&'a str),
     Return,
@@ -305,6 +307,9 @@ impl Expression<'_> {
             Self::Masquerade => expression("masq", &[]),
             Self::DestinationNat(address, port) => nat(1, *address, *port),
             Self::RestoreDestination(family) => restore_destination(*family),
+            Self::SetTimeouts(name) => {
+                expression("objref", &[number(1, super::TIMEOUT_POLICY), text(2, name)])
+            }
             Self::Jump(chain) => set_verdict(-3, Some(chain)),
             Self::Goto(chain) => set_verdict(GOTO, Some(chain)),
             Self::Return => set_verdict(-5, None),

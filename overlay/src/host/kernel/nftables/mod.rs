@@ -36,6 +36,9 @@ pub(super) const GET_CHAIN: u16 = (10 << 8) | 4;
 const GET_SET: u16 = (10 << 8) | 0xa;
 const GET_ELEMENTS: u16 = (10 << 8) | 0xd;
 const GET_GENERATION: u16 = (10 << 8) | 0x10;
+pub(super) const GET_OBJECT: u16 = (10 << 8) | 0x13;
+/// `NFT_OBJECT_CT_TIMEOUT`.
+pub(super) const TIMEOUT_POLICY: u32 = 7;
 /// `NFTA_TABLE_NAME`, which is also `NFTA_CHAIN_TABLE` and `NFTA_RULE_TABLE`.
 pub(super) const TABLE: u16 = 1;
 
@@ -49,6 +52,8 @@ pub(crate) const DIRECT: &str = "overlayd-direct-";
 pub(crate) const ISOLATION: &str = "overlayd-separation-";
 /// The name prefix of the load balancer's tables.
 pub(crate) const SERVICES: &str = "overlayd-services-";
+/// The name of the tables with the conntrack timeouts for traffic that cannot take the fast path.
+pub(crate) const TIMEOUTS: &str = "overlayd-timeouts";
 /// The name prefix of the load balancer's chains that choose a replica.
 pub(crate) const REPLICA_CHAINS: &str = "to_";
 

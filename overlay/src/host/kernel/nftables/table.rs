@@ -12,20 +12,25 @@ use nix::sys::socket::{getsockopt, setsockopt, sockopt};
 use overlay_types::Family;
 
 use super::batch::{
-    DELETE_CHAIN, DELETE_ELEMENTS, DELETE_RULES, DELETE_SET, DELETE_TABLE, NEW_CHAIN, NEW_ELEMENTS, NEW_RULE,
-    NEW_SET, NEW_TABLE, attribute, commit, message, nested, number, text,
+    DELETE_CHAIN, DELETE_ELEMENTS, DELETE_OBJECT, DELETE_RULES, DELETE_SET, DELETE_TABLE, NEW_CHAIN,
+    NEW_ELEMENTS, NEW_OBJECT, NEW_RULE, NEW_SET, NEW_TABLE, attribute, commit, message, nested, number, text,
 };
 use super::expression::{Expression, Field, GOTO, counter, key_type, user_data, verdict};
 use super::{
-    GET_ELEMENTS, GET_RULE, GET_TABLE, INET, PROBE_TABLE_PREFIX, PROTOCOL, REQUEST_ACK, REQUEST_DUMP, TABLE,
-    means_no_nftables, query,
+    GET_ELEMENTS, GET_OBJECT, GET_RULE, GET_TABLE, INET, PROBE_TABLE_PREFIX, PROTOCOL, REQUEST_ACK,
+    REQUEST_DUMP, TABLE, TIMEOUT_POLICY, means_no_nftables, query,
 };
 use crate::host::kernel::responses::{self, attributes};
+use crate::host::kernel::sysctl::{TcpTimeouts, Timeout};
+use crate::host::kernel::traced::TCP;
 
 /// The number of set elements per message. The attribute that holds them must be smaller than 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 512;
 /// The requested send buffer size, which limits the size of a transaction. The kernel may grant less.
 const TRANSACTION_BYTES: usize = 64 << 20;
+
+/// The part of the send buffer that the kernel and the frame of a transaction need.
+const RESERVED_BYTES: usize = 128;
 
 /// The netfilter hook of a base chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,6 +107,10 @@ pub(crate) enum TableChange<'a> {
     DeleteRules(&'a str),
     DeleteChain(&'a str),
     DeleteSet(&'a str),
+    /// Creates a named policy of conntrack timeouts for TCP, unless it exists.
+    TimeoutPolicy(&'a str, &'a TcpTimeouts),
+    /// Deletes a policy. Its connections then follow the sysctls.
+    DeleteTimeoutPolicy(&'a str),
 }
 
 /// A rule as the kernel lists it.
@@ -186,16 +195,31 @@ impl NetlinkTable {
 
     /// Applies the changes in order, and in one transaction unless they exceed the socket's buffer.
     pub(crate) fn change(&self, changes: &[TableChange<'_>]) -> io::Result<()> {
-        // The kernel reports twice the size that was asked for.
-        let limit = getsockopt(&self.socket, sockopt::SndBuf)? / 2;
+        let limit = getsockopt(&self.socket, sockopt::SndBuf)?.saturating_sub(RESERVED_BYTES);
+        self.transactions(changes, limit).iter().try_for_each(|batch| commit(&self.socket, batch))
+    }
+
+    /// Splits the changes into transactions of at most `limit` bytes. If they fit, new rules and elements
+    /// share a transaction with the deletion before them, so that no packet finds a chain or a set empty.
+    fn transactions(&self, changes: &[TableChange<'_>], limit: usize) -> Vec<Vec<u8>> {
+        let mut transactions = Vec::new();
         let mut batch = Vec::new();
-        for message in changes.iter().flat_map(|change| self.messages(change)) {
-            if batch.len() + message.len() > limit {
-                commit(&self.socket, &std::mem::take(&mut batch))?;
+        for group in
+            changes.chunk_by(|_, next| matches!(next, TableChange::Rule { .. } | TableChange::Add(..)))
+        {
+            let messages: Vec<_> = group.iter().flat_map(|change| self.messages(change)).collect();
+            let group_bytes: usize = messages.iter().map(Vec::len).sum();
+
+            for (index, message) in messages.into_iter().enumerate() {
+                let needed_bytes = if index == 0 { group_bytes } else { message.len() };
+                if !batch.is_empty() && batch.len() + needed_bytes > limit {
+                    transactions.push(std::mem::take(&mut batch));
+                }
+                batch.extend(message);
             }
-            batch.extend(message);
         }
-        commit(&self.socket, &batch)
+        transactions.push(batch);
+        transactions
     }
 
     fn messages(&self, change: &TableChange<'_>) -> Vec<Vec<u8>> {
@@ -251,6 +275,18 @@ impl NetlinkTable {
             TableChange::DeleteRules(chain) => encode(DELETE_RULES, &[text(2, chain)]),
             TableChange::DeleteChain(chain) => encode(DELETE_CHAIN, &[text(3, chain)]),
             TableChange::DeleteSet(set) => encode(DELETE_SET, &[text(2, set)]),
+            TableChange::TimeoutPolicy(name, timeouts) => {
+                let mut values: Vec<_> =
+                    timeouts.iter().map(|(timeout, seconds)| number(*timeout as u16, *seconds)).collect();
+                // `nft` lists only the values that differ from its defaults, and cannot load an empty list. The
+                // timeout of a simultaneous open (`SYN_SENT2`) has no sysctl, and is 120 s by default.
+                values.push(number(9, 121));
+                let policy = [attribute(1, &[0, self.family]), attribute(2, &[TCP]), nested(3, &values)];
+                encode(NEW_OBJECT, &[text(2, name), number(3, TIMEOUT_POLICY), nested(4, &policy)])
+            }
+            TableChange::DeleteTimeoutPolicy(name) => {
+                encode(DELETE_OBJECT, &[text(2, name), number(3, TIMEOUT_POLICY)])
+            }
         }]
     }
 
@@ -316,10 +352,28 @@ impl NetlinkTable {
         })
     }
 
+    /// Returns the values of the table's timeout policy, if it has one.
+    pub(crate) fn timeout_policy(&self) -> io::Result<Option<TcpTimeouts>> {
+        let read = |object: &[u8]| {
+            let values = responses::attribute(responses::attribute(object, 4, 4)?, 0, 3)?;
+            let seconds = |timeout| Some((timeout, super::value(values, timeout as u16)?));
+            Timeout::ALL.into_iter().map(seconds).collect()
+        };
+        Ok(self.query([GET_OBJECT, REQUEST_DUMP], None, read)?.pop())
+    }
+
     /// Lists the keys of a set, each with its packet count.
     pub(crate) fn elements(&self, set: &str) -> io::Result<BTreeMap<Vec<u8>, u64>> {
         self.elements_with(set, |element| {
             responses::attribute(element, 0, 7).and_then(packet_count).unwrap_or(0)
+        })
+    }
+
+    /// Lists the keys of a set, each with the time until it expires (`NFTA_SET_ELEM_EXPIRATION`).
+    pub(crate) fn lifetimes(&self, set: &str) -> io::Result<BTreeMap<Vec<u8>, Duration>> {
+        self.elements_with(set, |element| {
+            let milliseconds = responses::attribute(element, 0, 5).and_then(<[u8]>::first_chunk).copied();
+            Duration::from_millis(milliseconds.map_or(0, u64::from_be_bytes))
         })
     }
 
@@ -382,6 +436,29 @@ mod tests {
                 Element { timeout: Some(Duration::from_millis(remaining_ms)), ..Element::default() };
             assert!(element.encode().ends_with(&expected_ms.to_be_bytes()), "{remaining_ms}");
         }
+    }
+
+    #[test]
+    fn chain_is_refilled_in_the_transaction_that_empties_it() -> io::Result<()> {
+        let socket = Arc::new(Socket::new(netlink_sys::protocols::NETLINK_ROUTE)?);
+        let table = NetlinkTable::with_socket(socket, INET, "t".to_owned());
+        let refill = |chain| {
+            let rule = move |_| TableChange::Rule { chain, expressions: vec![Expression::Drop], comment: "" };
+            std::iter::once(TableChange::DeleteRules(chain)).chain((0..3).map(rule))
+        };
+        let changes: Vec<_> = ["a", "b", "c"].into_iter().flat_map(refill).collect();
+        let whole = table.transactions(&changes, usize::MAX).concat();
+        let chain_bytes = whole.len() / 3;
+
+        for limit in chain_bytes / 2..whole.len() {
+            let transactions = table.transactions(&changes, limit);
+            assert_eq!(transactions.concat(), whole);
+            assert!(transactions.iter().all(|batch| batch.len() <= limit), "{limit}");
+            if limit >= chain_bytes {
+                assert!(transactions.iter().all(|batch| batch.len() % chain_bytes == 0), "{limit}");
+            }
+        }
+        Ok(())
     }
 
     #[test]
