@@ -553,7 +553,8 @@ fn port_that_is_closed_in_one_direction_is_reported() -> Result<()> {
     let pings = |to: &str| {
         format!(
             "; pings are not answered either, so if {to} has several networks, make sure that this is its \
-             address in the right one (overlayd's -iface there)"
+             address in the right one (overlayd's -iface there), and if it is behind NAT, pass its outside \
+             address with -public-ip"
         )
     };
     drop("ip protocol icmp")?;
@@ -791,6 +792,19 @@ fn loss_on_the_fast_path_only_is_reported() -> Result<()> {
         ensure!(after[0] > before[0] && after[1] > before[1], "{before:?}, then {after:?}");
         Ok(())
     })
+}
+
+#[test]
+fn fast_path_is_tested_if_the_peer_refuses_full_size_packets() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    fabric.hosts[1].ns.ip("link set eth0 mtu 1400")?;
+    // The switch's port keeps its MTU, so that the larger packets arrive in fragments.
+    fabric.hosts[0].ns.ip(&format!("route add {B} dev eth0 mtu lock 1400"))?;
+    let pair = ContainerPair::start(&fabric, CONFIG, &[])?;
+    for (node, container) in pair.nodes.iter().zip(&pair.containers) {
+        weft_tests::fast_path::wait_listed(node, "ports", &container.port())?;
+    }
+    pair.wait_mesh_contains(0, "mesh is complete")
 }
 
 #[test]

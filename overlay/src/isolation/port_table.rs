@@ -138,6 +138,9 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], endpoints: &BridgeEndpoi
 /// A container announces its MAC address only once, when its IP address may still be bound to the previous
 /// owner. Neighbours that miss the announcement keep sending to the old MAC address for many seconds.
 fn accept_announcements(chain: &mut Chain, own: Subnet) {
+    // overlayd's own port is never known. For `cli reach`, it sends test packets with a container's address.
+    chain.rule([Is(Field::InputInterface, PROBE_DEVICE_PREFIX.into()), Accept]);
+
     let is_announcement = match own.family() {
         Family::V4 => vec![Is(Field::PacketType, ARP.to_vec()), is_in(Field::ArpSender, own)],
         Family::V6 => vec![

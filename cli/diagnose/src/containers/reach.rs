@@ -177,6 +177,25 @@ impl Containers {
         }
     }
 
+    /// Returns the connection from an address that no known container has, as in a cluster without DNS.
+    fn between_addresses(&self, client: IpAddr, to: &str, port: Port) -> Result<(String, Vec<Connection>)> {
+        let from = self.endpoint(client, None);
+        ensure!(from.subnet.is_some(), "{client} is in no host's subnet: give the address of a container");
+        let server: IpAddr = to.parse().ok().with_context(|| {
+            format!("no known container has the address {client}, so it cannot resolve {to}: give an address")
+        })?;
+        ensure!(
+            client.is_ipv4() == server.is_ipv4(),
+            "{client} and {server} are in different address families"
+        );
+
+        let fix =
+            format!("run overlayd with -dns on the host of {client}, so that a {ALLOW} label can name it");
+        let connection =
+            Connection { from, to: self.endpoint(server, None), port, fixes: [fix.clone(), fix] };
+        Ok((format!("no known container has the address {client}"), vec![connection]))
+    }
+
     /// Resolves `name` on the client's host, as its DNS server and its load balancer would.
     async fn resolve(&self, client: &Entry<'_>, client_address: IpAddr, name: &str) -> Result<Destination> {
         let Ok(address) = name.parse() else { return self.ask_host(client, client_address, name).await };
@@ -306,6 +325,11 @@ impl ReachSource for Containers {
                     fixes: [fix.unwrap_or_default(), egress_fix],
                 });
             }
+        }
+        if resolutions.is_empty()
+            && let Ok(client) = from.parse()
+        {
+            return self.between_addresses(client, to, port);
         }
         ensure!(
             !resolutions.is_empty(),

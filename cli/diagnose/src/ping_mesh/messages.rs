@@ -210,7 +210,8 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
             let [sender, receiver] = direction(is_back).map(|node| &node.name);
             let address_hint = format!(
                 "; pings are not answered either, so if {receiver} has several networks, make sure that this \
-                 is its address in the right one (overlayd's -iface there)"
+                 is its address in the right one (overlayd's -iface there), and if it is behind NAT, pass \
+                 its outside address with -public-ip"
             );
             let symptom = match encapsulation {
                 Encapsulation::Udp(port) => format!("UDP port {port} is closed"),

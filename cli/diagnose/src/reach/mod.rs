@@ -1,5 +1,6 @@
 //! `cli reach`: explains whether network isolation allows one container or pod to connect to another. The
-//! hosts evaluate the rules in their kernels, and no packet is sent.
+//! hosts evaluate the rules in their kernels. If those allow the connection, the hosts also trace test packets
+//! through the rules of other programs.
 //!
 //! [`crate::containers::reach`] resolves the two endpoints through the store, and [`crate::kube::reach`]
 //! through Kubernetes.
@@ -21,7 +22,7 @@ use cli_common::{
     runtime::with_runtime,
     section::english_list,
 };
-use overlay_api::wire::mesh::reach::{Decision, Flow, Port, ReachQuery, ReachRequest, Side};
+use overlay_api::wire::mesh::reach::{Decision, Flow, Port, ReachQuery, ReachRequest, Side, Trace};
 use overlay_types::{Family, Subnet};
 use serde::Serialize;
 use store_client::Printable;
@@ -44,7 +45,8 @@ Examples:
   cli reach --kube shop/web-0 db:5432
   cli reach --if-isolated
 
-The command sends no packets: the hosts read their rules, and the sockets of containers, from the kernel. \
+The hosts read their rules, and the sockets of containers, from the kernel. If labels and policies allow \
+the connection, they also trace a few TCP SYNs or empty UDP datagrams through their firewalls. \
 `cli ping-mesh` tests the paths, and `cli help isolation` explains the rules.
 
 Exit codes: 0 allowed to all addresses of TO, even if nothing listens; 1 refused, or not known; 2 usage")]
@@ -139,22 +141,20 @@ async fn explain(
     let mut verdicts = Vec::new();
     while connections.peek().is_some() {
         let connections: Vec<Connection> = connections.by_ref().take(MAX_BATCH_SIZE).collect();
-        let flows = connections.iter().map(|connection| Flow {
-            client: connection.from.address,
-            server: connection.to.address,
-            port: connection.port,
-        });
-        let subnets: BTreeSet<Subnet> = connections
-            .iter()
-            .flat_map(|connection| [connection.from.subnet, connection.to.subnet])
-            .flatten()
+        let replies = ask(hosts, &Vec::from_iter(&connections), false).await?;
+        let mut batch: Vec<Verdict> = connections
+            .into_iter()
+            .enumerate()
+            .map(|(index, case)| evaluate(case, index, &replies))
             .collect();
-        let request =
-            ReachRequest::new(subnets.iter().copied().collect(), ReachQuery::Judge(flows.collect()));
-        let replies =
-            if subnets.is_empty() { Replies::new() } else { hosts.query(&request, &subnets).await? };
-        verdicts
-            .extend(connections.into_iter().enumerate().map(|(index, case)| evaluate(case, index, &replies)));
+
+        let allowed: Vec<&mut Verdict> =
+            batch.iter_mut().filter(|verdict| verdict.status == Status::Allowed).collect();
+        let replies = ask(hosts, &Vec::from_iter(allowed.iter().map(|verdict| &verdict.case)), true).await?;
+        for (index, verdict) in allowed.into_iter().enumerate() {
+            verdict.add_traces(index, &replies);
+        }
+        verdicts.extend(batch);
     }
     let is_allowed = !verdicts.is_empty() && verdicts.iter().all(|verdict| verdict.status == Status::Allowed);
     if is_json {
@@ -180,6 +180,69 @@ async fn explain(
     Ok(if is_allowed { Exit::Success } else { Exit::Failure })
 }
 
+/// Asks the hosts of these connections to evaluate or to trace them.
+async fn ask(hosts: &impl ReachSource, connections: &[&Connection], is_trace: bool) -> Result<Replies> {
+    let subnets: BTreeSet<Subnet> =
+        connections.iter().flat_map(|connection| connection.hosts().into_keys()).collect();
+    if subnets.is_empty() {
+        return Ok(Replies::new());
+    }
+
+    let flows = connections.iter().map(|connection| Flow {
+        client: connection.from.address,
+        server: connection.to.address,
+        port: connection.port,
+    });
+    let request = ReachRequest::new(subnets.iter().copied().collect(), ReachQuery::Judge(flows.collect()));
+    hosts.query(&ReachRequest { is_trace, ..request }, &subnets).await
+}
+
+impl Connection {
+    /// Returns the names of the hosts at the connection's ends.
+    fn hosts(&self) -> BTreeMap<Subnet, &str> {
+        [&self.from, &self.to]
+            .into_iter()
+            .filter_map(|end| Some((end.subnet?, end.host.as_deref()?)))
+            .collect()
+    }
+}
+
+impl Verdict {
+    /// Adds what the hosts' firewalls have done with the test packets of the connection at `index`.
+    fn add_traces(&mut self, index: usize, replies: &Replies) {
+        let mut untested = Vec::new();
+        for (subnet, host) in self.case.hosts() {
+            let trace = match replies.get(&subnet) {
+                Some(Ok(reply)) => reply.traces.get(index).cloned(),
+                Some(Err(why)) => Some(Trace::Untested(why.to_string())),
+                None => None,
+            };
+            match trace.unwrap_or_else(|| Trace::Untested("its release cannot do that".to_owned())) {
+                Trace::Passed => {}
+                Trace::Dropped(rule) => {
+                    self.status = Status::Refused;
+                    self.reasons.push(format!("dropped on {host} by {rule}"));
+                    self.fixes.insert(format!("to allow it, change the firewall of {host}"));
+                }
+                Trace::Suspected(rule) => {
+                    if self.status == Status::Allowed {
+                        self.status = Status::Unknown;
+                    }
+                    self.reasons.push(format!("perhaps dropped on {host} by {rule}"));
+                }
+                Trace::Untested(why) => {
+                    untested.push(format!("the other firewall rules of {host} were not tested: {why}"))
+                }
+            }
+        }
+
+        // A packet that one host has dropped does not arrive at the other.
+        if self.status == Status::Allowed {
+            self.reasons.extend(untested);
+        }
+    }
+}
+
 impl Endpoint {
     fn describe(&self) -> String {
         let on = self.host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();
@@ -195,8 +258,7 @@ fn evaluate(case: Connection, index: usize, replies: &Replies) -> Verdict {
     let mut fixes = BTreeSet::new();
     let mut is_refused = false;
     let mut is_known = true;
-    let ends = [&case.from, &case.to].into_iter().filter_map(|end| Some((end.subnet?, end.host.as_deref()?)));
-    for (subnet, host) in ends.collect::<BTreeMap<_, _>>() {
+    for (subnet, host) in case.hosts() {
         let (decisions, caveat) = match replies.get(&subnet) {
             Some(Ok(reply)) => (reply.decisions.get(index).map(Vec::as_slice), reply.doubt.clone()),
             other => (None, other.and_then(|reply| reply.as_ref().err()).map(ToString::to_string)),

@@ -14,12 +14,17 @@ pub(crate) struct CountedRule {
 
 /// Returns the first dropping rule whose counter has increased between the two outputs.
 pub(crate) fn dropped(before: &str, after: &str) -> Option<CountedRule> {
+    all_dropped(before, after).into_iter().next()
+}
+
+/// Returns all dropping rules whose counters have increased between the two outputs.
+pub(crate) fn all_dropped(before: &str, after: &str) -> Vec<CountedRule> {
     let before = rules(before);
     let after = rules(after);
     let has_risen = |(rule, count): &(CountedRule, u64)| {
         *count > before.iter().find(|(known, _)| known == rule).map_or(0, |(_, known)| *known)
     };
-    after.into_iter().find(has_risen).map(|(rule, _)| rule)
+    after.into_iter().filter(has_risen).map(|(rule, _)| rule).collect()
 }
 
 /// Parses the rules and chain policies that drop or reject packets, each with its packet count.

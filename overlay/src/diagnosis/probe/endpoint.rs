@@ -10,11 +10,12 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Read as _, Write as _};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use overlay_api::runtimes::slices::{DOCKER_BRIDGE, is_named_bridge, last_gateway};
+use overlay_api::wire::mesh::reach::Protocol;
 use overlay_api::wire::mesh::{ContainerPath, Echo, PROBE_DEVICE_PREFIX, Unprobed};
 use overlay_datapath::kernel::tap::{self, TapError};
 use overlay_datapath::rate_limit::RateLimit;
@@ -27,7 +28,7 @@ use tracing::debug;
 
 use super::{BURST, Identity, REPLIES_PER_S, retry_interval};
 use crate::diagnosis::rounds::burst::{BurstTest, TtlChooser};
-use crate::diagnosis::rounds::frames::{EndpointAddress, ReceivedFrame, max_segment_size};
+use crate::diagnosis::rounds::frames::{EndpointAddress, ReceivedFrame, max_segment_size, min_packet_length};
 use crate::diagnosis::rounds::heard::EchoCounts;
 use crate::diagnosis::rounds::path_mtu::PathMtuProbe;
 use crate::diagnosis::rounds::tcp_sink::{Segment, TcpSink};
@@ -293,6 +294,7 @@ impl ProbeEndpoint {
             Some(ReceivedFrame::PacketTooBig { to, length }) => {
                 self.with_state(|state| {
                     state.rounds.values_mut().for_each(|round| round.packet_too_big(to, length));
+                    state.bursts.values_mut().for_each(|bursts| bursts.packet_too_big(to));
                 });
             }
             Some(ReceivedFrame::Echo { from, echo, length }) if echo.reply => self.with_state(|state| {
@@ -359,6 +361,13 @@ impl ProbeEndpoint {
         self.send(&self.address.connect(self.bridge.mac, to, port));
     }
 
+    /// Sends the first packet of a TCP or UDP flow with the address of another container on this bridge.
+    pub(super) fn send_as(&self, client: IpAddr, protocol: Protocol, to: SocketAddr) {
+        let ttl = self.with_state(|state| state.ttl_chooser.next_ttl(0));
+        let sender = EndpointAddress { ip: client, ..self.address };
+        self.send(&sender.first_packet(self.bridge.mac, protocol == Protocol::Tcp, to, ttl));
+    }
+
     /// Sends a DNS query as a container does, and returns whether a reply arrives within `time`.
     pub(super) async fn query_dns(&self, server: IpAddr, query: &[u8], time: Duration) -> bool {
         // A stateful firewall would let a query pass that has the port of an earlier one.
@@ -397,7 +406,9 @@ impl ProbeEndpoint {
                 if n % BURST == BURST - 1 {
                     sleep(Duration::from_millis(1)).await;
                 }
-                self.send_echo(to, id, length);
+                let is_small = self
+                    .with_state(|state| state.bursts.values().any(|bursts| bursts.needs_small_echoes(to)));
+                self.send_echo(to, id, if is_small { min_packet_length(Family::of(to)) } else { length });
                 deadline = now() + LAST_REPLY_TIMEOUT;
             }
 

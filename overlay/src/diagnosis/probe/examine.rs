@@ -40,6 +40,7 @@ use crate::host::kernel::sysctl;
 use crate::host::kernel::trace::TraceScope;
 use crate::host::kernel::traced::{RuleId, TraceEvent};
 use crate::netfilter::rules::sources::SPOOFED;
+use crate::netfilter::unpublished;
 use crate::problem;
 
 /// The timeout for answers.
@@ -140,6 +141,7 @@ impl Prober {
         // The source check is meant to drop the probes of hosts without a lease.
         drops.retain(|rule, _| !rule.table.starts_with(SOURCES) || is_lost && rule.chain == SPOOFED);
         drops.retain(|rule, _| !rule.table.starts_with(DIRECT) || is_lost);
+        drops.retain(|rule, _| !rule.table.starts_with(unpublished::TABLE_PREFIX) || is_lost);
         // Likewise, network isolation is meant to drop probes to containers.
         drops.retain(|rule, _| !rule.table.starts_with(ISOLATION));
         // The load balancer rejects only packets for services, which say nothing about the path.
@@ -485,7 +487,7 @@ fn likeliest_cause<T>(oldest_first: impl IntoIterator<Item = (Code, T)>) -> Opti
 /// Returns a fault if the conntrack table is full.
 pub(crate) fn conntrack_fault() -> Option<Fault> {
     let (count, max) = sysctl::conntrack_usage()?;
-    full_table(count, max)
+    full_table(count.into(), max.into())
 }
 
 fn counts(family: Family) -> Counts {

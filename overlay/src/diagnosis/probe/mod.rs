@@ -16,6 +16,7 @@ pub(super) mod encryption;
 mod endpoint;
 pub(super) mod examine;
 mod fast_path;
+mod flow_trace;
 pub(super) mod forwarding;
 pub(crate) mod handshakes;
 mod injector;
@@ -41,7 +42,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use overlay_api::host_networks::is_overlay_device;
-use overlay_api::wire::mesh::reach::ReachRequest;
+use overlay_api::wire::mesh::reach::{ReachQuery, ReachRequest};
 use overlay_api::wire::mesh::step::Step;
 use overlay_api::wire::mesh::{
     self, ECHO_BYTES, Echo, HostState, PORT, Probe, ProbeReport, ProbeRequest, ProbeTarget, VERSION,
@@ -281,9 +282,19 @@ async fn handle_request(server: Arc<Server>, id: u64, text: String) {
     let name = mesh::format_id(id);
     let Some(first) = probers.first() else { return };
     let me = &first.me;
-    if let Ok(ReachRequest { hosts, question, .. }) = serde_json::from_str(&text) {
+    if let Ok(ReachRequest { hosts, question, is_trace, .. }) = serde_json::from_str(&text) {
         if hosts.is_empty() || hosts.contains(&me.subnet) {
-            let reply = serde_json::to_string(&isolation.answer(question).await);
+            let reply = match question {
+                ReachQuery::Judge(flows) if is_trace => {
+                    tokio::join!(
+                        Box::pin(flow_trace::trace(probers, &flows)),
+                        exchange.started(id, me.subnet)
+                    )
+                    .0
+                }
+                question => isolation.answer(question).await,
+            };
+            let reply = serde_json::to_string(&reply);
             exchange.result(id, me.subnet, reply.unwrap_or_default()).await;
         }
         return;

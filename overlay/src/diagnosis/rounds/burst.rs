@@ -45,6 +45,8 @@ impl TtlChooser {
 struct Answers {
     burst: u32,
     control: u32,
+    /// Whether a full-size echo was too big for the path.
+    needs_small_echoes: bool,
 }
 
 /// The state of the test for one request.
@@ -92,6 +94,17 @@ impl BurstTest {
             answers.burst = answers.burst.saturating_add(u32::from(id == self.burst_id));
             answers.control = answers.control.saturating_add(u32::from(id == self.control_id));
         }
+    }
+
+    /// Records an ICMP "packet too big" error. Containers adapt to it, so the test continues with small echoes.
+    pub(crate) fn packet_too_big(&mut self, remote: IpAddr) {
+        if let Some(answers) = self.peers.get_mut(&remote) {
+            answers.needs_small_echoes = true;
+        }
+    }
+
+    pub(crate) fn needs_small_echoes(&self, remote: IpAddr) -> bool {
+        self.peers.get(&remote).is_some_and(|answers| answers.needs_small_echoes)
     }
 
     /// Returns whether the result is final for every peer.

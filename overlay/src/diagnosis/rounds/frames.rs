@@ -8,7 +8,7 @@
 //! UDP port [`PORT`] from a source port specific to the request ([`ports`]). Its `sequence` field holds the
 //! length of the IP packet.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::icmpv6::NeighborAdvertisementHeader;
@@ -186,6 +186,19 @@ impl EndpointAddress {
         let mut frame = Vec::new();
         // Writing to a vector does not fail.
         let _ = packet.write(&mut frame, &[]);
+        frame
+    }
+
+    /// Builds a TCP SYN or an empty UDP datagram from the probe port, with the bridge as the gateway.
+    pub(crate) fn first_packet(&self, bridge: [u8; 6], is_tcp: bool, to: SocketAddr, ttl: u8) -> Vec<u8> {
+        let packet = self.packet(bridge, to.ip(), ttl);
+        let mut frame = Vec::new();
+        // Writing to a vector does not fail.
+        let _ = if is_tcp {
+            packet.tcp(PORT, to.port(), 1, u16::MAX).syn().write(&mut frame, &[])
+        } else {
+            packet.udp(PORT, to.port()).write(&mut frame, &[])
+        };
         frame
     }
 

@@ -122,12 +122,28 @@ pub struct ReachRequest {
     /// The hosts that should reply. An empty list means all hosts.
     pub hosts: Vec<Subnet>,
     pub question: ReachQuery,
+    /// Whether the hosts should [trace](Trace) the flows of [`ReachQuery::Judge`] instead of evaluating them.
+    #[serde(default)]
+    pub is_trace: bool,
 }
 
 impl ReachRequest {
     pub fn new(hosts: Vec<Subnet>, question: ReachQuery) -> Self {
-        Self { probes: ProbeRequest::to_one(Subnet::ANY), hosts, question }
+        Self { probes: ProbeRequest::to_one(Subnet::ANY), hosts, question, is_trace: false }
     }
+}
+
+/// What a host's firewall has done with test packets that had a flow's addresses and destination port.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Trace {
+    Passed,
+    /// This rule has dropped a test packet, or the reply to one.
+    Dropped(String),
+    /// This rule may have dropped a test packet.
+    Suspected(String),
+    /// The firewall was not tested, for this reason.
+    Untested(String),
 }
 
 /// A host's reply. Only the field that corresponds to the query is filled in.
@@ -145,6 +161,9 @@ pub struct Reply {
     /// if this host cannot see the server's sockets.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub listeners: Vec<Option<BTreeSet<IpAddr>>>,
+    /// The result for each flow of a trace.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub traces: Vec<Trace>,
     /// The connections that enabling `Isolate` would block.
     pub cut: Vec<Flow>,
     /// Why the reply cannot be relied on.
