@@ -34,11 +34,12 @@ Examples:
   cli overlay config Backend.MTU=1400
   cli overlay config EnableIPv6=true IPv6Network=fd00:17::/48
   cli overlay config Backend.Type=wireguard --dry-run
+  cli overlay config NonMasqueradeCIDRs='[\"192.168.1.0/24\"]'
   cli overlay config --unset Backend.MTU
 
 All other keys are preserved. When Backend.Type changes, the tunnel keeps its UDP port, and keys that apply \
-only to the old backend are removed. Each host applies the new config when its overlayd restarts. Secrets \
-are shown as ***.
+only to the old backend are removed. Each host applies the new config when its overlayd restarts, and \
+NonMasqueradeCIDRs at once. Secrets are shown as ***.
 
 Exit codes: 0 shown or changed; 1 refused, or the store is unreachable; 2 usage")]
 pub(crate) struct ConfigArgs {
@@ -117,7 +118,7 @@ pub(crate) async fn run(args: &ConfigArgs, out: &mut (dyn Write + Send)) -> Resu
             "the config is written, but hosts will report protection-ended until you run this command again";
         acknowledged.context(unfinished)?.context(unfinished)?;
     }
-    let Edited { changes, to_open, restarts_containers, .. } = &edited;
+    let Edited { changes, to_open, restarts_overlayd, restarts_containers, .. } = &edited;
     if is_json {
         let config = cli_common::network_config::redacted(&edited.text)?;
         let report = json!({
@@ -125,11 +126,19 @@ pub(crate) async fn run(args: &ConfigArgs, out: &mut (dyn Write + Send)) -> Resu
             "config": config,
             "changes": changes,
             "to_open": to_open,
+            "restarts_overlayd": restarts_overlayd,
             "restarts_containers": restarts_containers,
         });
         print_json(out, &report)?;
     } else if changes.is_empty() {
         writeln!(out, "the network config has these values already")?;
+    } else if !restarts_overlayd {
+        changes.iter().try_for_each(|change| writeln!(out, "{change}"))?;
+        writeln!(
+            out,
+            "{}. The hosts apply such a change without a restart",
+            if is_written { "written" } else { "not written" }
+        )?;
     } else {
         changes.iter().try_for_each(|change| writeln!(out, "{change}"))?;
         writeln!(

@@ -62,7 +62,7 @@ pub mod leases {
             reserves: false,
             seed: rand::random(),
         };
-        let stored = StoredNetwork { registry: registry.clone(), in_use: network.clone() };
+        let stored = StoredNetwork::new(registry.clone(), network.clone(), config);
         Ok(stored.acquire(config, settings).await?.0.subnet)
     }
 }

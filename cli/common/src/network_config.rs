@@ -14,10 +14,14 @@ type Object = Map<String, Value>;
 
 const BACKEND: &str = "Backend";
 const HIDDEN: &str = "***";
+/// The key that a running overlayd follows.
+const LIVE_KEY: &str = "NonMasqueradeCIDRs";
 /// The keys whose change leaves the containers' addresses and MTU as they are.
-const KEYS_WITHOUT_CONTAINER_RESTART: [&str; 14] = [
+const KEYS_WITHOUT_CONTAINER_RESTART: [&str; 16] = [
     "EnableNFTables",
     "Isolate",
+    LIVE_KEY,
+    "PublishedPortsOnly",
     "Backend.Datapath",
     "Backend.DirectRouting",
     "Backend.ExternalFastPath",
@@ -55,6 +59,7 @@ pub struct Edited {
     pub ends_encryption: bool,
     /// The traffic that the hosts' firewalls must newly allow, such as `UDP port 4789`.
     pub to_open: Vec<String>,
+    pub restarts_overlayd: bool,
     pub restarts_containers: bool,
 }
 
@@ -159,6 +164,7 @@ pub fn between(text: &str, new_text: &str) -> Result<Edited> {
         text: new_text.to_owned(),
         ends_encryption: backend_type(&before) == "wireguard" && !new.backend.is_encrypted(),
         to_open: added.into_iter().map(describe).collect(),
+        restarts_overlayd: changed.iter().any(|(key, _)| !key.eq_ignore_ascii_case(LIVE_KEY)),
         restarts_containers: changed.iter().any(|(key, _)| {
             !KEYS_WITHOUT_CONTAINER_RESTART.iter().any(|exempt| exempt.eq_ignore_ascii_case(key))
         }),

@@ -101,6 +101,10 @@ impl Startup<'_> {
             previous_env,
             cloud_route: &cloud_route_tx,
             is_current: self.leases.is_current(),
+            unmasqueraded: &self
+                .leases
+                .unmasqueraded()
+                .unwrap_or_else(|| watch::channel(network.unmasqueraded.clone()).1),
         };
         let (stack, probe_contexts) =
             setup.stack(this_host(&name, id, network.network), datapath, host_watch, tasks).await?;

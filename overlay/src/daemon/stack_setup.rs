@@ -1,6 +1,7 @@
 //! Sets up the device, firewall rules and cloud route of each address family, and the eBPF fast path. This
 //! start-up step runs once this host has its subnet.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
@@ -28,7 +29,7 @@ use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::sysctl;
 use crate::host::watch::HostWatch;
-use crate::netfilter::{Firewall, FirewallConfig, RuleScope, ScopeChoice, direct_routes};
+use crate::netfilter::{Firewall, FirewallConfig, RuleScope, ScopeChoice, direct_routes, unpublished};
 use crate::problem::log_only;
 
 /// The inputs that both families share.
@@ -40,6 +41,8 @@ pub(super) struct StackSetup<'a> {
     pub(super) cloud_route: &'a watch::Sender<CloudRoute>,
     /// Whether the leases come from their source, rather than from a saved snapshot.
     pub(super) is_current: bool,
+    /// The current value of `NonMasqueradeCIDRs`.
+    pub(super) unmasqueraded: &'a watch::Receiver<BTreeSet<Subnet>>,
 }
 
 impl StackSetup<'_> {
@@ -51,7 +54,7 @@ impl StackSetup<'_> {
         host_watch: HostWatch,
         tasks: &mut JoinSet<()>,
     ) -> Result<(Stack, ProbeContext), DaemonError> {
-        let Self { config, network, previous_env, cloud_route, is_current } = *self;
+        let Self { config, network, previous_env, cloud_route, is_current, unmasqueraded } = *self;
         let own = this_host.name.subnet;
         let family = this_host.network.family();
         let check = source_check::start(&*datapath, family, config.iptables_resync, tasks).await?;
@@ -80,9 +83,11 @@ impl StackSetup<'_> {
         let (targets, targets_rx) = watch::channel(None);
         let (rule_set, rule_set_rx) = watch::channel(ScopeChoice::for_host(host_watch.networks(), own));
         self.direct_routing_rules(&wanted, &host_watch, targets_rx.clone(), rule_set_rx.clone(), tasks)?;
+        self.unpublished_port_rules(&wanted, &host_watch, targets_rx.clone(), rule_set_rx.clone(), tasks);
         let previous_network = Previous::parse_family(family, previous_env).network;
         if let Some(firewall) = Firewall::find(wanted, previous_network, network.nftables) {
-            tasks.spawn(firewall.maintain(config.iptables_resync, rule_set_rx).boxed());
+            tasks
+                .spawn(firewall.maintain(config.iptables_resync, rule_set_rx, unmasqueraded.clone()).boxed());
         }
         // With CNI, the bridge plugin turns forwarding on for the first container.
         if config.cni_conf.is_none() && sysctl::forwards(family) == Some(false) {
@@ -180,6 +185,25 @@ impl StackSetup<'_> {
         Ok(())
     }
 
+    /// Starts the task that maintains the rules of `PublishedPortsOnly`, or removes those of a previous run.
+    fn unpublished_port_rules(
+        &self,
+        firewall: &FirewallConfig,
+        host_watch: &HostWatch,
+        targets: watch::Receiver<Option<Vec<ProbeTarget>>>,
+        scope: watch::Receiver<ScopeChoice>,
+        tasks: &mut JoinSet<()>,
+    ) {
+        if !self.network.published_ports_only {
+            leftovers::open_unpublished_ports(firewall.subnet.family(), firewall.vni);
+            return;
+        }
+
+        let uplink = host_watch.endpoint().external.name.clone();
+        let settings = unpublished::Settings { firewall: *firewall, uplink, scope, targets };
+        tasks.spawn(unpublished::maintain(settings, self.config.iptables_resync).boxed());
+    }
+
     /// Starts the eBPF fast path if it is enabled; otherwise cleans up after that of a previous run. Returns
     /// `source` extended with the fast path's status.
     pub(super) fn fast_path(
@@ -202,7 +226,6 @@ impl StackSetup<'_> {
             support: stacks
                 .first()
                 .map_or(FastPathSupport::Device, |stack| stack.datapath.fast_path_support()),
-            external_marker: self.config.runtime_file("external-fast-path"),
         };
 
         let choice = fast_path_choice::choose(self.config, self.network, was_upgraded);

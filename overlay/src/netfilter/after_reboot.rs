@@ -60,7 +60,10 @@ pub(crate) async fn maintain_rules(
             dns: config.dns.is_some() && network == saved_config.network,
         };
         if let Some(firewall) = Firewall::find(wanted, None, saved_config.nftables) {
-            tasks.spawn(firewall.maintain(config.iptables_resync, watch::channel(rule_set).1).boxed());
+            let unmasqueraded = watch::channel(saved_config.unmasqueraded.clone()).1;
+            tasks.spawn(
+                firewall.maintain(config.iptables_resync, watch::channel(rule_set).1, unmasqueraded).boxed(),
+            );
         }
     }
 }

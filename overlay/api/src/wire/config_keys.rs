@@ -21,6 +21,8 @@ const TOP_LEVEL_KEYS: &[&str] = &[
     "EnableIPv6",
     "EnableNFTables",
     "Isolate",
+    "NonMasqueradeCIDRs",
+    "PublishedPortsOnly",
     "Backend",
 ];
 

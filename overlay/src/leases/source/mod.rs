@@ -14,6 +14,7 @@ mod saved;
 mod store;
 mod store_maintainer;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::pin::pin;
 
@@ -140,6 +141,11 @@ pub(crate) trait Leases: Send + Sync {
 
     /// Returns whether the source responds now, and still has the network config that is in use.
     fn confirm_config<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, bool>;
+
+    /// Follows `NonMasqueradeCIDRs` while [`Self::watch`] runs, if the source reports changes of the config.
+    fn unmasqueraded(&self) -> Option<watch::Receiver<BTreeSet<Subnet>>> {
+        None
+    }
 
     /// Runs the `monitor` with this network's config and acknowledgements.
     fn monitor_protection(&self, monitor: ProtectionMonitor) -> BoxFuture<'static, ()>;

@@ -1,6 +1,8 @@
 //! Reads the network config from the store, saves the last valid one to disk, and reports when the stored
 //! config differs from the one in use.
 
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use overlay_api::config::Config;
@@ -9,9 +11,11 @@ use overlay_api::keys::search::{self, FoundNetwork};
 use overlay_api::keys::{Keys, is_gap};
 use overlay_api::protection::Protection;
 use overlay_api::wire::problem::Code;
+use overlay_types::Subnet;
 use rand::seq::SliceRandom;
 use store_client::ClientError;
 use store_client::v3::Client;
+use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::SourceError;
@@ -76,10 +80,7 @@ async fn network_config(
     let registry = Registry::new(found.keys.clone(), &found.prefix);
     let config = match registry.network_config().await {
         Ok((config, text)) => {
-            if let Err(error) = persist_secret(&last_good, &text) {
-                warn!(file = %last_good.display(), "the network config cannot be saved for the next start: \
-                    {error}");
-            }
+            save_config(&last_good, &text);
             config
         }
         Err(error @ RegistryError::Config { .. }) => {
@@ -100,8 +101,20 @@ async fn network_config(
     Ok((registry, config))
 }
 
-/// Reports a problem for as long as the stored config differs from the one `in_use`. Never returns.
-pub(super) async fn compare_config(registry: Registry, in_use: NetworkConfig) {
+fn save_config(file: &Path, text: &str) {
+    if let Err(error) = persist_secret(file, text) {
+        warn!(file = %file.display(), "the network config cannot be saved for the next start: {error}");
+    }
+}
+
+/// Reports a problem for as long as the stored config differs from the one `in_use`, and passes changes of
+/// `NonMasqueradeCIDRs` on. Never returns.
+pub(super) async fn compare_config(
+    registry: Registry,
+    in_use: NetworkConfig,
+    saved_config: PathBuf,
+    unmasqueraded: watch::Sender<BTreeSet<Subnet>>,
+) {
     let keys = registry.keys();
     let key = format!("{}/config", registry.prefix());
     let mut differs = Problems::new(Code::ConfigDiffers);
@@ -111,7 +124,19 @@ pub(super) async fn compare_config(registry: Registry, in_use: NetworkConfig) {
             tokio::time::sleep(COMPARE_RETRY).await;
             continue;
         };
-        differs.set(text.and_then(|text| difference(&in_use, &text)).map(str::to_owned));
+        let difference = text.as_ref().and_then(|text| difference(&in_use, text));
+        differs.set(difference.map(str::to_owned));
+        if let Some(text) = text
+            && let Ok(stored) = NetworkConfig::parse(&text)
+            && stored.unmasqueraded != *unmasqueraded.borrow()
+        {
+            unmasqueraded.send_replace(stored.unmasqueraded);
+            // The saved config must not get changes that wait for a restart.
+            if difference.is_none() {
+                save_config(&saved_config, &text);
+            }
+        }
+
         let changed = tokio::time::timeout(COMPARE_INTERVAL, keys.watch(&key, index).next()).await;
         if matches!(changed, Ok(Err(error)) if !is_gap(&error)) {
             tokio::time::sleep(COMPARE_RETRY).await;
@@ -120,7 +145,7 @@ pub(super) async fn compare_config(registry: Registry, in_use: NetworkConfig) {
 }
 
 /// Returns the problem's message if the `stored` config is invalid or differs semantically from the one
-/// `in_use`.
+/// `in_use`, in a key that needs a restart.
 pub(super) fn difference(in_use: &NetworkConfig, stored: &str) -> Option<&'static str> {
     let Ok(stored) = NetworkConfig::parse(stored) else {
         return Some(
@@ -134,10 +159,12 @@ pub(super) fn difference(in_use: &NetworkConfig, stored: &str) -> Option<&'stati
              encryption or isolation: revert the change, or restart overlayd if that is intended",
         );
     }
-    (NetworkConfig { is_backend_missing: in_use.is_backend_missing, ..stored } != *in_use).then_some(
-        "overlayd runs with a different network config from the one in the store: restart overlayd, or \
+    let unmasqueraded = in_use.unmasqueraded.clone();
+    (NetworkConfig { is_backend_missing: in_use.is_backend_missing, unmasqueraded, ..stored } != *in_use)
+        .then_some(
+            "overlayd runs with a different network config from the one in the store: restart overlayd, or \
          revert the change",
-    )
+        )
 }
 
 fn log_keyspace(found: &FoundNetwork) {

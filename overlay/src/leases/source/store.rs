@@ -1,6 +1,9 @@
 //! Implements [`LeaseSource`] and [`Leases`] for the store (or etcd). With this source, each host chooses a
 //! free subnet itself and renews its lease.
 
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
 use futures_util::future::BoxFuture;
 use overlay_api::config::Config;
 use overlay_api::config::network::NetworkConfig;
@@ -45,15 +48,25 @@ impl LeaseSource for Store {
         Box::pin(async move {
             info!("reading {}/config from {}", config.prefix, config.endpoints.join(","));
             let (registry, network) = wait_for_config(&self.client, config).await?;
-            Ok((Box::new(StoredNetwork { registry, in_use: network.clone() }) as Box<dyn Leases>, network))
+            Ok((Box::new(StoredNetwork::new(registry, network.clone(), config)) as Box<dyn Leases>, network))
         })
     }
 }
 
 /// A network in the store, and the config with which this host has started.
 pub(crate) struct StoredNetwork {
-    pub registry: Registry,
-    pub in_use: NetworkConfig,
+    registry: Registry,
+    in_use: NetworkConfig,
+    /// The file with the last valid config.
+    saved_config: PathBuf,
+    unmasqueraded: watch::Sender<BTreeSet<Subnet>>,
+}
+
+impl StoredNetwork {
+    pub(crate) fn new(registry: Registry, in_use: NetworkConfig, config: &Config) -> Self {
+        let unmasqueraded = watch::Sender::new(in_use.unmasqueraded.clone());
+        Self { registry, in_use, saved_config: config.persistent_file("config.json"), unmasqueraded }
+    }
 }
 
 impl Leases for StoredNetwork {
@@ -110,17 +123,26 @@ impl Leases for StoredNetwork {
         })
     }
 
+    fn unmasqueraded(&self) -> Option<watch::Receiver<BTreeSet<Subnet>>> {
+        Some(self.unmasqueraded.subscribe())
+    }
+
     fn monitor_protection(&self, monitor: ProtectionMonitor) -> BoxFuture<'static, ()> {
         Box::pin(monitor.follow_store(self.registry.clone(), self.in_use.clone()))
     }
 
     fn watch(&self, updates: mpsc::Sender<Update>, _: watch::Receiver<CloudRoute>) -> BoxFuture<'static, ()> {
         let registry = self.registry.clone();
-        let in_use = self.in_use.clone();
+        let comparing = compare_config(
+            registry.clone(),
+            self.in_use.clone(),
+            self.saved_config.clone(),
+            self.unmasqueraded.clone(),
+        );
         Box::pin(async move {
             tokio::select! {
-                () = registry.clone().watch(updates) => {}
-                () = compare_config(registry, in_use) => {}
+                () = registry.watch(updates) => {}
+                () = comparing => {}
             }
         })
     }

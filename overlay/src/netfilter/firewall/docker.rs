@@ -28,7 +28,8 @@ impl Firewall {
             }
         }
         // Install our table before removing our rules from dockerd's table.
-        let ours = docker_table::table(wanted, Mark::accepted(&docker_listing));
+        let mut ours = docker_table::table(wanted, Mark::accepted(&docker_listing));
+        self.unmasqueraded.add_to_docker_table(wanted, &mut ours);
         if docker_listing.is_empty() || !wanted.docker {
             remove_table(&ours).await;
         } else if self.docker_table.ensure(&ours).await? != Outcome::Unchanged {

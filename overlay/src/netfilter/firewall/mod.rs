@@ -6,13 +6,15 @@ mod docker;
 mod kube_proxy;
 pub(crate) mod services;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use overlay_api::host_networks::is_overlay_device;
 use overlay_api::wire::problem::Code;
-use overlay_types::{Subnet, Vni};
+use overlay_types::{Family, Subnet, Vni};
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
@@ -21,8 +23,10 @@ use super::reconciler::{self, Installer, Outcome, OutcomeReporter, Reconcile, in
 use super::rules::iptables::{ChainRules, IptablesCall, RuleListing, plan_changes};
 use super::rules::scope::{RuleScope, ScopeChoice};
 use super::rules::table::Table;
+use super::rules::unmasqueraded::Unmasqueraded;
 use super::rules::{FirewallConfig, chains, dockerd_drops, nftables};
 use crate::host::kernel::netlink::Netlink;
+use crate::host::kernel::rule_effects;
 use crate::problem::{Problems, log_info, log_persistent, should_log};
 
 /// How often dockerd's table is checked without a notification.
@@ -44,6 +48,7 @@ pub(crate) struct Firewall {
     table: Installer,
     docker_table: Installer,
     wanted: FirewallConfig,
+    unmasqueraded: Unmasqueraded,
     /// The network of an earlier run, until its rules have been removed.
     previous: Option<Subnet>,
 }
@@ -53,10 +58,13 @@ struct FirewallReconciler {
     firewall: Firewall,
     interval: Duration,
     rule_set: watch::Receiver<ScopeChoice>,
+    unmasqueraded: watch::Receiver<BTreeSet<Subnet>>,
     /// When to check dockerd's table next.
     docker_due: Instant,
     /// Whether all rules were in place at the last check, so that a change now counts as a repair.
     were_in_sync: bool,
+    /// The [`ruleset_version`] before the last check.
+    checked_version: Option<u32>,
     has_replaced_flannel: bool,
     reporter: OutcomeReporter,
     /// The warning that bridged packets bypass netfilter while kube-proxy runs.
@@ -68,15 +76,29 @@ impl Reconcile for FirewallReconciler {
     const MIN_NOTIFIED_INTERVAL: Duration = Duration::from_secs(1);
 
     async fn changed(&mut self) {
-        if self.rule_set.changed().await.is_err() {
-            std::future::pending::<()>().await;
+        tokio::select! {
+            Ok(()) = self.rule_set.changed() => {}
+            Ok(()) = self.unmasqueraded.changed() => {}
+            else => std::future::pending().await,
         }
     }
 
     async fn check(&mut self, is_notified: bool) {
         let firewall = &mut self.firewall;
-        let is_new = firewall.switch_rule_set(&self.rule_set.borrow_and_update());
-        let mut result = firewall.check(self.were_in_sync && !is_new).await;
+        let mut is_new = firewall.switch_rule_set(&self.rule_set.borrow_and_update());
+        let unmasqueraded = Unmasqueraded::new(&firewall.wanted, &self.unmasqueraded.borrow_and_update());
+        is_new |= unmasqueraded != firewall.unmasqueraded;
+        firewall.unmasqueraded = unmasqueraded;
+
+        let family = firewall.wanted.network.family();
+        let version = spawn_blocking(move || ruleset_version(family)).await.unwrap_or_default();
+        let were_in_sync = self.were_in_sync && !is_new;
+        let mut result = if were_in_sync && version.is_some() && version == self.checked_version {
+            Ok(Outcome::Unchanged)
+        } else {
+            firewall.check(were_in_sync).await
+        };
+        self.checked_version = version;
         self.were_in_sync = result.is_ok();
         // Flush flannel's chains only after our own rules are in place, or packets would be dropped for a
         // moment.
@@ -87,7 +109,7 @@ impl Reconcile for FirewallReconciler {
         // While the warning is active, check every time, so that a fix is noticed immediately.
         if is_due || self.bridges.is_active() {
             let iptables = firewall.iptables.as_deref();
-            kube_proxy::check(&mut self.bridges, firewall.wanted.network.family(), iptables).await;
+            kube_proxy::check(&mut self.bridges, family, iptables).await;
         }
         if is_due {
             let docker_result = firewall.reconcile_docker_table().await;
@@ -143,21 +165,29 @@ impl Firewall {
             table,
             docker_table,
             wanted,
+            unmasqueraded: Unmasqueraded::default(),
             previous,
         })
     }
 
     /// Removes the rules that a previous run installed with the other tool, then reconciles our rules at this
     /// interval and after changes. `rule_set` selects which set of rules to install.
-    pub(crate) async fn maintain(mut self, interval: Duration, rule_set: watch::Receiver<ScopeChoice>) {
+    pub(crate) async fn maintain(
+        mut self,
+        interval: Duration,
+        rule_set: watch::Receiver<ScopeChoice>,
+        unmasqueraded: watch::Receiver<BTreeSet<Subnet>>,
+    ) {
         self.spare_other_networks().await;
         self.remove_leftover_rules().await;
         let state = FirewallReconciler {
             firewall: self,
             interval,
             rule_set,
+            unmasqueraded,
             docker_due: Instant::now(),
             were_in_sync: false,
+            checked_version: None,
             has_replaced_flannel: false,
             reporter: OutcomeReporter::default(),
             bridges: Problems::new(Code::BridgeFilter),
@@ -203,7 +233,15 @@ impl Firewall {
     /// Reconciles the rules of `iptables`, and gives up random ports if masquerading would fail with them.
     /// Returns the number of changes.
     async fn ensure_iptables(&mut self, program: &Path, log_changes: bool) -> Result<usize, FirewallError> {
-        let error = match check_iptables(program, &self.wanted, self.previous, log_changes).await {
+        let error = match check_iptables(
+            program,
+            &self.wanted,
+            &self.unmasqueraded,
+            self.previous,
+            log_changes,
+        )
+        .await
+        {
             Err(error) if self.wanted.random_ports => error,
             checked => return checked,
         };
@@ -216,7 +254,7 @@ impl Firewall {
 
         info!("masquerading without random source ports, which need iptables 1.6.2 and xt_comment: {error}");
         self.wanted.random_ports = false;
-        check_iptables(program, &self.wanted, self.previous, true).await
+        check_iptables(program, &self.wanted, &self.unmasqueraded, self.previous, true).await
     }
 
     /// Installs the rules with `nft`, after `iptables` has failed for lack of a kernel module. The rules that
@@ -236,7 +274,8 @@ impl Firewall {
     }
 
     async fn ensure_table(&mut self) -> Result<Outcome, FirewallError> {
-        let table = nftables::table(&self.wanted);
+        let mut table = nftables::table(&self.wanted);
+        self.unmasqueraded.add_to_nftables(&self.wanted, &mut table);
         let outcome = self.table.ensure(&table).await?;
         if outcome != Outcome::Unchanged {
             log_info(&format!("writing nftables table {table}"));
@@ -311,16 +350,27 @@ impl Firewall {
 
     async fn clean_iptables(&self) {
         let Some(path) = &self.iptables else { return };
-        if let Err(error) = check_iptables(path, &self.disabled_config(), self.previous, true).await {
+        if let Err(error) =
+            check_iptables(path, &self.disabled_config(), &Unmasqueraded::default(), self.previous, true)
+                .await
+        {
             debug!(%error, "the rules of iptables cannot be removed");
         }
     }
+}
+
+/// Returns a number that changes with every rule of this family, or `None` if there is no such number, as with
+/// `iptables-legacy`.
+fn ruleset_version(family: Family) -> Option<u32> {
+    rule_effects::legacy_tables(family).ok().filter(Vec::is_empty)?;
+    rule_effects::generation()
 }
 
 /// Reconciles the rules once. Returns the number of changes. A failure in one table does not stop the others.
 async fn check_iptables(
     program: &Path,
     wanted: &FirewallConfig,
+    unmasqueraded: &Unmasqueraded,
     previous: Option<Subnet>,
     log_changes: bool,
 ) -> Result<usize, FirewallError> {
@@ -330,7 +380,9 @@ async fn check_iptables(
     let filter = run(program, &["--wait", "-t", "filter", "-S"], None).await?;
     let has_drops = filter.split_whitespace().any(|word| matches!(word, "DROP" | "REJECT"));
     let filter = RuleListing::parse(&filter);
-    for chain in chains(wanted, previous, &filter) {
+    let mut chains = chains(wanted, previous, &filter);
+    unmasqueraded.add_to_iptables(wanted, &mut chains);
+    for chain in chains {
         match check_chain(program, &chain, &filter, log_changes).await {
             Ok((changes, is_added)) => {
                 total += changes;
@@ -418,7 +470,14 @@ mod tests {
                 "case \"$*\" in *' -S'*) echo '-P FORWARD {policy}';; *) echo 'missing kernel module?' >&2; \
                  exit 4;; esac"
             );
-            let checked = check_iptables(&program(dir.path(), policy, &script)?, &wanted, None, true).await;
+            let checked = check_iptables(
+                &program(dir.path(), policy, &script)?,
+                &wanted,
+                &Unmasqueraded::default(),
+                None,
+                true,
+            )
+            .await;
             assert!(checked.is_err_and(|error| error.lacks_module() && error.is_fixed_by_nft() == is_fixed));
         }
         Ok(())
@@ -445,6 +504,7 @@ mod tests {
                 table: Installer::default(),
                 docker_table: Installer::default(),
                 wanted: FirewallConfig { random_ports: true, ..plain },
+                unmasqueraded: Unmasqueraded::default(),
                 previous: None,
             };
 
@@ -467,13 +527,22 @@ mod tests {
             program(dir.path(), table, &script)
         };
         // POSTROUTING has 5 rules, FORWARD 2, and DOCKER-USER one.
-        assert_eq!(check_iptables(&iptables_without("raw")?, &wanted, None, true).await?, 8);
+        assert_eq!(
+            check_iptables(&iptables_without("raw")?, &wanted, &Unmasqueraded::default(), None, true).await?,
+            8
+        );
         let without_nat = iptables_without("nat")?;
-        assert!(check_iptables(&without_nat, &wanted, None, true).await.is_err());
+        assert!(check_iptables(&without_nat, &wanted, &Unmasqueraded::default(), None, true).await.is_err());
         assert!(
-            check_iptables(&without_nat, &FirewallConfig { ip_masq: false, ..wanted }, None, true)
-                .await
-                .is_ok()
+            check_iptables(
+                &without_nat,
+                &FirewallConfig { ip_masq: false, ..wanted },
+                &Unmasqueraded::default(),
+                None,
+                true
+            )
+            .await
+            .is_ok()
         );
         Ok(())
     }

@@ -91,8 +91,6 @@ pub(crate) fn table(wanted: &FirewallConfig, mark: Option<Mark>) -> Table {
     let FirewallConfig { network, subnet, vni, .. } = *wanted;
     let family = network.family();
     let ip = nftables::family(family);
-    let placeholder = placeholder_prefix(family);
-    let length = subnet.len();
     let chain = |name, priority, devices: &[String], rest: String| {
         let from = Rule::new().nft_only(format!("iifname {{ \"{}\" }}", devices.join("\", \"")));
         let rule = from.source(network).nft_only(rest).comment(rule_comment(wanted, mark));
@@ -100,14 +98,8 @@ pub(crate) fn table(wanted: &FirewallConfig, mark: Option<Mark>) -> Table {
     };
     let all = devices(wanted);
     let (ingress, bridges) = all.split_at(wanted.ingress_devices().count());
-    let host_part = Subnet::containing(family.address(0), length).map_or(placeholder, Subnet::last);
-    let rewrite_destination =
-        |from, to| format!("{ip} daddr {from}/{length} {ip} daddr set {ip} daddr & {host_part} ^ {to}");
-    let mut chains = vec![
-        // `raw` chains have the priority -300.
-        chain("before-raw", -301, &all, rewrite_destination(subnet.base(), placeholder)),
-        chain("after-raw", -299, &all, rewrite_destination(placeholder, subnet.base())),
-    ];
+    let mut chains =
+        Vec::from(raw_chains(subnet).map(|(name, priority, rewrite)| chain(name, priority, &all, rewrite)));
     if let Some(marked) = mark.map(Mark::applied) {
         chains.push(chain("marking", -150, ingress, format!("{ip} daddr {subnet} meta mark set {marked}")));
         if !bridges.is_empty() {
@@ -117,6 +109,24 @@ pub(crate) fn table(wanted: &FirewallConfig, mark: Option<Mark>) -> Table {
         }
     }
     Table { family, name: format!("overlayd-docker-{vni}"), chains }
+}
+
+/// Returns the name and priority of the chains around dockerd's `raw` chain, each with the statement that hides
+/// or restores a destination in `subnet`.
+pub(super) fn raw_chains(subnet: Subnet) -> [(&'static str, i16, String); 2] {
+    let family = subnet.family();
+    let ip = nftables::family(family);
+    let placeholder = placeholder_prefix(family);
+    let length = subnet.len();
+    let host_part = Subnet::containing(family.address(0), length).map_or(placeholder, Subnet::last);
+    let rewrite =
+        |from, to| format!("{ip} daddr {from}/{length} {ip} daddr set {ip} daddr & {host_part} ^ {to}");
+
+    // `raw` chains have the priority -300.
+    [
+        ("before-raw", -301, rewrite(subnet.base(), placeholder)),
+        ("after-raw", -299, rewrite(placeholder, subnet.base())),
+    ]
 }
 
 /// Returns the devices on which overlay packets arrive, followed by the bridges that share the subnet.

@@ -7,12 +7,14 @@
 //! | [`rule`], [`table`] | a rule, and a table that overlayd owns, in the syntax of both tools |
 //! | [`scope`] | the two alternative rule sets for POSTROUTING and FORWARD |
 //! | [`iptables`] | the placement of our rules in chains that other programs share |
+//! | [`unmasqueraded`] | the exceptions to masquerading |
 //! | [`nftables`] | the same rules as a table of nftables |
 //! | [`docker_table`] | the rules that bypass the drops in dockerd's nftables table |
 //! | [`services`] | the rules that let the load balancer's connections pass dockerd's rules |
 //! | [`tunnel_only`] | the filter of an encrypted network, which is independent of the rules above |
 //! | [`sources`] | the source check of VXLAN, which is also independent |
 //! | [`direct`] | the table of `StrictDirectRouting` |
+//! | [`unpublished`] | the table of `PublishedPortsOnly` |
 //!
 //! N is the overlay network, S this host's subnet, D the overlay's device:
 //!
@@ -90,6 +92,8 @@ pub(super) mod table;
 #[allow(clippy::unwrap_used, reason = "tests")]
 pub(crate) mod tests;
 pub(crate) mod tunnel_only;
+pub(super) mod unmasqueraded;
+pub(super) mod unpublished;
 
 use self::iptables::{ChainRules, Position, RuleListing, Stale};
 use self::rule::Rule;

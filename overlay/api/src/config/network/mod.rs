@@ -10,6 +10,7 @@ mod options;
 pub mod vxlan;
 pub mod wireguard;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use overlay_types::{DatapathChoice, Encapsulation, Family, Subnet, TypeError, number};
@@ -33,15 +34,19 @@ pub struct NetworkConfig {
     pub backend: BackendConfig,
     /// `Backend.Datapath`.
     pub datapath: Option<DatapathChoice>,
-    /// `Backend.ExternalFastPath`: external traffic uses the fast path on the hosts whose firewall rules
-    /// allow that.
-    pub external_fast_path: bool,
+    /// `Backend.ExternalFastPath`: whether external traffic uses the fast path on the hosts whose firewall
+    /// rules allow that. If it is `None`, that of their own containers does.
+    pub external_fast_path: Option<bool>,
     /// Whether the config has no `Backend`, in which case `backend` is the default, `vxlan`.
     pub is_backend_missing: bool,
     /// `EnableNFTables`: manage the firewall rules with nftables even if `iptables` is installed.
     pub nftables: bool,
+    /// `NonMasqueradeCIDRs`: the destinations that see the containers' own addresses.
+    pub unmasqueraded: BTreeSet<Subnet>,
     /// `Isolate`: a container without the label `weft.allow` accepts connections only from its own project.
     pub is_isolated: bool,
+    /// `PublishedPortsOnly`: machines outside the overlay cannot connect to the addresses of containers.
+    pub published_ports_only: bool,
 }
 
 impl NetworkConfig {
@@ -119,7 +124,9 @@ impl NetworkConfig {
         let ipv4 = gojson::boolean(&map, "EnableIPv4")?.unwrap_or(true);
         let ipv6 = gojson::boolean(&map, "EnableIPv6")?.unwrap_or(false);
         let nftables = gojson::boolean(&map, "EnableNFTables")?.unwrap_or(false);
+        let unmasqueraded = unmasqueraded(&map)?;
         let is_isolated = gojson::boolean(&map, "Isolate")?.unwrap_or(false);
+        let published_ports_only = gojson::boolean(&map, "PublishedPortsOnly")?.unwrap_or(false);
 
         let ipv4 = ipv4.then(|| ipv4_keys.check()).transpose()?;
         let ipv6 = ipv6.then(|| ipv6_keys.check()).transpose()?;
@@ -131,8 +138,8 @@ impl NetworkConfig {
         let is_backend_missing = gojson::field(&map, "Backend").is_none();
         let (backend, datapath) = backend(&map)?;
         let external_fast_path = match gojson::field(&map, "Backend") {
-            Some(Value::Object(options)) => gojson::boolean(options, "ExternalFastPath")?.unwrap_or(false),
-            _ => false,
+            Some(Value::Object(options)) => gojson::boolean(options, "ExternalFastPath")?,
+            _ => None,
         };
         Ok(Self {
             network,
@@ -143,8 +150,36 @@ impl NetworkConfig {
             external_fast_path,
             is_backend_missing,
             nftables,
+            unmasqueraded,
             is_isolated,
+            published_ports_only,
         })
+    }
+}
+
+/// Reads `NonMasqueradeCIDRs`.
+fn unmasqueraded(map: &Map<String, Value>) -> Result<BTreeSet<Subnet>, JsonError> {
+    const KEY: &str = "NonMasqueradeCIDRs";
+    let invalid = |want, found: &Value| JsonError::Field {
+        field: KEY,
+        want,
+        found: if found.is_string() { found.to_string() } else { gojson::kind(found).to_owned() },
+    };
+    let parse = |item: &Value| {
+        let subnet = item.as_str().and_then(|text| text.parse::<Subnet>().ok());
+        match subnet {
+            None => Err(invalid(r#"networks such as "192.168.1.0/24" or "192.168.1.5/32""#, item)),
+            Some(subnet) if subnet.len() == 0 => {
+                Err(invalid("a smaller network (to masquerade nothing, turn -ip-masq off)", item))
+            }
+            Some(subnet) => Ok(subnet),
+        }
+    };
+
+    match gojson::field(map, KEY) {
+        None => Ok(BTreeSet::new()),
+        Some(Value::Array(items)) => items.iter().map(parse).collect(),
+        Some(other) => Err(invalid(r#"an array such as ["192.168.1.0/24"]"#, other)),
     }
 }
 

@@ -249,3 +249,28 @@ proptest! {
         let _ = NetworkConfig::parse(&text);
     }
 }
+
+#[test]
+fn destinations_without_masquerading_are_a_list_of_networks() {
+    let parse = |list: &str| {
+        let config =
+            NetworkConfig::parse(&format!(r#"{{"Network": "10.3.0.0/16", "NonMasqueradeCIDRs": {list}}}"#));
+        config
+            .map(|config| Vec::from_iter(config.unmasqueraded.iter().map(ToString::to_string)))
+            .map_err(|error| error.to_string())
+    };
+
+    assert_eq!(
+        parse(r#"["fd00::/8", "192.168.1.7/24", "192.168.1.0/24"]"#).unwrap(),
+        ["192.168.1.0/24", "fd00::/8"]
+    );
+    assert_eq!(parse("null"), Ok(Vec::new()));
+    for (list, advice) in [
+        (r#""10.0.0.0/8""#, "an array"),
+        (r#"["192.168.1.5"]"#, "/32"),
+        ("[[]]", "networks"),
+        (r#"["0.0.0.0/0"]"#, "-ip-masq"),
+    ] {
+        assert!(parse(list).unwrap_err().contains(advice), "{list}");
+    }
+}
