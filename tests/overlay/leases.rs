@@ -120,7 +120,7 @@ fn invalid_leases_are_ignored_and_reported() -> Result<()> {
         ensure!(reported.contains(&line), "no {line:?} in {reported:#?}");
     }
     let json = fabric.cli("health -o json")?;
-    let json: serde_json::Value = serde_json::from_str(json.ok()?)?;
+    let json: serde_json::Value = serde_json::from_str(json.health_report()?)?;
     ensure!(json["healthy"] == true && json["overlay"]["leases"] == 12, "{json}");
     ensure!(json["overlay"]["problems"].as_array().is_some_and(|p| p.len() == 8), "{json}");
 
