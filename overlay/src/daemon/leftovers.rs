@@ -12,6 +12,7 @@ use crate::backend::{DeviceError, remove_devices};
 use crate::host::kernel::netlink::Netlink;
 use crate::netfilter::{
     Firewall, FirewallConfig, FirewallError, RuleScope, direct_routes, source_check, tunnel_filter,
+    unpublished,
 };
 use crate::services::balancer;
 
@@ -30,6 +31,7 @@ pub fn remove<'a>(
     Box::pin(async move {
         remove_source_check(family, vni);
         remove_direct_routing_rules(family, vni);
+        open_unpublished_ports(family, vni);
         balancer::remove(family, vni).await;
         let Previous { network, subnet } = Previous::parse_family(family, previous_env);
         let Some((network, subnet)) = network.zip(subnet) else { return Ok(()) };
@@ -70,6 +72,12 @@ pub(super) fn remove_source_check(family: Family, vni: Vni) {
 pub(super) fn remove_direct_routing_rules(family: Family, vni: Vni) {
     if let Err(error) = direct_routes::remove(family, vni) {
         warn!("cannot remove the rules of direct routing for {family}: {error}");
+    }
+}
+
+pub(super) fn open_unpublished_ports(family: Family, vni: Vni) {
+    if let Err(error) = unpublished::remove(family, vni) {
+        warn!("cannot remove the rules of PublishedPortsOnly for {family}: {error}");
     }
 }
 

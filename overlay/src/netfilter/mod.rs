@@ -10,6 +10,7 @@
 //! | [`tunnel_filter`] | keeps the filter of an encrypted network up to date, from boot on | |
 //! | [`source_check`] | drops VXLAN datagrams from unknown peers | |
 //! | [`direct_routes`] | checks and preserves the source addresses of directly routed packets | |
+//! | [`unpublished`] | closes the containers' unpublished ports to machines outside the overlay | |
 //! | [`after_reboot`] | maintains the rules of `firewall` from a reboot until the store responds | |
 
 pub(crate) mod after_reboot;
@@ -19,6 +20,7 @@ pub(crate) mod reconciler;
 pub(crate) mod rules;
 pub(crate) mod source_check;
 pub(crate) mod tunnel_filter;
+pub(crate) mod unpublished;
 
 pub(crate) use self::firewall::Firewall;
 pub(crate) use self::reconciler::program::FirewallError;

@@ -76,7 +76,11 @@ impl DirectPeers {
 }
 
 /// Adds a set of subnets, and returns its name, which depends on its contents.
-fn add_set<'a>(layout: &mut Layout, family: Family, subnets: impl Iterator<Item = &'a Subnet>) -> String {
+pub(super) fn add_set<'a>(
+    layout: &mut Layout,
+    family: Family,
+    subnets: impl Iterator<Item = &'a Subnet>,
+) -> String {
     let boundaries = boundaries(family, subnets.map(|subnet| (subnet.base(), subnet.last())).collect());
     let mut hasher = DefaultHasher::new();
     boundaries.hash(&mut hasher);
