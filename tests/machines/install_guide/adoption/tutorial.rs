@@ -321,7 +321,8 @@ fn adopts_with_policies(site: &Site<'_>, api: &ApiServer<'_>) -> Result<()> {
         "users": [{"name": "weft", "user": {"token": ADMIN_TOKEN}}],
     });
     let enable = format!(
-        "install -d -m 700 /etc/kubernetes; cd /etc/kubernetes; echo '{ca}' >ca.pem; echo '{kubeconfig}' >config
+        "install -d -m 700 /etc/kubernetes; cd /etc/kubernetes
+        echo '{ca}' >ca.pem; echo '{kubeconfig}' >config
         printf '\\nFLANNELD_%s' NETWORK_POLICY=true KUBECONFIG_FILE=$PWD/config >>/opt/kubernetes/cfg/flanneld
         systemctl restart flanneld"
     );

@@ -141,16 +141,15 @@ impl Loss {
 
     /// Returns the text that ends the command, when the host has left.
     pub(crate) fn describe_remaining_work(&self) -> String {
-        let (host, way_back) = (&self.host, self.way_back());
-        let advice = match &self.kind {
+        let (host, rest) = (&self.host, self.describe_secrets() + &self.way_back());
+        match &self.kind {
             Kind::Running { ssh } if !self.projects_with_data().is_empty() => format!(
                 "{host} still has its data, which is newer than any backup. To keep that data, add the host \
                  again with `cli cluster up {ssh}`, and move its services. The following steps do without \
-                 it.\n{way_back}"
+                 it.\n{rest}"
             ),
-            _ => way_back,
-        };
-        self.describe_secrets() + &advice
+            _ => rest,
+        }
     }
 
     fn describe_contents(&self) -> String {
