@@ -33,7 +33,8 @@ fn rule_of_another_program_is_named_on_either_host() -> Result<()> {
     wait_verdict("5432/udp", 0, ": allowed")?;
 
     fabric.hosts[0].ns.nft(&format!(
-        "table inet own {{ chain c {{ type filter hook forward priority 5; ip saddr {client} udp dport 53 drop; }}; }}"
+        "table inet own {{ chain c {{ type filter hook forward priority 5; ip saddr {client} udp dport \
+         53 drop; }}; }}"
     ))?;
     wait_verdict(
         "53/udp",

@@ -195,7 +195,8 @@ fn policy_of_another_program_wins() -> Result<()> {
     fixture.host().sysctl(&format!("{PREFIX}_max_retrans"), "100")?;
     fixture.host().nft(&format!(
         r#"table ip own {{
-            ct timeout p {{ protocol tcp; l3proto ip; policy = {{ unack: {OWN_SECONDS}, retrans: {OWN_SECONDS} }}; }}
+            ct timeout p {{ protocol tcp; l3proto ip
+                policy = {{ unack: {OWN_SECONDS}, retrans: {OWN_SECONDS} }}; }}
             chain c {{ type filter hook prerouting priority -150; ct state new ct timeout set "p"; }}
         }}"#
     ))?;

@@ -1,6 +1,6 @@
 //! `cli reach`: explains whether network isolation allows one container or pod to connect to another. The
-//! hosts evaluate the rules in their kernels. If those allow the connection, the hosts also trace test packets
-//! through the rules of other programs.
+//! hosts evaluate the rules in their kernels. If those allow the connection, the hosts also trace test
+//! packets through the rules of other programs.
 //!
 //! [`crate::containers::reach`] resolves the two endpoints through the store, and [`crate::kube::reach`]
 //! through Kubernetes.

@@ -207,9 +207,9 @@ fn load_rust_programs(wanted: DatapathChoice) -> Option<TunnelCounters> {
 
     let report = |error: &io::Error| {
         let text = format!(
-            "using the kernel data path, although rust was requested: BPF: {error}. It needs Linux 5.10, root \
-             or CAP_BPF, and before Linux 5.11 `ulimit -l unlimited`. In Kubernetes, `cli kube install` adds \
-             that capability. On a host without eBPF, pass -datapath=auto"
+            "using the kernel data path, although rust was requested: BPF: {error}. It needs Linux 5.10, \
+             root or CAP_BPF, and before Linux 5.11 `ulimit -l unlimited`. In Kubernetes, `cli kube \
+             install` adds that capability. On a host without eBPF, pass -datapath=auto"
         );
         log_persistent(Code::SlowPath, &text);
     };

@@ -1,6 +1,6 @@
-//! Finds the firewall rule that drops a connection, for `cli reach`. The client's host sends test packets with
-//! the client's address from its probe endpoint, while both hosts trace them. Their source port is the probe
-//! port, which every trace follows.
+//! Finds the firewall rule that drops a connection, for `cli reach`. The client's host sends test packets
+//! with the client's address from its probe endpoint, while both hosts trace them. Their source port is the
+//! probe port, which every trace follows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -96,7 +96,8 @@ impl Prober {
         results
     }
 
-    /// Returns the probe endpoint on the client's bridge, or the reason why it cannot stand in for the client.
+    /// Returns the probe endpoint on the client's bridge, or the reason why it cannot stand in for the
+    /// client.
     async fn sender_of(&self, flow: &Flow) -> Result<Arc<ProbeEndpoint>, &'static str> {
         let subnet = self.me.subnet;
         if flow.port.protocol == Protocol::Sctp {

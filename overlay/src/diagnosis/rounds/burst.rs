@@ -96,7 +96,8 @@ impl BurstTest {
         }
     }
 
-    /// Records an ICMP "packet too big" error. Containers adapt to it, so the test continues with small echoes.
+    /// Records an ICMP "packet too big" error. Containers adapt to it, so the test continues with small
+    /// echoes.
     pub(crate) fn packet_too_big(&mut self, remote: IpAddr) {
         if let Some(answers) = self.peers.get_mut(&remote) {
             answers.needs_small_echoes = true;

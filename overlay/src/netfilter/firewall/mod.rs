@@ -359,8 +359,8 @@ impl Firewall {
     }
 }
 
-/// Returns a number that changes with every rule of this family, or `None` if there is no such number, as with
-/// `iptables-legacy`.
+/// Returns a number that changes with every rule of this family, or `None` if there is no such number, as
+/// with `iptables-legacy`.
 fn ruleset_version(family: Family) -> Option<u32> {
     rule_effects::legacy_tables(family).ok().filter(Vec::is_empty)?;
     rule_effects::generation()

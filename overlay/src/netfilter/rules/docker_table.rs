@@ -111,8 +111,8 @@ pub(crate) fn table(wanted: &FirewallConfig, mark: Option<Mark>) -> Table {
     Table { family, name: format!("overlayd-docker-{vni}"), chains }
 }
 
-/// Returns the name and priority of the chains around dockerd's `raw` chain, each with the statement that hides
-/// or restores a destination in `subnet`.
+/// Returns the name and priority of the chains around dockerd's `raw` chain, each with the statement that
+/// hides or restores a destination in `subnet`.
 pub(super) fn raw_chains(subnet: Subnet) -> [(&'static str, i16, String); 2] {
     let family = subnet.family();
     let ip = nftables::family(family);

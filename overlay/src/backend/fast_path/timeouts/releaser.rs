@@ -1,5 +1,5 @@
-//! The task that releases the conntrack entries of dead TCP connections. It makes passes over the whole table,
-//! and between them handles the resets that the eBPF programs have recorded.
+//! The task that releases the conntrack entries of dead TCP connections. It makes passes over the whole
+//! table, and between them handles the resets that the eBPF programs have recorded.
 //!
 //! Conntrack cannot judge a RST, because most of the preceding packets bypass it. It leaves the entry
 //! established, so that it would apply to the next connection with the same ports, and some kernels let it
@@ -122,7 +122,8 @@ impl Releaser {
         let (outcome, cost) = measure_cpu_time(|| self.make_pass());
         if let Err(error) = outcome {
             log_warn(&format!(
-                "cannot release the conntrack entries of dead connections, so they may remain for days: {error}"
+                "cannot release the conntrack entries of dead connections, so they may remain for days: \
+                 {error}"
             ));
         }
         Some(cost)

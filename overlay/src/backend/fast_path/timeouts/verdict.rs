@@ -169,7 +169,9 @@ impl<'a, S: Sockets> Judge<'a, S> {
         // The candidates for the last resort: whether each may be alive, its remaining seconds, and its key.
         let mut candidates = Vec::new();
         for (Connection { key, seconds_left, is_answered }, result) in self.unseen.into_iter().zip(results) {
-            if result == Search::Absent {
+            // Outside these subnets, a container may share its address with other machines.
+            let may_be_fast = key.has_end_in(self.subnets);
+            if result == Search::Absent && may_be_fast {
                 if seconds_left > UNSEEN_SECONDS {
                     self.verdicts.released.push((key, UNSEEN_SECONDS));
                 }
@@ -182,8 +184,7 @@ impl<'a, S: Sockets> Judge<'a, S> {
                 continue;
             }
             let idle_seconds = self.full_timeout.saturating_sub(seconds_left);
-            let min_idle_seconds =
-                if key.has_end_in(self.subnets) { UNACKNOWLEDGED_SECONDS } else { ABANDONED_SECONDS };
+            let min_idle_seconds = if may_be_fast { UNACKNOWLEDGED_SECONDS } else { ABANDONED_SECONDS };
             if !is_answered && idle_seconds >= UNACKNOWLEDGED_SECONDS {
                 self.verdicts.released.push((key, CLOSED_SECONDS));
                 self.leaving += 1;

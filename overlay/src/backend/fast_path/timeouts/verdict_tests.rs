@@ -1,5 +1,5 @@
-//! Plays seeded histories of connections on a model of a small conntrack table, and compares it with the table
-//! of a host without the fast path.
+//! Plays seeded histories of connections on a model of a small conntrack table, and compares it with the
+//! table of a host without the fast path.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,7 +11,8 @@ use super::*;
 const FULL_TIMEOUT: u32 = 432_000;
 const PLACE: Place = Place { end: 1, namespace: 7 };
 const TABLE_SIZE: u32 = 100;
-/// The time between two passes, and the most connections that begin in it. They fit into a tenth of the table.
+/// The time between two passes, and the most connections that begin in it. They fit into a tenth of the
+/// table.
 const STEP_SECONDS: u32 = 30;
 const MAX_ARRIVALS: usize = 5;
 
@@ -30,7 +31,8 @@ enum End {
 struct Model {
     /// The end of each connection, and whether it is alive.
     connections: BTreeMap<u16, (End, bool)>,
-    /// Whether the containers' addresses are missing from the listing, so that only known places have sockets.
+    /// Whether the containers' addresses are missing from the listing, so that only known places have
+    /// sockets.
     is_unlisted: bool,
     is_failing: bool,
 }

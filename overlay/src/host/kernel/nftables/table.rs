@@ -278,8 +278,8 @@ impl NetlinkTable {
             TableChange::TimeoutPolicy(name, timeouts) => {
                 let mut values: Vec<_> =
                     timeouts.iter().map(|(timeout, seconds)| number(*timeout as u16, *seconds)).collect();
-                // `nft` lists only the values that differ from its defaults, and cannot load an empty list. The
-                // timeout of a simultaneous open (`SYN_SENT2`) has no sysctl, and is 120 s by default.
+                // `nft` lists only the values that differ from its defaults, and cannot load an empty list.
+                // The timeout of a simultaneous open (`SYN_SENT2`) has no sysctl, and is 120 s by default.
                 values.push(number(9, 121));
                 let policy = [attribute(1, &[0, self.family]), attribute(2, &[TCP]), nested(3, &values)];
                 encode(NEW_OBJECT, &[text(2, name), number(3, TIMEOUT_POLICY), nested(4, &policy)])
