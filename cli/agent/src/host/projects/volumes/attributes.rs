@@ -6,7 +6,10 @@ use anyhow::{Context as _, Result};
 use base64::{Engine as _, prelude::BASE64_STANDARD_NO_PAD as BASE64};
 use rustix::{
     buffer::spare_capacity,
-    fs::{XattrFlags, fgetxattr, flistxattr, lgetxattr, llistxattr, lremovexattr, lsetxattr},
+    fs::{
+        XattrFlags, fgetxattr, flistxattr, flistxattr_query, lgetxattr, llistxattr, llistxattr_query,
+        lremovexattr, lsetxattr,
+    },
     io::Errno,
 };
 
@@ -31,19 +34,22 @@ pub(super) enum Source<'a> {
 }
 
 fn names(source: Source<'_>) -> Result<Vec<Vec<u8>>> {
-    let list_into = |buffer: &mut [u8]| match source {
-        Source::Open(file) => flistxattr(file, buffer),
-        Source::Path(path) => llistxattr(path, buffer),
-    };
-
     // Few files have attributes, and the kernel allocates as much memory as the buffer has.
-    if matches!(list_into(&mut []), Ok(0) | Err(Errno::NOTSUP)) {
+    let size = match source {
+        Source::Open(file) => flistxattr_query(file),
+        Source::Path(path) => llistxattr_query(path),
+    };
+    if matches!(size, Ok(0) | Err(Errno::NOTSUP)) {
         return Ok(Vec::new());
     }
-    let mut list = vec![0; MAX_BYTES];
-    let length = list_into(&mut list)?;
 
-    let names = list[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != SELINUX);
+    let mut list = Vec::with_capacity(MAX_BYTES);
+    match source {
+        Source::Open(file) => flistxattr(file, spare_capacity(&mut list))?,
+        Source::Path(path) => llistxattr(path, spare_capacity(&mut list))?,
+    };
+
+    let names = list.split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != SELINUX);
     Ok(names.map(<[u8]>::to_vec).collect())
 }
 
