@@ -33,7 +33,7 @@ Exit codes: 0 success; 1 the backup or a restart has failed; 2 usage; 3 nothing 
     #[command(after_help = "\
 Examples:
   cli volume schedule shop --restic-env restic.env
-  cli volume schedule shop --at 02:30,14:30 --keep-daily 14      change the settings, and stop nothing
+  cli volume schedule shop --at 02:30,14:30 --keep-daily 14      this stops nothing
   cli volume schedule shop      make a backup now
   cli volume schedule shop --off
 
