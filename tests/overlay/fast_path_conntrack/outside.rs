@@ -21,7 +21,7 @@ const TABLE: &str = "ip overlayd-timeouts";
 const PREFIX: &str = "net/netfilter/nf_conntrack_tcp_timeout";
 /// The host's own timeout for unacknowledged data, which differs from the kernel's default.
 const OWN_SECONDS: u32 = 900;
-/// The ports that host A passes on to B's container, as it does for a NodePort.
+/// The ports that host A passes on to B's container, as it does for a `NodePort`.
 const FORWARDED: &str = "30000:30099";
 
 /// Two hosts. The tests open connections through A, whose last data is never acknowledged.

@@ -150,7 +150,8 @@ async fn explain(
 
         let allowed: Vec<&mut Verdict> =
             batch.iter_mut().filter(|verdict| verdict.status == Status::Allowed).collect();
-        let replies = ask(hosts, &Vec::from_iter(allowed.iter().map(|verdict| &verdict.case)), true).await?;
+        let cases: Vec<&Connection> = allowed.iter().map(|verdict| &verdict.case).collect();
+        let replies = ask(hosts, &cases, true).await?;
         for (index, verdict) in allowed.into_iter().enumerate() {
             verdict.add_traces(index, &replies);
         }
@@ -231,7 +232,7 @@ impl Verdict {
                     self.reasons.push(format!("perhaps dropped on {host} by {rule}"));
                 }
                 Trace::Untested(why) => {
-                    untested.push(format!("the other firewall rules of {host} were not tested: {why}"))
+                    untested.push(format!("the other firewall rules of {host} were not tested: {why}"));
                 }
             }
         }

@@ -256,7 +256,7 @@ fn destinations_without_masquerading_are_a_list_of_networks() {
         let config =
             NetworkConfig::parse(&format!(r#"{{"Network": "10.3.0.0/16", "NonMasqueradeCIDRs": {list}}}"#));
         config
-            .map(|config| Vec::from_iter(config.unmasqueraded.iter().map(ToString::to_string)))
+            .map(|config| config.unmasqueraded.iter().map(ToString::to_string).collect::<Vec<_>>())
             .map_err(|error| error.to_string())
     };
 

@@ -106,7 +106,7 @@ impl Evaluation<'_> {
             }
             // The flows of a conntrack helper stay on the slow path because of their ports.
             Instruction::Target(name, info) if name == "CT" && has_helper(info) => {
-                self.set_verdict(Verdict::Continue)
+                self.set_verdict(Verdict::Continue);
             }
             Instruction::Target(name, _) | Instruction::Other(name) => {
                 return Err(Hazard::Uses(name.clone()));
