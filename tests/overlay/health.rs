@@ -215,6 +215,10 @@ fn health_outside(fabric: &Fabric, args: &[&str]) -> Result<Output> {
     command::run(cli.arg("health").args(args).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")))
 }
 
+fn json_report(fabric: &Fabric) -> Result<serde_json::Value> {
+    Ok(serde_json::from_str(health_outside(fabric, &["-o", "json"])?.health_report()?)?)
+}
+
 /// Returns the output of `cli health` from the `hosts:` line onwards.
 fn hosts_section(fabric: &Fabric) -> Result<Vec<String>> {
     let output = sections(&health_outside(fabric, &[])?)?;
@@ -236,8 +240,7 @@ fn host_misconfiguration_is_reported_with_a_fix() -> Result<()> {
     let mut testbed = Testbed::new(&fabric, &[KERNEL, KERNEL])?;
     let healthy = ["hosts: 2 of 2 report, no problems"];
     wait_hosts_section(&fabric, &healthy)?;
-    let json: serde_json::Value =
-        serde_json::from_str(health_outside(&fabric, &["-o", "json"])?.health_report()?)?;
+    let json = json_report(&fabric)?;
     let node = &json["nodes"]["by_subnet"][format!("{}/24", testbed.nodes[B].env.base)];
     let report = &node["report"];
     ensure!(node["lease_age_s"].as_u64().is_some_and(|age| age < LONG.as_secs()), "{json}");
