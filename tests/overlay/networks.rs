@@ -8,7 +8,6 @@ use anyhow::{Context, Result, ensure};
 use weft_tests::fabric::{Fabric, HOSTS, Host, ROUTER};
 use weft_tests::http;
 use weft_tests::nodes::{Node, Overlay};
-use weft_tests::older_kernel::without_tc_programs;
 use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::testbed::RUST;
@@ -77,7 +76,7 @@ fn two_networks_share_hosts_and_port() -> Result<()> {
 #[test]
 fn two_networks_share_hosts_and_port_with_the_rust_data_path() -> Result<()> {
     two_networks(RUST)?;
-    without_tc_programs(|| two_networks(&["-datapath=rust", "-datapath-user-space", "-datapath-queues=2"]))
+    two_networks(&["-datapath=rust", "-datapath-user-space", "-datapath-queues=2"])
 }
 
 fn two_networks(flags: &[&str]) -> Result<()> {
