@@ -5,6 +5,7 @@ use std::{
     collections::BTreeSet,
     fs::File,
     io::{Read, Seek as _, Write as _},
+    os::fd::AsFd as _,
 };
 
 use anyhow::{Context as _, Result, ensure};
@@ -13,7 +14,7 @@ use cli_protocol::projects::{
     requests::{Assemble, Upload},
     stream::{Chunks, Consumer},
 };
-use tokio::io::AsyncReadExt as _;
+use tokio::io::AsyncBufReadExt as _;
 
 use super::{
     blocks::{self, BlockCache},
@@ -34,10 +35,16 @@ pub(super) struct Transfers {
 }
 
 /// A request reads its payload first, so that the next request is found even if this one fails.
-async fn read_payload(size: u64, input: &mut Input) -> Result<Vec<u8>> {
+fn read_payload(size: u64, input: &mut Input) -> Result<Vec<u8>> {
     ensure!(size <= CHUNK, "the payload is too large");
-    let mut payload = vec![0; usize::try_from(size)?];
-    input.read_exact(&mut payload).await?;
+    let mut payload = Vec::with_capacity(usize::try_from(size)?);
+    input.buffer().take(size).read_to_end(&mut payload)?;
+    input.consume(payload.len());
+
+    // tokio would wake another thread for each read from the pipe, and copy its bytes once more.
+    let pipe = File::from(input.get_ref().as_fd().try_clone_to_owned()?);
+    pipe.take(size - payload.len() as u64).read_to_end(&mut payload)?;
+    ensure!(payload.len() as u64 == size, "the connection has ended");
     Ok(payload)
 }
 
@@ -63,7 +70,7 @@ impl Transfers {
     }
 
     pub(super) async fn write_chunk(&mut self, size: u64, input: &mut Input) -> Result<()> {
-        let chunk = read_payload(size, input).await?;
+        let chunk = read_payload(size, input)?;
         self.incoming.as_mut().context("no stream has begun")?.write(chunk).await
     }
 
@@ -89,8 +96,8 @@ impl Transfers {
 
 /// The `cli` of release 0.5.0 sends everything uncompressed, through the transfer file.
 impl Transfers {
-    pub(super) async fn upload(&mut self, call: &Upload, input: &mut Input) -> Result<()> {
-        let payload = read_payload(call.size, input).await?;
+    pub(super) fn upload(&mut self, call: &Upload, input: &mut Input) -> Result<()> {
+        let payload = read_payload(call.size, input)?;
         if call.is_first {
             self.file = Some(transfer_file()?);
         }
@@ -107,5 +114,33 @@ impl Transfers {
         let file = self.file.insert(transfer_file()?);
         images::save(name, file.try_clone()?).await?;
         Ok(file.rewind()?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{io, os::fd::OwnedFd, thread};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn payload_of_any_size_is_read_exactly_between_two_requests() -> Result<()> {
+        for size in [0, 5, 8190, 1 << 20] {
+            let (reader, mut writer) = io::pipe()?;
+            let payload: Vec<u8> = (0..=250).cycle().take(size).collect();
+            let sent = [b"one\n", &payload[..], b"two\n"].concat();
+            let sender = thread::spawn(move || writer.write_all(&sent));
+
+            let (mut input, mut lines) =
+                (Input::new(File::from(OwnedFd::from(reader)).into()), String::new());
+            input.read_line(&mut lines).await?;
+            assert_eq!(read_payload(size as u64, &mut input)?, payload);
+            input.read_line(&mut lines).await?;
+            assert_eq!(lines, "one\ntwo\n");
+
+            assert!(read_payload(1, &mut input).is_err());
+            assert!(sender.join().is_ok_and(|sent| sent.is_ok()));
+        }
+        Ok(())
     }
 }
