@@ -99,7 +99,8 @@ pub(super) fn pack(root: &Path, prefix: &Path, mode: CopyMode, out: &mut dyn Wri
                 Err(error) if is_live && !levels.is_empty() && has_vanished(&error) => Ok(None),
                 node => node.and_then(|node| packer.add(node, prefix, &path)),
             };
-            anyhow::Ok(levels.extend(added.with_context(|| failed(&path))?))
+            levels.extend(added.with_context(|| failed(&path))?);
+            anyhow::Ok(())
         };
 
         add(Node::of_root(root), PathBuf::new(), &mut levels)?;
