@@ -20,9 +20,10 @@ use super::{DaemonError, ShutdownSignals};
 use crate::catalog::Catalog;
 use crate::dns::Role;
 use crate::host::claim::is_claimed;
+use crate::host::kernel::packet_queue::QueueState;
 use crate::host::saved_config::read_config;
 use crate::host::system::file;
-use crate::isolation::{Isolation, QueueState, owner};
+use crate::isolation::{Isolation, owner};
 use crate::leases::load_snapshot;
 use crate::services::{Services, balancer};
 

@@ -82,6 +82,7 @@ use crate::catalog::Catalog;
 use crate::host::handover;
 use crate::host::kernel::nftables::means_no_nftables;
 use crate::host::kernel::notifications::TopologyChanges;
+use crate::host::kernel::packet_queue::QueueState;
 use crate::host::system::cpu_time::measure_cpu_time;
 use crate::netfilter::reconciler::{self, Reconcile};
 
@@ -91,9 +92,6 @@ const POD_TIMEOUT: Duration = Duration::from_secs(3);
 const TICK: Duration = Duration::from_millis(inventory::GRACE_PERIOD_MS / 4);
 /// The minimum interval between two reads of the packet queue.
 const QUEUE_INTERVAL: Duration = Duration::from_millis(10);
-/// How long to wait for an empty queue. A client that keeps sending to an unused address never lets it run
-/// empty.
-const DRAIN_TIMEOUT: Duration = pending::MAX_WAIT.saturating_mul(2);
 /// The delay before a retry when the conntrack table could not be read.
 const SEARCH_RETRY: Duration = Duration::from_secs(5);
 
@@ -109,18 +107,6 @@ pub(crate) enum NotAdmitted {
 /// A handle to the isolation of one network. The rules stay in the kernel when it is dropped.
 #[derive(Clone)]
 pub(crate) struct Isolation(Arc<Shared>);
-
-/// Tells whether packets of new containers wait in the queue. The default value stands for an empty queue.
-#[derive(Clone, Default)]
-pub(crate) struct QueueState(watch::Sender<bool>);
-
-impl QueueState {
-    /// Waits until no packet is queued, but at most for [`DRAIN_TIMEOUT`]. Call this before deleting a base
-    /// chain, because the kernel then drops all queued packets.
-    pub(crate) async fn drain(&self) {
-        drop(timeout(DRAIN_TIMEOUT, self.0.subscribe().wait_for(|packets_wait| !packets_wait)).await);
-    }
-}
 
 struct Shared {
     enforcer: Arc<Mutex<Enforcer>>,

@@ -31,7 +31,7 @@ use tokio::task::JoinSet;
 pub(crate) use self::registrar::Registrar;
 use crate::catalog::Catalog;
 use crate::catalog::table::{InstalledReplicas, Origin, Table};
-use crate::isolation::QueueState;
+use crate::host::kernel::packet_queue::QueueState;
 
 /// A handle to the tasks that maintain this host's load balancer. They do not need the store.
 pub(crate) struct Services {

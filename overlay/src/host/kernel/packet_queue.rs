@@ -5,9 +5,12 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
+use std::time::Duration;
 
 use netlink_sys::{Socket, SocketAddr};
 use nix::libc::MSG_PEEK;
+use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::bulk::{enlarge_receive_buffer, request};
 use super::nftables::PROTOCOL;
@@ -20,6 +23,11 @@ const VERDICT: u16 = 0x301;
 const CONFIG: u16 = 0x302;
 /// How many bytes of each packet are copied to user space. This covers the IP and transport headers.
 const HEADER_BYTES: u32 = 256;
+/// How long overlayd lets a packet wait at most.
+pub(crate) const MAX_WAIT: Duration = Duration::from_secs(5);
+/// How long to wait for an empty queue. A client that keeps sending to an unused address never lets it run
+/// empty.
+const DRAIN_TIMEOUT: Duration = MAX_WAIT.saturating_mul(2);
 /// The maximum number of packets in the queue.
 const CAPACITY: u32 = 2048;
 /// The size of a receive buffer that holds the messages of a full queue.
@@ -122,6 +130,18 @@ fn parse(body: &[u8]) -> Option<QueuedPacket> {
         bridge_port: integer(7),
         headers: field(10).unwrap_or_default().to_vec(),
     })
+}
+
+/// Tells whether packets of new containers wait in the queue. The default value stands for an empty queue.
+#[derive(Clone, Default)]
+pub(crate) struct QueueState(pub(crate) watch::Sender<bool>);
+
+impl QueueState {
+    /// Waits until no packet is queued, but at most for [`DRAIN_TIMEOUT`]. Call this before deleting a base
+    /// chain, because the kernel then drops all queued packets.
+    pub(crate) async fn drain(&self) {
+        drop(timeout(DRAIN_TIMEOUT, self.0.subscribe().wait_for(|packets_wait| !packets_wait)).await);
+    }
 }
 
 #[cfg(test)]

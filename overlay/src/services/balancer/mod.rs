@@ -38,7 +38,7 @@ use self::installer::{Installer, SharedInstaller};
 pub use self::plan::{Plan, PublishedPort, Range, Service};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::nftables::table::{NetlinkTable, is_missing};
-use crate::isolation::QueueState;
+use crate::host::kernel::packet_queue::QueueState;
 use crate::netfilter::firewall::services as docker_rules;
 use crate::netfilter::reconciler;
 
