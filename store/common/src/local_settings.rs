@@ -4,21 +4,20 @@
 //! namespace as the endpoints do, and disappears with the process. Its name ends with a random part, so that
 //! several daemons can run side by side, and no other process can take the name first.
 //!
-//! A client receives NUL-terminated `NAME=VALUE` fields and a final `end`. They contain no secret. Any user
-//! can bind such a socket, so **the client must check who listens** before it believes them.
+//! A client receives the settings as JSON. They contain no secret. Any user can bind such a socket, so
+//! **the client must check who listens** before it believes them.
 
-use std::ffi::OsStr;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{self, UnixListener};
 use std::path::{self, PathBuf};
 use std::thread;
 use std::time::Duration;
 
-const END: &[u8] = b"end\0";
+use serde::{Deserialize, Serialize};
+
 /// The delay after a failed `accept`, for example while the process has no free file descriptor.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -40,7 +39,7 @@ impl Daemon {
 }
 
 /// The endpoints of a daemon's store, and the TLS files that the daemon uses.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalSettings {
     pub endpoints: Vec<String>,
     pub ca: Option<PathBuf>,
@@ -56,13 +55,13 @@ impl LocalSettings {
     /// Serves these settings until the process exits. A thread does that, so that a busy daemon answers too.
     ///
     /// # Errors
-    /// Fails if the socket or the thread cannot be created.
+    /// Fails if a path is not UTF-8, or if the socket or the thread cannot be created.
     pub fn publish(mut self, daemon: Daemon) -> io::Result<()> {
         // The client has another working directory.
         for file in [&mut self.ca, &mut self.cert, &mut self.key].into_iter().flatten() {
             *file = path::absolute(&file)?;
         }
-        let message = self.encode();
+        let message = serde_json::to_vec(&self)?;
 
         let name = format!("{}{:016x}", daemon.socket_prefix(), RandomState::new().hash_one(()));
         let listener = UnixListener::bind_addr(&net::SocketAddr::from_abstract_name(name)?)?;
@@ -78,50 +77,10 @@ impl LocalSettings {
         thread::Builder::new().name("settings".to_owned()).spawn(serve).map(drop)
     }
 
-    fn encode(&self) -> Vec<u8> {
-        let mut message = Vec::new();
-        let mut add =
-            |name: &str, value: &[u8]| message.extend([name.as_bytes(), b"=", value, b"\0"].concat());
-
-        for endpoint in &self.endpoints {
-            add("endpoint", endpoint.as_bytes());
-        }
-        for (name, file) in [("ca", &self.ca), ("cert", &self.cert), ("key", &self.key)] {
-            if let Some(file) = file {
-                add(name, file.as_os_str().as_bytes());
-            }
-        }
-        if let Some(cluster) = self.cluster {
-            add("cluster", cluster.to_string().as_bytes());
-        }
-        for listener in &self.listeners {
-            add("listener", listener.to_string().as_bytes());
-        }
-
-        message.extend(END);
-        message
-    }
-
     /// Parses a daemon's message. Returns `None` if it is incomplete or invalid. The fields of later releases
     /// are ignored.
     pub fn decode(message: &[u8]) -> Option<Self> {
-        let mut settings = Self::default();
-        let fields = message.strip_suffix(END)?.strip_suffix(b"\0")?;
-        for field in fields.split(|byte| *byte == 0) {
-            let mut parts = field.splitn(2, |byte| *byte == b'=');
-            let name = parts.next()?;
-            let value = OsStr::from_bytes(parts.next()?);
-            match name {
-                b"endpoint" => settings.endpoints.push(value.to_str()?.to_owned()),
-                b"ca" => settings.ca = Some(value.into()),
-                b"cert" => settings.cert = Some(value.into()),
-                b"key" => settings.key = Some(value.into()),
-                b"cluster" => settings.cluster = Some(value.to_str()?.parse().ok()?),
-                b"listener" => settings.listeners.push(value.to_str()?.parse().ok()?),
-                _ => {}
-            }
-        }
-        if settings.endpoints.is_empty() { None } else { Some(settings) }
+        serde_json::from_slice(message).ok().filter(|settings: &Self| !settings.endpoints.is_empty())
     }
 }
 
@@ -135,15 +94,15 @@ mod tests {
             endpoints: vec!["https://a:1".to_owned(), "https://backend".to_owned()],
             ca: Some("/a=b\n/end".into()),
             cert: Some("/cert.pem".into()),
-            key: Some(OsStr::from_bytes(b"/\xff").into()),
+            key: Some("/key.pem".into()),
             cluster: Some(u64::MAX),
             listeners: vec![SocketAddr::from(([0, 0, 0, 0], 2379))],
         };
-        let message = settings.encode();
+        let message = serde_json::to_vec(&settings).expect("the paths are UTF-8");
 
         for length in 0..message.len() {
             assert_eq!(LocalSettings::decode(&message[..length]), None, "{length} bytes");
         }
-        assert_eq!(LocalSettings::decode(&[b"later=1\0", &message[..]].concat()), Some(settings));
+        assert_eq!(LocalSettings::decode(&[br#"{"later":1,"#, &message[1..]].concat()), Some(settings));
     }
 }
