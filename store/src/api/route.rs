@@ -136,7 +136,7 @@ async fn dispatch(
         "/weft/revoked" => Box::pin(revocations::serve(api, from, (level, subpath), parts)).await,
         "/v2/machines" => members::machines(api),
         "/v2/members" => Box::pin(members::serve(api, from, (level, subpath), parts, body)).await,
-        "/v2/stats/self" => stats::self_stats(api),
+        "/v2/stats/self" => Box::pin(stats::self_stats(api)).await,
         "/v2/stats/store" => stats::store(api),
         "/v2/stats/leader" => stats::leader(api),
         _ => match path.strip_prefix("/v2/auth/") {

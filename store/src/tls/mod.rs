@@ -9,6 +9,7 @@ mod self_signed;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod tickets;
 mod trust;
 mod version_1;
 
@@ -37,6 +38,7 @@ pub use self::renewed::TlsFiles;
 pub use self::revoked::RevocationList;
 pub use self::self_signed::ensure_self_signed;
 pub(crate) use self::stream::TlsStream;
+use self::tickets::SessionTickets;
 use self::trust::{CertificateOwner, Trust};
 use crate::client::pem::{self, FileError};
 use crate::client::{AnyCertificate, FromFiles, ServerVerifier};
@@ -67,6 +69,8 @@ pub struct TlsSide<C> {
     open: Option<Arc<OpenCertificates>>,
     /// `None` if this side presents no certificate.
     own: Option<Arc<OwnCertificate>>,
+    /// `None` unless this side resumes sessions that have a client certificate.
+    tickets: Option<Arc<SessionTickets>>,
     /// A copy of [`Tls::skip_san_verification`].
     pub(crate) skip_san_verification: bool,
     /// Whether the common name of a client's certificate is its user name: see [`Tls::cert_auth`].
@@ -80,7 +84,13 @@ pub type ClientTls = TlsSide<ClientConfig>;
 
 impl<C> Clone for TlsSide<C> {
     fn clone(&self) -> Self {
-        TlsSide { config: Arc::clone(&self.config), open: self.open.clone(), own: self.own.clone(), ..*self }
+        TlsSide {
+            config: Arc::clone(&self.config),
+            open: self.open.clone(),
+            own: self.own.clone(),
+            tickets: self.tickets.clone(),
+            ..*self
+        }
     }
 }
 
@@ -91,6 +101,7 @@ impl<C> TlsSide<C> {
             config: Arc::new(config),
             open,
             own,
+            tickets: None,
             skip_san_verification: false,
             authenticates_users: false,
         }
@@ -111,14 +122,17 @@ impl<C> TlsSide<C> {
     /// side is the client.
     ///
     /// # Errors
-    /// The other side's certificate cannot be read.
+    /// The other side's certificate cannot be read, or is no longer trusted.
     pub(crate) fn guard(
         &self,
         session: &CommonState,
         dialled: Option<ServerName<'static>>,
     ) -> io::Result<Option<Guard>> {
-        let guard = self.open.as_ref().map(|open| open.guard(session, dialled));
-        guard.transpose().map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
+        let refused = |why| io::Error::new(io::ErrorKind::InvalidData, why);
+        if let Some(tickets) = &self.tickets {
+            tickets.admit(session).map_err(refused)?;
+        }
+        self.open.as_ref().map(|open| open.guard(session, dialled)).transpose().map_err(refused)
     }
 }
 
@@ -276,14 +290,20 @@ pub fn server_config(
     let mut config = builder.with_cert_resolver(Arc::<OwnCertificate>::clone(&own));
     config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
     if requires_cert {
-        // Disable resumption. A resumed session is not verified again, so it would accept a certificate that
-        // has since expired.
+        // This cache would resume sessions whose certificate is no longer trusted.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
+    }
+    // Members keep their connections, so they gain nothing from resumption.
+    let tickets = trust.clone().filter(|_| !mutual).map(|trust| Arc::new(SessionTickets::new(trust)));
+    if let Some(tickets) = tickets.clone() {
+        config.ticketer = tickets;
+        config.send_tls13_tickets = 1;
     }
     Ok(Some(TlsSide {
         skip_san_verification: tls.skip_san_verification,
         authenticates_users: tls.cert_auth,
+        tickets,
         ..TlsSide::new(config, trust, Some(own))
     }))
 }
@@ -316,7 +336,7 @@ pub fn client_config(tls: &Tls, revoked: &Arc<RevocationList>) -> Result<Option<
         Some(own) => builder.with_client_cert_resolver(own),
         None => builder.with_no_client_auth(),
     };
-    // As in the listener, disable resumption so that every connection is verified.
+    // Disable resumption, so that every connection is verified.
     config.resumption = Resumption::disabled();
     Ok(Some(TlsSide::new(config, trust, own)))
 }

@@ -5,6 +5,10 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
+
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
 
 use crate::client::pem;
 use crate::config::Tls;
@@ -15,6 +19,8 @@ pub struct TlsFiles {
     /// Each certificate with its key.
     pairs: BTreeSet<(PathBuf, PathBuf)>,
     authorities: BTreeSet<PathBuf>,
+    /// Lets one check run at a time, so that clients cannot occupy all blocking threads.
+    turn: Arc<Mutex<()>>,
 }
 
 impl TlsFiles {
@@ -28,8 +34,20 @@ impl TlsFiles {
         files
     }
 
-    /// Loads the files, and returns a message for each one that is unusable.
-    pub fn errors(&self) -> Vec<String> {
+    /// Loads the files, and returns a message for each one that is unusable. Checking a key takes
+    /// milliseconds, so this happens on a blocking thread.
+    pub async fn errors(self: &Arc<Self>) -> Vec<String> {
+        let turn = Arc::clone(&self.turn).lock_owned().await;
+        let files = Arc::clone(self);
+        let check = move || {
+            let _turn = turn;
+            files.load_all()
+        };
+        // The task is cancelled only when this member stops.
+        spawn_blocking(check).await.unwrap_or_default()
+    }
+
+    fn load_all(&self) -> Vec<String> {
         let pairs = self.pairs.iter().filter_map(|(cert, key)| super::load(cert, key).err());
         let authorities = self.authorities.iter().filter_map(|ca| pem::roots(ca).err());
         pairs.chain(authorities).map(|error| error.to_string()).collect()

@@ -11,6 +11,7 @@ use rcgen::{
 use rustls::pki_types::pem::PemObject as _;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConnection, HandshakeKind, ServerConnection};
+use weft_test_support::wait::{TIMEOUT, eventually};
 
 use super::*;
 
@@ -66,6 +67,16 @@ fn handshake(
     server: &Arc<ServerConfig>,
     name: &str,
 ) -> Result<(HandshakeKind, HandshakeKind), (String, String)> {
+    let (client, server) = connect(client, server, name)?;
+    Ok((client.handshake_kind().unwrap(), server.handshake_kind().unwrap()))
+}
+
+/// Works like [`handshake`], and returns both ends of the connection.
+fn connect(
+    client: &Arc<ClientConfig>,
+    server: &Arc<ServerConfig>,
+    name: &str,
+) -> Result<(ClientConnection, ServerConnection), (String, String)> {
     let mut client = ClientConnection::new(Arc::clone(client), server_name(name).unwrap()).unwrap();
     let mut server = ServerConnection::new(Arc::clone(server)).unwrap();
     let mut client_error = None;
@@ -99,7 +110,7 @@ fn handshake(
     if client_error.is_some() || server_error.is_some() {
         return Err((error_text(client_error), error_text(server_error)));
     }
-    Ok((client.handshake_kind().unwrap(), server.handshake_kind().unwrap()))
+    Ok((client, server))
 }
 
 /// Returns a client with session resumption enabled, as ordinary clients have it.
@@ -122,16 +133,83 @@ fn expired_own_certificate_is_reported() {
     assert!(why.contains("2020") && why.contains("reissue it"), "{why}");
 }
 
+/// Connects a client as the client port does, and returns the kind of the handshake.
+fn admit(client: &Arc<ClientConfig>, server: &ServerTls) -> Result<HandshakeKind, String> {
+    let (_, session) = connect(client, &server.config, "127.0.0.1").map_err(|(_, why)| why)?;
+    server.tickets.as_ref().unwrap().admit(&session).map_err(|error| describe_tls(&error))?;
+    Ok(session.handshake_kind().unwrap())
+}
+
+/// Replaces a file, with a modification time that differs from the previous one on every file system.
+fn replace(path: &Path, text: &str) {
+    let modified = fs::metadata(path).unwrap().modified().unwrap();
+    fs::write(path, text).unwrap();
+    fs::File::open(path).unwrap().set_modified(modified + std::time::Duration::from_secs(5)).unwrap();
+}
+
 #[test]
-fn sessions_are_not_resumed_when_client_certificates_are_required() {
-    let dir = files(&[("both", BOTH)]);
-    for (cert_auth, mutual) in [(true, false), (false, true)] {
-        let server = server_config(&tls(dir.path(), "both", cert_auth), mutual, &[]).unwrap().unwrap();
-        let client = resuming_client(dir.path());
-        for _ in 0..3 {
-            let kinds = handshake(&client, &server, "127.0.0.1").unwrap();
-            assert_eq!(kinds, (HandshakeKind::Full, HandshakeKind::Full), "{cert_auth} {mutual}");
+fn session_is_resumed_only_while_its_certificate_is_trusted() {
+    let revoke = |dir: &Path, revoked: &RevocationList| {
+        let certificate = &pem::certificates(&dir.join("both.pem")).unwrap()[0];
+        revoked.extend(trust::identity(certificate).unwrap().revocations());
+    };
+    let replace_ca = |dir: &Path, _: &RevocationList| replace(&dir.join("ca.pem"), &authority(&[]).1.pem());
+
+    for (distrust, cause) in
+        [(&revoke as &dyn Fn(&Path, &RevocationList), "revoked"), (&replace_ca, "wrong CA")]
+    {
+        let dir = files(&[("both", BOTH)]);
+        let client_dir = tempfile::tempdir().unwrap();
+        for name in ["ca.pem", "both.pem", "both-key.pem"] {
+            fs::copy(dir.path().join(name), client_dir.path().join(name)).unwrap();
         }
+        let revoked = Arc::default();
+        let server =
+            super::server_config(&tls(dir.path(), "both", true), false, &[], &revoked).unwrap().unwrap();
+        let client = resuming_client(client_dir.path());
+        assert_eq!(admit(&client, &server), Ok(HandshakeKind::Full));
+        assert_eq!(admit(&client, &server), Ok(HandshakeKind::Resumed));
+
+        let (_, overtaken) = connect(&client, &server.config, "127.0.0.1").unwrap();
+        distrust(dir.path(), &revoked);
+        let why = handshake(&client, &server.config, "127.0.0.1").unwrap_err().1;
+        assert!(why.contains(cause), "{why}");
+        assert!(server.tickets.as_ref().unwrap().admit(&overtaken).is_err());
+    }
+}
+
+#[test]
+fn client_presents_its_renewed_certificate_once_that_of_its_session_has_expired() {
+    let (dir, ca) = authority(&[("server", BOTH), ("both", BOTH)]);
+    let key = KeyPair::from_pem(&fs::read_to_string(dir.path().join("both-key.pem")).unwrap()).unwrap();
+    let renewed = fs::read_to_string(dir.path().join("both.pem")).unwrap();
+    let server = super::server_config(&tls(dir.path(), "server", true), false, &[], &Arc::default());
+    let server = server.unwrap().unwrap();
+    let client = resuming_client(dir.path());
+
+    // A stalled machine may need more than one attempt to connect within the validity of a certificate.
+    let expires_at = eventually("a handshake with a short-lived certificate", TIMEOUT, || {
+        let expires_at = crate::os::clock::wall_clock() + std::time::Duration::from_secs(1);
+        let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
+        params.not_after = expires_at.into();
+        replace(&dir.path().join("both.pem"), &params.signed_by(&key, &ca).unwrap().pem());
+        admit(&client, &server).ok().map(|_| expires_at)
+    });
+    replace(&dir.path().join("both.pem"), &renewed);
+    eventually("its expiry", TIMEOUT, || (crate::os::clock::wall_clock() > expires_at).then_some(()));
+
+    assert_eq!(admit(&client, &server), Ok(HandshakeKind::Full));
+    assert_eq!(admit(&client, &server), Ok(HandshakeKind::Resumed));
+}
+
+#[test]
+fn members_do_not_resume_sessions() {
+    let dir = files(&[("both", BOTH)]);
+    let server = server_config(&tls(dir.path(), "both", false), true, &[]).unwrap().unwrap();
+    let client = resuming_client(dir.path());
+    for _ in 0..3 {
+        let kinds = handshake(&client, &server, "127.0.0.1").unwrap();
+        assert_eq!(kinds, (HandshakeKind::Full, HandshakeKind::Full));
     }
     // As a control, the same client does resume when the server requires no certificate.
     let server = server_config(&tls(dir.path(), "both", false), false, &[]).unwrap().unwrap();

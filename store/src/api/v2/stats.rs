@@ -20,8 +20,9 @@ use crate::wire::json::write_lossy_string;
 use crate::wire::v2::rfc3339;
 
 /// Answers `/v2/stats/self`.
-pub(in crate::api) fn self_stats(api: &ApiContext) -> Response<ResponseBody> {
+pub(in crate::api) async fn self_stats(api: &ApiContext) -> Response<ResponseBody> {
     let shared = api.handle.shared();
+    let errors = api.tls_files.errors().await;
     let mut response = respond(|| {
         let mut body = self_body(shared, &api.peers.stats());
         // `cli health` reads the peer certificate here, because connecting to the peer port would cause
@@ -31,7 +32,6 @@ pub(in crate::api) fn self_stats(api: &ApiContext) -> Response<ResponseBody> {
             let _ = write!(body, ",\"peerCertificate\":\"{certificate}\"}}");
         }
         // `cli health` reports a renewed key that this member cannot read.
-        let errors = api.tls_files.errors();
         if !errors.is_empty() {
             body.truncate(body.len() - 1);
             let _ = write!(body, ",\"tlsErrors\":{}}}", serde_json::Value::from(errors));
