@@ -2,9 +2,10 @@
 //! another Weft store.
 
 use std::fs::File;
-use std::io::{BufWriter, Read as _};
+use std::io::BufWriter;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::thread::{self, JoinHandle};
 
 use anyhow::{Context, bail};
 use aws_lc_rs::digest;
@@ -20,13 +21,13 @@ use crate::keyspace::v3::records::ArchiveError;
 use crate::os::dirs;
 use crate::state_machine::Machine;
 use crate::state_machine::membership::Membership;
-use crate::storage::backup::{self, BackupError, Restored, SHA256_BYTES};
+use crate::storage::backup::{self, Restored, SHA256_BYTES};
 use crate::storage::segments::builder::ArchiveBuilder;
 use crate::storage::segments::files::KeyspaceDirs;
 use crate::storage::snapshot::RecordSink;
 
 /// The size of each read while a checksum is verified.
-const BLOCK: usize = 1 << 20;
+const BLOCK: usize = 256 << 10;
 /// The size of a database is a multiple of this. Any remainder in a file's size is therefore a trailing
 /// checksum.
 pub(crate) const SECTOR: u64 = 512;
@@ -36,6 +37,8 @@ pub(crate) struct RestoreSource {
     database: Option<Bolt>,
     /// The v2 keys, if they are stored outside the database.
     tree: Option<Tree>,
+    /// The thread that verifies a backup's checksum while the backup is read.
+    checksum: Option<JoinHandle<anyhow::Result<()>>>,
     /// File locks that prevent etcd from starting while its directory is read.
     _locks: Vec<Flock<File>>,
 }
@@ -45,7 +48,7 @@ impl RestoreSource {
     /// Raft log is accepted although its writes are lost.
     pub(crate) fn open(path: &Path, verify: bool) -> anyhow::Result<RestoreSource> {
         if !path.is_dir() {
-            return Ok(RestoreSource::from(open(path, verify)?));
+            return RestoreSource::open_file(path, verify);
         }
         // Check for Weft's data first, because an etcd that was started here by mistake leaves its own files,
         // without the keys.
@@ -65,7 +68,7 @@ impl RestoreSource {
         }
         let Contents { tree, database, v3_changes } = etcd_dir::read(path)?;
         let Some(database_path) = database else {
-            return Ok(RestoreSource { database: None, tree: Some(tree), _locks: locks });
+            return Ok(RestoreSource { database: None, tree: Some(tree), checksum: None, _locks: locks });
         };
         let mut database =
             open(&database_path, false).with_context(|| database_path.display().to_string())?;
@@ -75,7 +78,22 @@ impl RestoreSource {
         if !missing.is_empty() {
             database = with_changes(&database, missing).context("the last changes in its log")?;
         }
-        Ok(RestoreSource { database: Some(database), tree: Some(tree), _locks: locks })
+        Ok(RestoreSource { database: Some(database), tree: Some(tree), checksum: None, _locks: locks })
+    }
+
+    fn open_file(path: &Path, verify: bool) -> anyhow::Result<RestoreSource> {
+        let file = File::open(path)?;
+        let checksum = if verify { Some(Checksum::read(&file)?) } else { None };
+        let database = match Bolt::open(file) {
+            Ok(database) => database,
+            Err(error) => {
+                checksum.map_or(Ok(()), Checksum::verify)?;
+                return Err(error.into());
+            }
+        };
+        let checksum =
+            checksum.map(|checksum| thread::Builder::new().spawn(|| checksum.verify())).transpose()?;
+        Ok(RestoreSource { checksum, ..RestoreSource::from(database) })
     }
 
     /// Returns the size of the database in bytes, or 0 if there is none.
@@ -83,19 +101,25 @@ impl RestoreSource {
         self.database.as_ref().map_or(0, Bolt::size)
     }
 
-    /// Reads the whole source, and passes the v3 records to `sink`.
-    pub(crate) fn read(self, sink: &mut RecordSink<'_>) -> Result<Restored, BackupError> {
+    /// Reads the whole source, and passes the v3 records to `sink`. They may be corrupt if this fails.
+    pub(crate) fn read(self, sink: &mut RecordSink<'_>) -> anyhow::Result<Restored> {
         let restored = match &self.database {
-            Some(database) => backup::read(database, sink)?,
-            None => Restored { tree: None, keyspace: Keyspace::default() },
+            Some(database) => backup::read(database, sink),
+            None => Ok(Restored { tree: None, keyspace: Keyspace::default() }),
         };
+        // A wrong checksum is reported first, because it explains any other error.
+        if let Some(checksum) = self.checksum {
+            checksum.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        }
+
+        let restored = restored?;
         Ok(Restored { tree: self.tree.or(restored.tree), ..restored })
     }
 }
 
 impl From<Bolt> for RestoreSource {
     fn from(database: Bolt) -> RestoreSource {
-        RestoreSource { database: Some(database), tree: None, _locks: Vec::new() }
+        RestoreSource { database: Some(database), tree: None, checksum: None, _locks: Vec::new() }
     }
 }
 
@@ -148,32 +172,48 @@ fn temporary_backup(machine: &Machine) -> anyhow::Result<Bolt> {
 
 /// Opens a backup file. If `verify` is set, verifies its checksum first.
 pub(crate) fn open(path: &Path, verify: bool) -> anyhow::Result<Bolt> {
-    let mut file = File::open(path)?;
-    let length = file.metadata()?.len();
+    let file = File::open(path)?;
     if verify {
-        let Some(end) = length.checked_sub(SHA256_BYTES as u64).filter(|end| end % SECTOR == 0 && *end > 0)
-        else {
+        Checksum::read(&file)?.verify()?;
+    }
+    Ok(Bolt::open(file)?)
+}
+
+/// The SHA-256 checksum at the end of a backup file.
+struct Checksum {
+    file: File,
+    /// The length of the data before the checksum.
+    length: u64,
+    expected: [u8; SHA256_BYTES],
+}
+
+impl Checksum {
+    fn read(file: &File) -> anyhow::Result<Checksum> {
+        let length = file.metadata()?.len().checked_sub(SHA256_BYTES as u64);
+        let Some(length) = length.filter(|length| length % SECTOR == 0 && *length > 0) else {
             bail!(
                 "it has no checksum at its end: it is incomplete, or a copy of a member's database; for a \
                  copy, add --skip-hash-check"
             );
         };
         let mut expected = [0; SHA256_BYTES];
-        file.read_exact_at(&mut expected, end)?;
+        file.read_exact_at(&mut expected, length)?;
+        Ok(Checksum { file: file.try_clone()?, length, expected })
+    }
+
+    fn verify(self) -> anyhow::Result<()> {
         let mut sum = digest::Context::new(&digest::SHA256);
         let mut block = vec![0; BLOCK];
-        let mut rest = end;
-        while rest > 0 {
-            let len = usize::try_from(rest).map_or(BLOCK, |rest| rest.min(BLOCK));
-            file.read_exact(&mut block[..len])?;
+        for offset in (0..self.length).step_by(BLOCK) {
+            let len = usize::try_from(self.length - offset).map_or(BLOCK, |rest| rest.min(BLOCK));
+            self.file.read_exact_at(&mut block[..len], offset)?;
             sum.update(&block[..len]);
-            rest -= len as u64;
         }
-        if sum.finish().as_ref() != expected {
+        if sum.finish().as_ref() != self.expected {
             bail!("its checksum is wrong: it is damaged");
         }
+        Ok(())
     }
-    Ok(Bolt::open(file)?)
 }
 
 #[cfg(test)]

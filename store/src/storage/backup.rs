@@ -17,6 +17,7 @@
 use std::io::{self, Write};
 
 use aws_lc_rs::digest::{Context, SHA256};
+use bytes::Bytes;
 use etcd_proto::mvccpb::KeyValue;
 use prost::Message as _;
 
@@ -365,7 +366,7 @@ pub fn read(database: &Bolt, sink: &mut RecordSink<'_>) -> Result<Restored, Back
     database.for_each("key", &mut |key, value| {
         let damaged = || BackupError::V3("list of revisions");
         let (at, is_delete) = read_revision(key).ok_or_else(damaged)?;
-        let mut kv = KeyValue::decode(value).map_err(|_| damaged())?;
+        let mut kv = KeyValue::decode(Bytes::copy_from_slice(value)).map_err(|_| damaged())?;
         if is_delete {
             kv = KeyValue { key: kv.key, mod_revision: at.main, ..KeyValue::default() };
         }

@@ -75,10 +75,10 @@ impl KeyHistory {
         (!version.is_delete()).then_some((version.at(), version.bytes as usize))
     }
 
-    fn push(&mut self, at: Revision, record: &KeyRecord) {
+    fn push(&mut self, at: Revision, record: &KeyRecord, RecordHash(hash): RecordHash) {
         let bytes = u32::try_from(record.kv.encoded_len().max(1)).unwrap_or(u32::MAX);
         let bytes = if record.is_delete { 0 } else { bytes };
-        let version = KeyVersion { main: at.main, sub: at.sub, hash: hash(record), bytes };
+        let version = KeyVersion { main: at.main, sub: at.sub, hash, bytes };
         // This is normally an append, but the records of a snapshot may arrive out of order.
         let position = self.versions.partition_point(|before| before.at() < at);
         if self.versions.len() == self.versions.capacity() {
@@ -115,17 +115,23 @@ impl KeyHistory {
     }
 }
 
-/// Hashes all fields of a record that are visible to clients.
-fn hash(record: &KeyRecord) -> u64 {
-    let kv = &record.kv;
-    let mut hasher = Hasher::default();
-    for number in [kv.create_revision, kv.mod_revision, kv.version, kv.lease, i64::from(record.is_delete)] {
-        hasher.write(&number.to_le_bytes());
+/// The hash of all fields of a record that are visible to clients.
+#[derive(Debug, Clone, Copy)]
+pub struct RecordHash(u64);
+
+impl RecordHash {
+    pub fn of(record: &KeyRecord) -> RecordHash {
+        let kv = &record.kv;
+        let mut hasher = Hasher::default();
+        for number in [kv.create_revision, kv.mod_revision, kv.version, kv.lease, i64::from(record.is_delete)]
+        {
+            hasher.write(&number.to_le_bytes());
+        }
+        hasher.write_u64(kv.key.len() as u64);
+        hasher.write(&kv.key);
+        hasher.write(&kv.value);
+        RecordHash(hasher.finish().low_u64())
     }
-    hasher.write_u64(kv.key.len() as u64);
-    hasher.write(&kv.key);
-    hasher.write(&kv.value);
-    hasher.finish().low_u64()
 }
 
 /// A range of keys, as specified in a request.
@@ -260,11 +266,12 @@ impl KeyIndex {
         at: Revision,
         record: &KeyRecord,
     ) -> (KeyBytes, Option<LatestVersion>, Option<LatestVersion>) {
+        let hash = RecordHash::of(record);
         // The map lookup dominates the cost. `range_mut` returns both the key and its history in one lookup.
         let bounds = KeyRange::One(&record.kv.key).bounds();
         if let Some((key, history)) = self.keys.range_mut::<[u8], _>(bounds).next() {
             let before = history.latest();
-            history.push(at, record);
+            history.push(at, record, hash);
             let after = history.latest();
             let key = KeyBytes::clone(key);
             self.update_counts(&key, at, record, [before.is_some(), after.is_some()]);
@@ -272,7 +279,7 @@ impl KeyIndex {
         }
         let key: KeyBytes = Arc::from(&*record.kv.key);
         let mut history = KeyHistory::default();
-        history.push(at, record);
+        history.push(at, record, hash);
         let after = history.latest();
         self.keys.insert(KeyBytes::clone(&key), history);
         self.update_counts(&key, at, record, [false, after.is_some()]);
@@ -281,11 +288,11 @@ impl KeyIndex {
 
     /// Adds a change that was loaded from storage. This is optimized for keys that are not in the index yet,
     /// the common case.
-    pub(super) fn restore(&mut self, at: Revision, record: &KeyRecord) {
+    pub(super) fn restore(&mut self, at: Revision, record: &KeyRecord, hash: RecordHash) {
         let key = KeyBytes::from(&*record.kv.key);
         let history = self.keys.entry(KeyBytes::clone(&key)).or_default();
         let was_live = history.latest().is_some();
-        history.push(at, record);
+        history.push(at, record, hash);
         let is_live = history.latest().is_some();
         self.update_counts(&key, at, record, [was_live, is_live]);
     }

@@ -13,6 +13,7 @@ use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
 use super::Keyspace;
+pub use super::index::RecordHash;
 pub use super::lease::LeaseTimes;
 use super::lease::V3Leases;
 use super::records::{Archive, ArchiveError, KeyRecord, RecentRecords, Revision, UnwrittenRecords};
@@ -214,7 +215,12 @@ impl KeyspaceRestorer {
     /// Indexes a record; they may come in any order. The record itself is not kept: the caller stores it in
     /// the keyspace's [`super::records::Records`].
     pub fn add(&mut self, at: Revision, record: &KeyRecord) {
-        self.keyspace.index.restore(at, record);
+        self.add_hashed(at, record, RecordHash::of(record));
+    }
+
+    /// Works like [`KeyspaceRestorer::add`] for a record whose hash another thread has computed.
+    pub fn add_hashed(&mut self, at: Revision, record: &KeyRecord, hash: RecordHash) {
+        self.keyspace.index.restore(at, record, hash);
         if record.kv.key == USERS_KEY && self.users.as_ref().is_none_or(|(last, _)| *last < at) {
             self.users = Some((at, record.kv.value.clone()));
         }
@@ -266,7 +272,8 @@ pub fn decode(stored: &[u8]) -> Option<(Revision, KeyRecord)> {
         1 => true,
         _ => return None,
     };
-    let kv = KeyValue::decode(stored.get(HEADER_BYTES..)?).ok()?;
+    // The key and the value share one copy. From a slice, each would need two allocations.
+    let kv = KeyValue::decode(Bytes::copy_from_slice(stored.get(HEADER_BYTES..)?)).ok()?;
     Some((at, KeyRecord { kv, is_delete }))
 }
 

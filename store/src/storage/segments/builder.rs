@@ -1,8 +1,10 @@
-//! Streams the v3 records of a snapshot into a new on-disk archive, in batches, as they are read.
+//! Streams the v3 records of a snapshot into a new on-disk archive, in batches, as they are read. Another
+//! thread writes each batch while the next one is collected.
 
 use std::sync::Arc;
+use std::thread::{self, JoinHandle};
 
-use super::{ArchiveBatch, DiskArchive, Error};
+use super::{ArchiveBatch, DiskArchive, Error, file_error};
 use crate::keyspace::v2::Digest;
 use crate::keyspace::v3::Keyspace;
 use crate::keyspace::v3::records::{KeyRecord, RecentRecords, Revision};
@@ -13,7 +15,9 @@ const BATCH_BYTES: usize = 4 << 20;
 
 /// Builds an on-disk archive from a stream of records.
 pub struct ArchiveBuilder {
-    archive: DiskArchive,
+    archive: Arc<DiskArchive>,
+    /// The thread that writes the previous batch.
+    writing: Option<JoinHandle<Result<(), Error>>>,
     records: RecentRecords,
     /// The size of the keys and values in `records`.
     bytes: usize,
@@ -22,7 +26,7 @@ pub struct ArchiveBuilder {
 impl ArchiveBuilder {
     /// Creates a builder that writes to `archive`, which must be empty.
     pub fn new(archive: DiskArchive) -> ArchiveBuilder {
-        ArchiveBuilder { archive, records: RecentRecords::new(), bytes: 0 }
+        ArchiveBuilder { archive: Arc::new(archive), writing: None, records: RecentRecords::new(), bytes: 0 }
     }
 
     /// Adds a record. Records must be added in revision order.
@@ -43,13 +47,25 @@ impl ArchiveBuilder {
             digest: Digest::default(),
             lease_checkpoint: None,
         };
-        self.write(&unfinished, &LeaseChanges::new())
+        self.start_write(unfinished, LeaseChanges::new())
     }
 
-    fn write(&mut self, summary: &KeyspaceSummary, leases: &LeaseChanges) -> Result<(), Error> {
-        let added = &std::mem::take(&mut self.records);
+    fn start_write(&mut self, summary: KeyspaceSummary, leases: LeaseChanges) -> Result<(), Error> {
+        self.wait_for_write()?;
+
+        let added = std::mem::take(&mut self.records);
         self.bytes = 0;
-        self.archive.write(&ArchiveBatch { summary, added, removed: &[], leases })
+        let archive = Arc::clone(&self.archive);
+        let write = move || {
+            archive.write(&ArchiveBatch { summary: &summary, added: &added, removed: &[], leases: &leases })
+        };
+        self.writing = Some(thread::Builder::new().spawn(write).map_err(file_error(self.archive.dir()))?);
+        Ok(())
+    }
+
+    fn wait_for_write(&mut self) -> Result<(), Error> {
+        let Some(writing) = self.writing.take() else { return Ok(()) };
+        writing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
     /// Completes the archive and makes it durable. `keyspace` must have been built from the added records,
@@ -59,8 +75,16 @@ impl ArchiveBuilder {
     /// Returns [`Error`]; the snapshot has to be read again.
     pub fn finish(mut self, keyspace: &Keyspace, index: u64) -> Result<Arc<DiskArchive>, Error> {
         let leases = keyspace.leases().iter().map(|(id, lease)| (id, Some(lease.times()))).collect();
-        self.write(&keyspace.summary(index), &leases)?;
+        self.start_write(keyspace.summary(index), leases)?;
+        self.wait_for_write()?;
         self.archive.sync()?;
-        Ok(Arc::new(self.archive))
+        Ok(Arc::clone(&self.archive))
+    }
+}
+
+impl Drop for ArchiveBuilder {
+    /// Waits for the last write, because the caller may reuse or remove the directory next.
+    fn drop(&mut self) {
+        let _ = self.wait_for_write();
     }
 }

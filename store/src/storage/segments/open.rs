@@ -1,15 +1,17 @@
 //! Recovers the v3 keyspace at startup: finds the committed data in the segment files and rebuilds the
 //! in-memory index. This module changes nothing on disk.
 //!
-//! Segments are read from newest to oldest, because a record's removal is listed after the record itself.
-//! Each segment is read twice. The first pass verifies and indexes its frames. The second pass, served from
-//! the page cache, decodes the live records.
+//! Each segment is read twice, and several segments are read at a time. The first pass verifies and indexes
+//! the frames. The second pass decodes and hashes the live records. In between, the segments are examined from
+//! newest to oldest, because a record's removal is listed after the record itself.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
+use rayon::ThreadPoolBuilder;
+use rayon::prelude::*;
 
 use super::frame::{FrameKind, FrameReader, MAGIC};
 use super::locations::RecordLocation;
@@ -20,8 +22,13 @@ use super::{
 };
 use crate::keyspace::v3::Keyspace;
 use crate::keyspace::v3::records::Revision;
-use crate::keyspace::v3::stored::{self, KeyspaceRestorer, KeyspaceSummary, LeaseChanges, StoredLeases};
+use crate::keyspace::v3::stored::{
+    self, KeyspaceRestorer, KeyspaceSummary, LeaseChanges, RecordHash, StoredLeases,
+};
 use crate::storage::raft_log::disk::Disk;
+
+/// The maximum number of segments that are read at a time. More threads would mostly wait for the index.
+const MAX_THREADS: usize = 4;
 
 /// A keyspace that was found on disk.
 pub struct OpenedArchive<D: Disk> {
@@ -60,17 +67,24 @@ impl<D: Disk> DiskArchive<D> {
     /// # Errors
     /// Returns [`Error`] if a file is damaged or missing.
     pub fn open(disk: D, dir: &Path) -> Result<Option<OpenedArchive<D>>, Error> {
-        let mut archive = DiskArchive::new(disk, dir);
-        let (mut files, mut leftovers) = list(dir)?;
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let threads = ThreadPoolBuilder::new().num_threads(cpus.min(MAX_THREADS)).build();
+        let threads = threads.map_err(|error| file_error(dir)(std::io::Error::other(error)))?;
+        threads.install(|| DiskArchive::new(disk, dir).load())
+    }
+
+    fn load(mut self) -> Result<Option<OpenedArchive<D>>, Error> {
+        let (files, mut leftovers) = list(&self.dir)?;
+        let scanned: Vec<_> =
+            files.par_iter().map(|(numbers, path)| self.scan_segment(*numbers, path)).collect();
+
         // The newest segment with a commit determines the summary and the leases, and only it may have a torn
         // tail.
         let mut newest: Option<(KeyspaceRestorer, KeyspaceSummary, StoredLeases, Option<ArchiveTail>)> = None;
         let mut removed: HashSet<Revision> = HashSet::new();
         let mut segments = Vec::new();
-        while let Some((numbers, path)) = files.pop() {
-            let Some(ScannedSegment { mut segment, leases, removed: more, bytes }) =
-                archive.scan_segment(numbers, &path)?
-            else {
+        for ((_, path), scanned) in files.into_iter().zip(scanned).rev() {
+            let Some(ScannedSegment { mut segment, leases, removed: more, bytes }) = scanned? else {
                 if newest.is_none() {
                     // The segment has no committed batch.
                     leftovers.push(path);
@@ -87,7 +101,7 @@ impl<D: Disk> DiskArchive<D> {
             if let (Some(_), Some(tail)) = (&newest, &tail) {
                 return Err(damaged(&path, format!("the record at byte {} is damaged", tail.offset)));
             }
-            let (restorer, ..) = newest.get_or_insert_with(|| {
+            newest.get_or_insert_with(|| {
                 let summary = segment.summary;
                 (KeyspaceRestorer::new(&summary, &leases), summary, leases, tail)
             });
@@ -99,31 +113,54 @@ impl<D: Disk> DiskArchive<D> {
                     segment.remove(at);
                 }
             }
-            let mut reader = FrameReader::new(&*archive.disk, &*segment.file, length, READ_AHEAD_BYTES);
-            for entry in segment.live(Revision { main: 0, sub: 0 }) {
-                let (at, record) = read(&mut reader, &segment, entry.offset.into())?;
-                restorer.add(at, &record);
-            }
             segments.push(segment);
         }
         let Some((restorer, summary, leases, tail)) = newest else { return Ok(None) };
         segments.reverse();
-        let keyspace = restorer.finish();
+
+        let restorer = Mutex::new(restorer);
+        segments.par_iter().try_for_each(|segment| self.index_records(segment, &restorer))?;
+        let keyspace = restorer.into_inner().finish();
         let found = keyspace.digest();
         if found != summary.digest {
             let what = format!("its digest is {found}, but {} was written", summary.digest);
-            return Err(damaged(dir, what));
+            return Err(damaged(&self.dir, what));
         }
-        archive.published = RwLock::new(Arc::new(segments));
+        self.published = RwLock::new(Arc::new(segments));
         // A process that was killed may not have synced what it wrote.
-        archive.writer = Mutex::new(WriterState {
+        self.writer = Mutex::new(WriterState {
             leases,
             durability: Durability::Unsynced,
             needs_dir_sync: true,
             has_tail: tail.is_some(),
             leftovers,
         });
-        Ok(Some(OpenedArchive { archive, keyspace, summary, tail }))
+        Ok(Some(OpenedArchive { archive: self, keyspace, summary, tail }))
+    }
+
+    /// Adds the live records of a segment to the keyspace's index.
+    fn index_records(
+        &self,
+        segment: &Segment<D::File>,
+        restorer: &Mutex<KeyspaceRestorer>,
+    ) -> Result<(), Error> {
+        let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, READ_AHEAD_BYTES);
+        let mut locations = segment.live(Revision { main: 0, sub: 0 }).peekable();
+        while let Some(first) = locations.peek() {
+            // Hash a batch of records without the lock.
+            let end = first.offset as usize + READ_AHEAD_BYTES;
+            let mut batch = Vec::new();
+            while let Some(location) = locations.next_if(|location| (location.offset as usize) < end) {
+                let (at, record) = read(&mut reader, segment, location.offset.into())?;
+                batch.push((at, RecordHash::of(&record), record));
+            }
+
+            let mut restorer = restorer.lock();
+            for (at, hash, record) in &batch {
+                restorer.add_hashed(*at, record, *hash);
+            }
+        }
+        Ok(())
     }
 
     /// Reads a segment up to its last commit. Returns `None` if it has no commit.
