@@ -152,8 +152,14 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
                 let _ = write!(length, "{:X}\r\n", event.len());
                 // The event is not copied, because a thousand watches may wait for their clients to read the
                 // same large event.
-                stream.write_all_buf(&mut length.as_bytes().chain(event).chain(&b"\r\n"[..])).await?;
+                let is_last = body.is_end_stream();
+                // The last chunk goes out with the event of a long poll, which saves a packet.
+                let end: &[u8] = if is_last { b"\r\n0\r\n\r\n" } else { b"\r\n" };
+                stream.write_all_buf(&mut length.as_bytes().chain(event).chain(end)).await?;
                 stream.flush().await?;
+                if is_last {
+                    return Ok(Some(pipelined));
+                }
             }
             Next::End => {
                 stream.write_all(b"0\r\n\r\n").await?;

@@ -10,6 +10,9 @@ use super::dial::LinkError;
 use super::{IO_TIMEOUT, WRITE_BUFFER};
 use crate::wire::peer::{self, FRAME_HEADER_BYTES, PeerFrameKind};
 
+/// The memory that a frame's header alone can reserve. The buffer of a larger frame grows as its data arrives.
+const MAX_RESERVED_BYTES: usize = 2 << 20;
+
 /// Reads the next frame; `None` if the other side has closed the connection before it.
 ///
 /// # Errors
@@ -23,8 +26,7 @@ pub(super) async fn read_frame(
         read => read?,
     };
     let (kind, length) = peer::parse_frame_header(head)?;
-    // The buffer grows as data arrives, so a header alone cannot cause a large allocation.
-    let mut body = Vec::with_capacity(length.min(WRITE_BUFFER));
+    let mut body = Vec::with_capacity(length.min(MAX_RESERVED_BYTES));
     let mut rest = stream.take(u64::try_from(length).unwrap_or(u64::MAX));
     while body.len() < length {
         if with_timeout(IO_TIMEOUT, rest.read_buf(&mut body)).await? == 0 {

@@ -154,8 +154,10 @@ impl RequestFrames {
         let Some(length) = length else { return Ok(false) };
         let connection = self.body.connection();
         // Boxed, so that the futures of small calls stay small.
-        Ok(Box::pin(self.admission.reserve_request(self.from, &connection, &mut self.reservation, length))
-            .await?)
+        let reserving = self.admission.reserve_request(self.from, &connection, &mut self.reservation, length);
+        let has_waited = Box::pin(reserving).await?;
+        self.partial.reserve((PREFIX_BYTES + length).saturating_sub(self.partial.len()));
+        Ok(has_waited)
     }
 
     fn add(&mut self, data: Bytes) {

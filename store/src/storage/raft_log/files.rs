@@ -32,6 +32,8 @@ pub(super) const REWRITE_SUFFIX: &str = ".rewrite";
 const SPARE_SUFFIX: &str = ".spare";
 /// The maximum number of spare files.
 const MAX_SPARES: usize = 4;
+/// The size from which a record takes longer to write twice than to wait for the file system's metadata.
+const LARGE_RECORD_BYTES: usize = 64 << 10;
 /// Zeros to fill reserved space with.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
@@ -171,11 +173,11 @@ impl<D: Disk> FileSystem for LogFiles<D> {
     }
 
     fn new_reader(&self, handle: Arc<OpenFile<D>>) -> io::Result<FileCursor<D>> {
-        Ok(FileCursor { handle, offset: 0 })
+        Ok(FileCursor { handle, offset: 0, last_write_bytes: 0 })
     }
 
     fn new_writer(&self, handle: Arc<OpenFile<D>>) -> io::Result<FileCursor<D>> {
-        Ok(FileCursor { handle, offset: 0 })
+        Ok(FileCursor { handle, offset: 0, last_write_bytes: 0 })
     }
 }
 
@@ -191,10 +193,10 @@ impl<D: Disk> OpenFile<D> {
         self.files.disk.set_len(&self.file, len as u64)
     }
 
-    fn reserve(&self, offset: u64, size: u64) -> io::Result<()> {
+    fn reserve(&self, offset: u64, size: u64, should_fill: bool) -> io::Result<()> {
         let OpenFile { files, file, .. } = self;
         files.disk.allocate(file, offset, size)?;
-        let pieces = size / ZEROS.len() as u64;
+        let pieces = if should_fill { size / ZEROS.len() as u64 } else { 0 };
         (0..pieces)
             .try_for_each(|piece| files.disk.write_at(file, &ZEROS, offset + piece * ZEROS.len() as u64))
     }
@@ -223,6 +225,7 @@ impl<D: Disk> Handle for OpenFile<D> {
 pub(super) struct FileCursor<D: Disk> {
     handle: Arc<OpenFile<D>>,
     offset: usize,
+    last_write_bytes: usize,
 }
 
 impl<D: Disk> Read for FileCursor<D> {
@@ -240,6 +243,7 @@ impl<D: Disk> Write for FileCursor<D> {
         files.disk.write_at(file, bytes, self.offset as u64)?;
         let is_header = self.offset == 0;
         self.offset += bytes.len();
+        self.last_write_bytes = bytes.len();
         if is_header || file_number(path, REWRITE_SUFFIX).is_some() {
             self.handle.sync()?;
         }
@@ -275,9 +279,10 @@ impl<D: Disk> WriteExt for FileCursor<D> {
     ///
     /// Large reservations are also filled with zeros. Otherwise the first record in each block would make the
     /// file system mark the block as written, and the record's sync would have to wait for that metadata
-    /// update.
+    /// update. That is not worth it while the records are large.
     fn allocate(&mut self, offset: usize, size: usize) -> io::Result<()> {
-        match self.handle.reserve(offset as u64, size as u64) {
+        let should_fill = self.last_write_bytes < LARGE_RECORD_BYTES;
+        match self.handle.reserve(offset as u64, size as u64, should_fill) {
             Err(error) if is_full(&error) => Ok(()),
             result => result,
         }
