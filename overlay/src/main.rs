@@ -81,7 +81,7 @@ fn apply_firewall(config: &Config) -> anyhow::Result<()> {
 
 fn run(config: Config, is_dns_only: bool) -> anyhow::Result<()> {
     allocator::use_one_heap();
-    allocator::set_for_serving().context("cannot start the trim thread")?;
+    allocator::set_for_serving(2 << 20).context("cannot start the trim thread")?;
     daemon::supervise()?;
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;

@@ -22,11 +22,16 @@ pub fn use_one_heap() {
 
 /// Sets the allocator up for requests, and starts a thread that returns free memory until the process ends.
 ///
+/// Up to `spare_bytes` of free memory remain at the top of each heap. Requests whose buffers are larger than
+/// that return them to the kernel, and cause page faults each time.
+///
 /// # Errors
 /// The thread cannot be started.
-pub fn set_for_serving() -> io::Result<()> {
+pub fn set_for_serving(spare_bytes: i32) -> io::Result<()> {
     #[cfg(target_env = "gnu")]
-    glibc::start()?;
+    glibc::start(spare_bytes)?;
+    #[cfg(not(target_env = "gnu"))]
+    let _ = spare_bytes;
     Ok(())
 }
 
@@ -41,8 +46,6 @@ mod glibc {
     /// The `mmap` threshold. It exceeds the size of one page of a paginated list response, so that those
     /// responses do not cause page faults every time.
     const MMAP_THRESHOLD_BYTES: c_int = 4 << 20;
-    /// The amount of free memory that may remain at the top of each heap.
-    const TRIM_THRESHOLD_BYTES: c_int = 2 << 20;
     const PERIOD: Duration = Duration::from_secs(2);
     /// Allocating threads wait while their heap is trimmed. The pause after a trim is at least this many
     /// times its CPU time.
@@ -54,9 +57,9 @@ mod glibc {
         unsafe { libc::mallopt(parameter, bytes) };
     }
 
-    pub(crate) fn start() -> io::Result<()> {
+    pub(crate) fn start(spare_bytes: c_int) -> io::Result<()> {
         set(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES);
-        set(libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES);
+        set(libc::M_TRIM_THRESHOLD, spare_bytes);
         thread::Builder::new().name("trim".to_owned()).spawn(trim).map(drop)
     }
 
@@ -95,7 +98,7 @@ mod tests {
     #[test]
     fn memory_freed_between_live_blocks_is_returned_to_the_os() {
         const BYTES: usize = 1 << 20;
-        super::set_for_serving().unwrap();
+        super::set_for_serving(2 << 20).unwrap();
         let pages = File::open("/proc/self/pagemap").unwrap();
         let mut blocks: Vec<_> = (0..32).map(|_| std::hint::black_box(vec![1_u8; BYTES])).collect();
         let freed = blocks.iter_mut().step_by(2).map(std::mem::take);

@@ -272,6 +272,12 @@ async fn serve(
             }
             _ => {}
         }
+
+        // Messages that have arrived together share a round of the raft thread.
+        let is_last = stream.buffer().is_empty();
+        let handled =
+            if is_last { acceptor.inbox.try_run_inline(message, &acceptor.shared) } else { Err(message) };
+        let Err(message) = handled else { continue };
         if !acceptor.inbox.put(message, body.len()).await {
             peer.stats.count_refused();
             acceptor.log_dropped(from, hello.from);
@@ -390,7 +396,9 @@ async fn send_reply(stream: &mut Box<dyn PeerStream>, reply: HelloReply) -> Resu
 async fn handshake(
     config: Arc<rustls::ServerConfig>,
     socket: Socket,
-) -> Result<tokio_rustls::server::TlsStream<Socket>, LinkError> {
+) -> Result<tokio_rustls::server::TlsStream<BufReader<Socket>>, LinkError> {
+    // rustls reads only 4 KiB at a time.
+    let socket = BufReader::with_capacity(WRITE_BUFFER, socket);
     match TlsAcceptor::from(config).accept(socket).into_fallible().await {
         Ok(stream) => Ok(stream),
         Err((error, mut socket)) => {

@@ -16,10 +16,11 @@ use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, TrySendError};
 use std::time::Duration;
 
-use raft::eraftpb::{Entry, Message};
+use raft::eraftpb::{Entry, Message, MessageType};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
+use crate::shared::SharedState;
 use crate::shared::inputs::{Input, PeerMessage};
 
 /// The memory budget for all large messages that the raft thread has queued or is processing.
@@ -37,13 +38,21 @@ pub(super) struct Inbox {
     budget: Arc<Semaphore>,
     units: usize,
     timeout: Duration,
+    /// Each queued message holds a clone.
+    queued: Arc<()>,
 }
 
 impl Inbox {
     /// Creates an inbox in which large messages may take `bytes` together.
     pub(super) fn new(inputs: SyncSender<Input>, bytes: usize) -> Inbox {
         let units = bytes / UNIT;
-        Inbox { inputs, budget: Arc::new(Semaphore::new(units)), units, timeout: TIMEOUT }
+        Inbox {
+            inputs,
+            budget: Arc::new(Semaphore::new(units)),
+            units,
+            timeout: TIMEOUT,
+            queued: Arc::default(),
+        }
     }
 
     /// The raft thread's queue, for other inputs.
@@ -51,12 +60,31 @@ impl Inbox {
         &self.inputs
     }
 
+    /// Handles a message on this thread, if it needs no log write and overtakes no other message.
+    ///
+    /// # Errors
+    /// Returns the message if it must be queued.
+    pub(super) fn try_run_inline(&self, message: Message, shared: &SharedState) -> Result<(), Message> {
+        let has_entries = matches!(message.get_msg_type(), MessageType::MsgAppend | MessageType::MsgPropose)
+            && !message.entries.is_empty();
+        if has_entries || Arc::strong_count(&self.queued) > 1 {
+            return Err(message);
+        }
+
+        let input = Input::Peer(Box::new(PeerMessage { message, permit: None, queued: None }));
+        match shared.try_run_inline(input) {
+            Err(Input::Peer(refused)) => Err(refused.message),
+            _ => Ok(()),
+        }
+    }
+
     /// Passes on a message of `bytes` bytes when there is memory for it; `false` if it was dropped.
     pub(super) async fn put(&self, message: Message, bytes: usize) -> bool {
         // An empty entry takes two bytes in a frame, but much more in memory.
         let bytes = bytes + message.entries.len() * size_of::<Entry>();
         let Ok(permit) = self.reserve(bytes).await else { return false };
-        match self.inputs.try_send(Input::Peer(Box::new(PeerMessage { message, permit }))) {
+        let queued = Some(Arc::clone(&self.queued));
+        match self.inputs.try_send(Input::Peer(Box::new(PeerMessage { message, permit, queued }))) {
             Err(TrySendError::Full(_)) => {
                 tokio::task::yield_now().await;
                 false

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::read_group::{ReadGroup, ReadReady};
 use super::{ProposalResult, SharedState};
 use crate::auth::access::{Api, AuthEnabled};
-use crate::consensus::replica::{Proposal, ProposalMemory, ProposalQueueFull, Renewal};
+use crate::consensus::replica::{LeaseQuery, LeaseTtl, Proposal, ProposalMemory, ProposalQueueFull};
 use crate::keyspace::v2::children::Children;
 use crate::keyspace::v2::{Event, FrozenNode, TreeError};
 use crate::keyspace::v3;
@@ -28,12 +28,18 @@ const MISMATCHED_RESPONSE: &str = "etcdserver: the response belongs to another r
 /// The maximum unused capacity in the buffer of an encoded command.
 const SPARE_BYTES: usize = 1 << 10;
 
+/// The number of writes in a row that must have had no other beside them before the member counts as quiet.
+/// The first write of a burst is alone too, but should share its message with the rest.
+const QUIET_AFTER_WRITES: u64 = 4;
+
 /// The member as the API sees it; cheap to clone.
 #[derive(Clone)]
 pub struct MemberHandle {
     shared: Arc<SharedState>,
     inputs: SyncSender<Input>,
     next_request_number: Arc<AtomicU64>,
+    /// The number of the last write that found another one in progress.
+    last_concurrent: Arc<AtomicU64>,
     /// The newest group of reads. The Raft thread owns the group, so its reads fail if that thread stops.
     reads: Arc<Mutex<Weak<ReadGroup>>>,
     timeout: Duration,
@@ -59,6 +65,7 @@ impl MemberHandle {
             shared,
             inputs,
             next_request_number,
+            last_concurrent: Arc::default(),
             reads: Arc::default(),
             timeout: request_timeout(election),
             election,
@@ -212,7 +219,7 @@ impl MemberHandle {
         let begun = now();
         let number = self.next_request_number.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
-        self.shared.waiters.lock().insert(number, sender);
+        let is_quiet = self.add_waiter(number, sender);
         let pending = PendingCommand {
             shared: &self.shared,
             number,
@@ -223,22 +230,36 @@ impl MemberHandle {
         };
 
         let id = RequestId { member: self.shared.member_id, number };
-        let renewal = Renewal::from_command(&command);
+        let renewal = LeaseQuery::from_command(&command);
         let mut data = CommandWithId { id, command }.encode();
         // Memory accounting uses only the length, so release excess capacity.
         if data.capacity() - data.len() > SPARE_BYTES {
             data.shrink_to_fit();
         }
 
-        self.send_input(Input::Propose(Box::new(Proposal {
+        // The leader has to wake the Raft thread anyway, to write the log.
+        let is_inline = is_quiet && (renewal.is_some() || !self.shared.leadership.borrow().0.is_leader);
+        let deadline = begun + self.timeout;
+        let input = Input::Propose(Box::new(Proposal {
             number,
             data: data.into(),
             ttl_ns,
-            deadline: begun + self.timeout,
+            deadline,
             renewal,
             memory,
-        })))?;
+        }));
+        if is_inline { self.run_or_send(input) } else { self.send_input(input) }?;
         Ok(pending)
+    }
+
+    /// Registers the client of a write. Returns whether the recent writes have come one at a time.
+    fn add_waiter(&self, number: u64, sender: oneshot::Sender<ProposalResult>) -> bool {
+        let mut waiters = self.shared.waiters.lock();
+        if !waiters.is_empty() {
+            self.last_concurrent.store(number, Ordering::Relaxed);
+        }
+        waiters.insert(number, sender);
+        number.saturating_sub(self.last_concurrent.load(Ordering::Relaxed)) > QUIET_AFTER_WRITES
     }
 
     /// Returns once a read of this member's state shows everything acknowledged before the call.
@@ -259,6 +280,15 @@ impl MemberHandle {
                 Err(self.timed_out(begun))
             }
         }
+    }
+
+    /// Asks the leader for the TTL of a lease. Returns `None` if it does not know the lease, or does not answer
+    /// soon.
+    pub async fn look_up_lease(&self, lease: i64) -> Option<LeaseTtl> {
+        let number = self.next_request_number.fetch_add(1, Ordering::Relaxed);
+        let (sender, receiver) = oneshot::channel();
+        self.run_or_send(Input::LookUpLease { number, lease, sender }).ok()?;
+        receiver.await.ok()
     }
 
     /// Joins the group of reads whose ReadIndex request is not sent yet, or starts a new group.
@@ -287,6 +317,10 @@ impl MemberHandle {
 
         let leads = leadership.wait_for(|(current, _)| current.leader == to);
         tokio::time::timeout(2 * self.election, leads).await.is_ok_and(|led| led.is_ok())
+    }
+
+    fn run_or_send(&self, input: Input) -> Result<(), ApiError> {
+        self.shared.try_run_inline(input).or_else(|input| self.send_input(input))
     }
 
     fn send_input(&self, input: Input) -> Result<(), ApiError> {

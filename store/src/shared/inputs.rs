@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use raft::eraftpb::Message;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::read_group::ReadGroup;
-use crate::consensus::replica::Proposal;
+use crate::consensus::replica::{LeaseTtl, Proposal};
 use crate::state_machine::Machine;
 use crate::state_machine::membership::Member;
 use crate::storage::segments::DiskArchive;
@@ -20,6 +20,12 @@ pub enum Input {
     Propose(Box<Proposal>),
     /// A group of linearizable reads, to be released once the applied state is recent enough.
     Read(Arc<ReadGroup>),
+    /// A client's request for the TTL of a lease. The sender is dropped if the leader does not answer.
+    LookUpLease {
+        number: u64,
+        lease: i64,
+        sender: oneshot::Sender<LeaseTtl>,
+    },
     /// A message from another member.
     Peer(Box<PeerMessage>),
     /// A snapshot from the leader.
@@ -55,6 +61,15 @@ pub enum Input {
     Stop,
 }
 
+/// Lets the thread that has an input run the Raft thread's round, which saves waking that thread.
+pub trait InlineRounds: Send + Sync {
+    /// Runs a round with this input, which overtakes those in the queue.
+    ///
+    /// # Errors
+    /// Returns the input if another thread is running Raft or writing the log.
+    fn try_run(&self, input: Input) -> Result<(), Input>;
+}
+
 /// The member list of a peer that has applied more of the log than this member.
 pub struct NewerMembers {
     /// The log index at which the list was current.
@@ -67,6 +82,8 @@ pub struct PeerMessage {
     pub message: Message,
     /// The memory reservation, which is released on drop.
     pub permit: Option<OwnedSemaphorePermit>,
+    /// Counts the message as queued until it is dropped.
+    pub queued: Option<Arc<()>>,
 }
 
 /// A snapshot that has been completely received and verified.

@@ -134,6 +134,9 @@ pub(crate) const RENEWAL_BYTES: usize = 512;
 /// they must fit into the Raft thread's queue.
 pub(crate) const MAX_RENEWALS: usize = 4096;
 
+/// The free memory that each heap of the allocator keeps. It covers the buffers of the largest v3 write.
+pub(crate) const SPARE_HEAP_BYTES: i32 = 8 << 20;
+
 /// TCP keepalive: idle time before the first probe, interval, and number of unanswered probes.
 pub(crate) const KEEPALIVE: (Duration, Duration, u32) = (Duration::from_secs(15), Duration::from_secs(5), 3);
 /// Time in which a proxy's client or member must acknowledge sent data (`TCP_USER_TIMEOUT`).

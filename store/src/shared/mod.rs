@@ -19,8 +19,8 @@ pub mod watch_outbox;
 pub mod watch_totals;
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use hyper::header::HeaderValue;
@@ -29,13 +29,13 @@ use tokio::sync::{oneshot, watch};
 
 use self::disk_status::DiskStatus;
 use self::event_queue::EventSender;
-use self::inputs::ReceivedState;
+use self::inputs::{InlineRounds, Input, ReceivedState};
 use self::stats::StoreStats;
 use self::watch_inbox::WatchInbox;
 use crate::auth::access::AuthEnabled;
 use crate::auth::token::TokenSecret;
 use crate::consensus::raft_node::Leadership;
-use crate::consensus::replica::{PromisedRenewals, ProposalQueueFull};
+use crate::consensus::replica::ProposalQueueFull;
 use crate::keyspace::v2::{Hub, users};
 use crate::metrics::Metrics;
 use crate::os::clock::{now, now_ns, wall_clock};
@@ -87,6 +87,8 @@ pub struct SharedState {
     pub watches: Arc<WatchInbox>,
     /// The clients that wait for a proposal, by request number.
     pub waiters: Mutex<HashMap<u64, oneshot::Sender<ProposalResult>>>,
+    /// See [`SharedState::try_run_inline`]. It is set once the Raft thread exists.
+    pub inline_rounds: OnceLock<Arc<dyn InlineRounds>>,
     /// A snapshot that the apply thread took for the raft thread.
     pub snapshot: Mutex<Option<Snapshot>>,
     /// The states from the leader's snapshots, waiting for the apply thread to install them.
@@ -130,8 +132,6 @@ pub struct SharedState {
     pub log: Arc<AppendProgress>,
     /// How far the leader's clock is ahead of this member's, in nanoseconds.
     pub leader_ahead_ns: AtomicI64,
-    /// The lease renewals that the leader has acknowledged from memory. Lock order: after `machine`.
-    pub promised_renewals: Mutex<PromisedRenewals>,
     /// The error that currently prevents the checkpoint from being written, if any.
     pub checkpoint_error: Mutex<Option<String>>,
     /// The v3 keyspace on disk.
@@ -172,6 +172,7 @@ impl SharedState {
             hub: Mutex::default(),
             watches,
             waiters: Mutex::default(),
+            inline_rounds: OnceLock::new(),
             snapshot: Mutex::default(),
             received_states: Mutex::default(),
             leadership: watch::Sender::new((Leadership::default(), now())),
@@ -179,7 +180,6 @@ impl SharedState {
             disk: Arc::default(),
             log: Arc::default(),
             leader_ahead_ns: AtomicI64::default(),
-            promised_renewals: Mutex::default(),
             checkpoint_error: Mutex::default(),
             archive: Mutex::default(),
             stats: StoreStats::default(),
@@ -198,6 +198,18 @@ impl SharedState {
     /// Returns whether a client still waits for the proposal with this request number.
     pub fn is_awaited(&self, number: u64) -> bool {
         self.waiters.lock().contains_key(&number)
+    }
+
+    /// Handles an input on this thread if the Raft thread is idle. Under load, the queue is better, because its
+    /// inputs share a round and its messages.
+    ///
+    /// # Errors
+    /// Returns the input if it must be queued.
+    pub fn try_run_inline(&self, input: Input) -> Result<(), Input> {
+        match self.inline_rounds.get() {
+            Some(rounds) => rounds.try_run(input),
+            None => Err(input),
+        }
     }
 
     /// Publishes the list of members, if it has changed.

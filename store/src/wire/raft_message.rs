@@ -56,8 +56,10 @@ pub const SECRETS: u64 = 2;
 pub const LEASE_CHECKPOINTS: u64 = 3;
 /// The level of a member that also accepts proposals with a [`ProposalHeader`].
 pub const PROPOSAL_HEADERS: u64 = 4;
+/// The level of a member that also waits as a new leader before it restarts the TTLs of leases.
+pub const LEASE_RESTART_DELAY: u64 = 5;
 /// The level of this release.
-pub const OWN_LEVEL: u64 = PROPOSAL_HEADERS;
+pub const OWN_LEVEL: u64 = LEASE_RESTART_DELAY;
 
 /// Adds the sender's feature level to a message.
 pub fn set_level(message: &mut Message, level: u64) {

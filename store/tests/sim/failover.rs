@@ -4,10 +4,11 @@
 use crate::checks::Violation;
 use crate::clients::TIMEOUT;
 use crate::member::{SimInput, TICK};
+use crate::mutant::Mutant;
 use crate::time::{Nanos, SECOND, show};
 use crate::world::{Plan, World};
 
-const SEEDS: std::ops::Range<u64> = 0..12;
+pub(crate) const SEEDS: std::ops::Range<u64> = 0..12;
 const ELECTION_TIMEOUT: Nanos = 10 * TICK;
 
 /// A cluster of three or five voters under load, and its leader.
@@ -20,9 +21,13 @@ pub(crate) struct Scenario {
 
 impl Scenario {
     pub(crate) fn start(seed: u64) -> Result<Scenario, Violation> {
+        Scenario::with_mutant(seed, None)
+    }
+
+    pub(crate) fn with_mutant(seed: u64, mutant: Option<Mutant>) -> Result<Scenario, Violation> {
         let voters = 3 + 2 * (seed % 2);
         let mut world =
-            World::new(Plan { voters, learners: 0, mixes_releases: false, ..crate::plan(seed, None) })?;
+            World::new(Plan { voters, learners: 0, mixes_releases: false, ..crate::plan(seed, mutant) })?;
         world.run_until("there is no leader", |world| {
             world.now > SECOND && world.current_leader().is_some()
         })?;
@@ -60,7 +65,7 @@ impl Scenario {
     }
 }
 
-fn highest_term(world: &World) -> u64 {
+pub(crate) fn highest_term(world: &World) -> u64 {
     let members = world.hosts.values().filter_map(|host| host.running.as_ref());
     members.map(|member| member.replica.leadership().term).max().unwrap_or(0)
 }

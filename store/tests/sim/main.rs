@@ -12,6 +12,7 @@ mod disk;
 mod durable;
 mod failover;
 mod faults;
+mod leases;
 mod linear;
 mod member;
 mod members;

@@ -15,7 +15,7 @@ use store::consensus::raft_node::{Leadership, RaftNode, RaftNodeConfig};
 use store::consensus::replica::apply::{Due, EntryApplier};
 use store::consensus::replica::backlog::Unapplied;
 use store::consensus::replica::{
-    ApplyTask, MissingSecret, Now, Promise, Proposal, ReadWaiter, Renewal, Replica, ReplicaContext,
+    ApplyTask, LeaseQuery, MissingSecret, Now, Proposal, RESTART_DELAY, ReadWaiter, Replica, ReplicaContext,
     ReplicaSettings, StateBusy,
 };
 use store::keyspace::v2::Hub;
@@ -95,7 +95,7 @@ pub(crate) struct Results {
     pub(crate) excess_appends: u64,
     /// The number of forwarded proposals that were deferred because the apply backlog was full.
     pub(crate) deferred_proposals: u64,
-    /// The number of lease renewals that the leader acknowledged from memory (see [`Promise`]).
+    /// The number of lease renewals that the leader acknowledged from memory.
     pub(crate) promised: u64,
     /// The number of `Expire` entries that reached the batch limit.
     pub(crate) full_expiry_batches: u64,
@@ -198,6 +198,10 @@ impl RunningMember {
         }
         let settings = ReplicaSettings {
             lease_checkpoints: false,
+            lease_restart_delay: match start.mutant {
+                Some(Mutant::LeasesRestartAtOnce) => Duration::ZERO,
+                _ => RESTART_DELAY,
+            },
             member: start.id,
             tick: Duration::from_nanos(TICK),
             incarnation: start.nonce,
@@ -264,7 +268,7 @@ impl RunningMember {
         let number = self.state.next_number;
         self.state.next_number += 1;
         let id = RequestId { member: self.state.id, number };
-        let renewal = Renewal::from_command(&command);
+        let renewal = LeaseQuery::from_command(&command);
         let data = Bytes::from(CommandWithId { id, command }.encode());
         if let Some(op) = op {
             self.state.waiters.insert(number, op);
@@ -299,7 +303,7 @@ impl RunningMember {
             transfer_requested |= matches!(input, SimInput::TransferLeadership);
             self.count_backpressure(&input, &mut results);
             if let SimInput::Propose(Proposal { number, renewal: Some(renewal), .. }) = &input {
-                self.state.renewals.insert(*number, (renewal.lease, context.now));
+                self.state.renewals.insert(*number, (renewal.lease(), context.now));
             }
             self.handle_input(input, now);
         }
@@ -325,7 +329,7 @@ impl RunningMember {
             |(_, message): &(Nanos, Message)| message.get_msg_type() == MessageType::MsgTimeoutNow;
         results.transferred_leadership =
             !transfer_requested && self.replica.is_backlog_full() && results.outgoing.iter().any(is_transfer);
-        for Promise { number, ttl_s } in outcome.promises {
+        for (number, ttl_s) in outcome.leases.promises {
             self.state.background.remove(&number);
             if let Some((lease, requested_at)) = self.state.renewals.remove(&number) {
                 results.promised += 1;
@@ -432,8 +436,8 @@ impl ReplicaContext for MemberState {
         self.machine.keyspace.leases().next_expiry()
     }
 
-    fn renewable(&self, renewal: &Renewal) -> Result<Option<LeaseTimes>, StateBusy> {
-        Ok(renewal.look_up(&self.machine))
+    fn lease(&self, query: &LeaseQuery) -> Result<Option<LeaseTimes>, StateBusy> {
+        Ok(query.look_up(&self.machine))
     }
 
     fn is_awaited(&self, number: u64) -> bool {
@@ -543,6 +547,8 @@ impl MemberState {
                 )
             };
             let by_lease = envelope.is_some_and(|envelope| ends_leases(&envelope.command));
+            let leases = self.machine.keyspace.leases().iter();
+            let expiring: Vec<i64> = leases.filter(|_| by_lease).map(|(id, _)| id).collect();
             let mut v3_changes = Vec::new();
             let hub = &mut self.hub;
             let checks = &mut *context.checks;
@@ -573,6 +579,9 @@ impl MemberState {
             let applied = self.applier.apply(&mut self.machine, &entry).map_err(|error| error.to_string())?;
             if let Some(Ok(effect)) = applied.as_ref().map(|applied| &applied.result) {
                 record_effect(effect);
+            }
+            for id in expiring.into_iter().filter(|id| self.machine.keyspace.leases().get(*id).is_none()) {
+                context.checks.v3.record_expiry(id, context.now)?;
             }
             self.notify_watches(v3_changes)?;
             context.checks.on_apply(self.id, index, content, outcome);

@@ -194,20 +194,26 @@ impl World {
                 _ => None,
             };
             if let Some(op) = op {
-                let ttl_ns = op.needs_time().then_some(0);
                 self.report.add("v3: lease granted", u64::from(choice == 2));
                 self.report.add("v3: compacted", u64::from(choice == 0 && revision > 21));
-                // The leader acknowledges a renewal from memory only if it comes from a client, so set a
-                // user.
-                let user = matches!(op, V3Op::RenewLease(_)).then(String::new);
-                let command = Command::V3(Box::new(V3Request { user, ..V3Request::internal(0, op) }));
-                running.propose(command, ttl_ns, None, at(base, now + TIMEOUT));
+                self.send_v3_request(id, op);
             }
             self.report.add("bulk writes", count);
             self.wake(id, now + 5 * MICRO);
         }
         let pause = self.rng.between(20 * MILLI, 200 * MILLI);
         self.after(pause, SimEvent::Bulk);
+    }
+
+    /// Sends a v3 request that no client operation waits for to the member `id`, if that is running.
+    pub(crate) fn send_v3_request(&mut self, id: u64, op: V3Op) {
+        let Some(running) = self.hosts.get_mut(&id).and_then(|host| host.running.as_mut()) else { return };
+        let ttl_ns = op.needs_time().then_some(0);
+        // The leader acknowledges a renewal from memory only if it comes from a client, so set a user.
+        let user = matches!(op, V3Op::RenewLease(_)).then(String::new);
+        let command = Command::V3(Box::new(V3Request { user, ..V3Request::internal(0, op) }));
+        running.propose(command, ttl_ns, None, at(self.base, self.now + TIMEOUT));
+        self.wake(id, self.now + 5 * MICRO);
     }
 
     pub(crate) fn serve_read(&mut self, id: u64, incarnation: u64, op: usize) -> Result<(), Violation> {

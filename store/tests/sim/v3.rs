@@ -134,11 +134,11 @@ fn value(kv: &KeyValue) -> Result<u64, Violation> {
 #[derive(Default)]
 pub(crate) struct V3History {
     all: BTreeMap<i64, Vec<V3Change>>,
-    /// The last value of each key, and its lease.
-    values: BTreeMap<String, (String, i64)>,
+    /// The last value of each key.
+    values: BTreeMap<String, String>,
     /// The earliest time at which each lease may expire.
     leases: BTreeMap<i64, Nanos>,
-    /// When the expiry of each lease was first seen to delete a key.
+    /// When the expiry of each lease was first seen.
     ended: BTreeMap<i64, Nanos>,
     /// The keys that were deleted by a lease expiry, each with its value and the time at which that was first
     /// seen.
@@ -162,8 +162,26 @@ impl V3History {
         Ok(())
     }
 
-    /// Records the changes that a member has applied. Checks that members agree, that revisions have no gaps,
-    /// and that no lease expires early. `by_lease` is set if the request only expires leases.
+    /// Records that a member has applied the expiry of a lease. Fails if that is too early.
+    pub(crate) fn record_expiry(&mut self, id: i64, now: Nanos) -> Result<(), Violation> {
+        if self.lasts_until(id).is_some_and(|until| now < until) {
+            return Err(format!("lease {id:x} has expired before the end of its TTL"));
+        }
+        self.ended.entry(id).or_insert(now);
+        Ok(())
+    }
+
+    /// Returns the earliest time at which a lease may expire.
+    pub(crate) fn lasts_until(&self, id: i64) -> Option<Nanos> {
+        self.leases.get(&id).copied()
+    }
+
+    pub(crate) fn has_ended(&self, id: i64) -> bool {
+        self.ended.contains_key(&id)
+    }
+
+    /// Records the changes that a member has applied. Checks that members agree, and that revisions have no
+    /// gaps. `by_lease` is set if the request only expires leases.
     pub(crate) fn record_changes(
         &mut self,
         changes: &[V3Change],
@@ -188,19 +206,13 @@ impl V3History {
             for change in changes {
                 let kv = change.kv();
                 let key = String::from_utf8_lossy(&kv.key).into_owned();
-                let value = (String::from_utf8_lossy(&kv.value).into_owned(), kv.lease);
+                let value = String::from_utf8_lossy(&kv.value).into_owned();
                 let before = if change.record.is_delete {
                     self.values.remove(&key)
                 } else {
                     self.values.insert(key.clone(), value)
                 };
-                if let Some((value, lease)) = before.filter(|_| by_lease) {
-                    if self.leases.get(&lease).is_some_and(|until| now < *until) {
-                        return Err(format!(
-                            "{key} was deleted before its lease {lease:x} was due to expire"
-                        ));
-                    }
-                    self.ended.entry(lease).or_insert(now);
+                if let Some(value) = before.filter(|_| by_lease) {
                     self.expired.push((key, value, now));
                 }
             }

@@ -1,8 +1,7 @@
 //! Implements etcd's gRPC service `Lease`.
 //!
-//! The leader decides when leases expire, and any member grants and renews them through the Raft log. While
-//! disks stall, the leader extends the lease in memory instead, and the renewal is acknowledged before it is
-//! committed (see [`crate::consensus::replica`]).
+//! The leader decides when leases expire. Any member grants and revokes them through the Raft log. Renewals and
+//! the remaining TTL usually come from the leader's memory (see [`crate::consensus::replica`]).
 
 use etcd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
@@ -19,13 +18,14 @@ use super::requests::{CallRequests, decode_stream_request};
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::api::worker_access::WorkerRefusal;
 use crate::auth::permission::KeyAccess;
+use crate::consensus::replica::LeaseTtl;
 use crate::keyspace::v3::request::{GrantLease, V3Op, V3Response};
 use crate::os::clock::steady_ns;
 
 pub(super) const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const SECOND_NS: i64 = 1_000_000_000;
 /// The maximum number of renewals in flight per stream. Clients renew all their leases on one stream, and
-/// concurrent renewals share log entries and disk syncs.
+/// concurrent renewals share their messages to the leader.
 const MAX_RENEWALS_IN_FLIGHT: usize = 256;
 
 /// Grants a lease. If the requested ID is 0, the store chooses a random one.
@@ -128,8 +128,15 @@ pub(super) async fn time_to_live(
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse, GrpcStatus> {
     caller.check_worker(|worker| if request.keys { worker.check_lease(request.id) } else { Ok(()) })?;
-    caller.linearize().await.map_err(|status| report_no_leader(caller, status))?;
     let shared = caller.shared();
+    let from_leader = caller.api.handle.look_up_lease(request.id).await;
+    if let Some(LeaseTtl { granted_s: granted_ttl, remaining_s: ttl }) = from_leader.filter(|_| !request.keys)
+    {
+        let header = caller.header_now();
+        return Ok(LeaseTimeToLiveResponse { header, id: request.id, ttl, granted_ttl, keys: Vec::new() });
+    }
+
+    caller.linearize().await.map_err(|status| report_no_leader(caller, status))?;
     // Only the leader has the monotonic clock by which leases expire. Followers know the leader's wall clock,
     // which differs from the monotonic clock by any adjustments since the leader started.
     let is_leader = shared.leadership.borrow().0.is_leader;
@@ -145,8 +152,10 @@ pub(super) async fn time_to_live(
         return Ok(LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, ..Default::default() });
     };
     let keys = lease.keys().filter(|_| request.keys).map(|key| key.to_vec().into()).collect();
-    let ttl = shared.promised_renewals.lock().remaining_ns(request.id, lease, now_ns) / SECOND_NS;
     let granted_ttl = lease.ttl_s;
+    // Only the leader knows the latest renewals. Another TTL belongs to an earlier lease with the same ID.
+    let from_leader = from_leader.filter(|ttl| ttl.granted_s == granted_ttl);
+    let ttl = from_leader.map_or_else(|| lease.remaining_ns(now_ns) / SECOND_NS, |ttl| ttl.remaining_s);
     Ok(LeaseTimeToLiveResponse { header, id: request.id, ttl, granted_ttl, keys })
 }
 

@@ -9,7 +9,8 @@
 //! The term is sent as `log_term`, because Raft forbids `term` in a request. Releases before 0.7.0 neither
 //! set nor read that field, so their requests and their leaders use heartbeats.
 
-use raft::eraftpb::{Message, MessageType};
+use bytes::Bytes;
+use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::RaftNode;
 use crate::storage::raft_log::LogStore;
@@ -26,7 +27,7 @@ impl<L: LogStore> RaftNode<L> {
     }
 
     /// Returns whether a ReadIndex request itself confirms that this member is the leader.
-    pub(super) fn confirms_leadership(&self, request: &Message) -> bool {
+    pub fn confirms_leadership(&self, request: &Message) -> bool {
         let raft = &self.raw.raft;
         if !self.leadership().is_leader || request.log_term != raft.term {
             return false;
@@ -36,17 +37,17 @@ impl<L: LogStore> RaftNode<L> {
         raft.commit_to_current_term() && raft.prs().has_quorum(&[raft.id, request.from].into_iter().collect())
     }
 
-    /// Answers a ReadIndex request as raft would after a round of heartbeats.
+    /// Answers a ReadIndex request of member `to` as raft would after a round of heartbeats.
     ///
     /// Raft must not get the request as a heartbeat response instead. It would then confirm all its pending
     /// requests, whose reads may have begun after this one was sent.
-    pub(super) fn answer_read_request(&mut self, request: Message) {
+    pub fn respond_to_read(&mut self, to: u64, context: Bytes) {
         self.send(Message {
             msg_type: MessageType::MsgReadIndexResp,
-            to: request.from,
+            to,
             term: self.raw.raft.term,
             index: self.committed(),
-            entries: request.entries,
+            entries: vec![Entry { data: context, ..Entry::default() }].into(),
             ..Message::default()
         });
     }

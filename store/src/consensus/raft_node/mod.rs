@@ -250,7 +250,7 @@ impl<L: LogStore> RaftNode<L> {
         }
 
         if message.get_msg_type() == MessageType::MsgReadIndex && self.confirms_leadership(&message) {
-            self.answer_read_request(message);
+            self.respond_to_read(message.from, message.entries[0].data.clone());
             return Ok(());
         }
         if message.get_msg_type() == MessageType::MsgReadIndex
@@ -475,6 +475,11 @@ impl<L: LogStore> RaftNode<L> {
     /// Index of the last committed entry.
     pub fn committed(&self) -> u64 {
         self.raw.raft.raft_log.committed
+    }
+
+    /// Whether another member has reported committed entries that are not in this member's log.
+    pub fn lacks_committed_entries(&self) -> bool {
+        self.peer_commit > self.last_index()
     }
 
     /// Whether a leadership transfer is in progress.

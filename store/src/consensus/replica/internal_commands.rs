@@ -52,10 +52,10 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         if !self.node.leadership().is_leader || self.is_backlog_full() || context.api() != ClusterApi::V3 {
             return;
         }
-        let all_can_apply = || {
-            common_level(&self.node.voters(), self.settings.member, &self.levels)
-                >= Some(raft_message::LEASE_CHECKPOINTS)
-        };
+        let level = common_level(&self.node.voters(), self.settings.member, &self.levels);
+        self.lease_answerer.successors_wait = level >= Some(raft_message::LEASE_RESTART_DELAY);
+
+        let all_can_apply = level >= Some(raft_message::LEASE_CHECKPOINTS);
         let times = (context.next_lease_end(), context.lease_checkpoint());
         let ops = self.maintenance.leases(now, self.applied, times, all_can_apply);
         let Some(last) = ops.last() else { return };

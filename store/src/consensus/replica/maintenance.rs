@@ -2,14 +2,15 @@
 //! v2 keys and v3 leases, the cluster version, the token secret, and consistency checks. Every member
 //! proposes alarms about itself.
 //!
-//! The leader also tracks its [promises](super::renewals): lease renewals that it has acknowledged from
+//! The leader also tracks its [promises](super::lease_answers): lease renewals that it has acknowledged from
 //! memory and must still write to the log.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::{Now, ReplicaSettings, StateBusy};
 use crate::keyspace::v3::request::V3Op;
+use crate::keyspace::v3::stored::LeaseTimes;
 use crate::state_machine::membership::{ClusterApi, V2_VERSION};
 use crate::wire::command::Command;
 
@@ -39,7 +40,8 @@ pub(super) struct MaintenanceScheduler {
     leases: LeaseProposals,
     has_lease_checkpoints: bool,
     last_lease_checkpoint: Instant,
-    /// A moment before this term began.
+    lease_restart_delay: Duration,
+    /// The start of the round in which this member has learned of the term, or has won its election.
     before_term: Instant,
     /// The index of the last entry that may contain a token secret.
     secret_index: u64,
@@ -50,15 +52,17 @@ pub(super) struct MaintenanceScheduler {
 struct LeaseProposals {
     /// The last index when this term began. The timestamps in later entries come from this leader's clock.
     term_start_index: u64,
-    /// Whether this leader has restarted the TTLs of all leases. No lease expires before that.
-    is_restarted: bool,
+    /// The index of the entry with which this leader restarts the TTLs of all leases, or 0 if there were none.
+    /// No lease expires before that.
+    restart_index: Option<u64>,
     /// The index of the last entry about leases.
     proposed: u64,
-    /// The leases whose renewal is [promised](super::renewals), and not in the log yet.
-    promised: BTreeSet<i64>,
-    /// Set if the entry at `proposed` expires leases: the time in that entry, and the leases that are renewed
-    /// just before it.
-    ending: Option<(i64, BTreeSet<i64>)>,
+    /// The time of each [promised](super::lease_answers) renewal that is not in the log yet, by lease.
+    promised: BTreeMap<i64, i64>,
+    /// The promised renewals that were proposed together with the entry at `proposed`.
+    logged: BTreeMap<i64, i64>,
+    /// The time in the entry at `proposed`, if it expires leases.
+    expiry_ns: Option<i64>,
 }
 
 /// An `Expire` entry that is proposed and not applied yet.
@@ -82,6 +86,7 @@ impl MaintenanceScheduler {
             leases: LeaseProposals::default(),
             has_lease_checkpoints: settings.lease_checkpoints,
             last_lease_checkpoint: now,
+            lease_restart_delay: settings.lease_restart_delay,
             before_term: now,
             secret_index: 0,
         }
@@ -132,13 +137,13 @@ impl MaintenanceScheduler {
 
     /// Returns the lease operations that are due, to be proposed together and in this order. `next_expiry` is
     /// when the next lease expires, and `lease_checkpoint` is the time of the last lease checkpoint. The
-    /// first lease checkpoint is proposed only once `all_can_apply` reports that all members support it.
+    /// first lease checkpoint is proposed only once `all_can_apply` says that all members support it.
     pub(super) fn leases(
         &mut self,
         now: Now,
         applied: u64,
         (next_expiry, lease_checkpoint): (Option<i64>, Option<i64>),
-        all_can_apply: impl FnOnce() -> bool,
+        all_can_apply: bool,
     ) -> Vec<V3Op> {
         // The applied state is out of date while entries of an earlier term, or about leases, are unapplied.
         if applied < self.leases.term_start_index.max(self.leases.proposed) {
@@ -147,33 +152,35 @@ impl MaintenanceScheduler {
 
         let Some(ends_ns) = next_expiry else {
             // There is no lease to restart or renew.
-            self.leases.is_restarted = true;
+            self.leases.restart_index.get_or_insert(0);
             self.leases.promised.clear();
             return Vec::new();
         };
 
-        if !self.leases.is_restarted {
+        if self.leases.restart_index.is_none() {
             // Renewals of this term may be in flight, with timestamps from this leader's clock. They must not
             // be treated as older than the lease checkpoint.
-            let term_ns = i64::try_from((now.monotonic - self.before_term).as_nanos()).unwrap_or(i64::MAX);
+            let term = now.monotonic - self.before_term;
+            let term_ns = i64::try_from(term.as_nanos()).unwrap_or(i64::MAX);
             let began_ns = now.steady_ns.saturating_sub(term_ns);
-            let restart = match lease_checkpoint {
-                Some(at_ns) if self.has_lease_checkpoints => V3Op::ResumeLeases(at_ns.min(began_ns)),
-                _ => V3Op::RestartLeases(()),
+            return match lease_checkpoint {
+                Some(at_ns) if self.has_lease_checkpoints => vec![V3Op::ResumeLeases(at_ns.min(began_ns))],
+                // The previous leader may still be making promises.
+                _ if term < self.lease_restart_delay => Vec::new(),
+                _ => vec![V3Op::RestartLeases(())],
             };
-            return vec![restart];
         }
 
         if self.has_lease_checkpoints && now.monotonic - self.last_lease_checkpoint >= LEASE_CHECKPOINT_PERIOD
         {
             self.last_lease_checkpoint = now.monotonic;
-            if lease_checkpoint.is_some() || all_can_apply() {
+            if lease_checkpoint.is_some() || all_can_apply {
                 return vec![V3Op::CheckpointLeases(())];
             }
         }
 
         // The promised renewals come first, so that those leases do not expire.
-        let mut ops: Vec<V3Op> = self.leases.promised.iter().copied().map(V3Op::RenewLease).collect();
+        let mut ops: Vec<V3Op> = self.leases.promised.keys().copied().map(V3Op::RenewLease).collect();
         if ends_ns <= now.steady_ns {
             ops.push(V3Op::ExpireLeases(self.expire_batch_size));
         }
@@ -183,32 +190,50 @@ impl MaintenanceScheduler {
     /// Records that the operations from [`MaintenanceScheduler::leases`] were proposed, the last one at
     /// `index`. `ends_ns` is their timestamp if they expire leases.
     pub(super) fn record_leases_proposed(&mut self, index: u64, ends_ns: Option<i64>) {
-        let renewed = std::mem::take(&mut self.leases.promised);
-        self.leases.ending = ends_ns.map(|ends_ns| (ends_ns, renewed));
+        self.leases.logged = std::mem::take(&mut self.leases.promised);
+        self.leases.expiry_ns = ends_ns;
         self.leases.proposed = index;
-        self.leases.is_restarted = true;
+        self.leases.restart_index.get_or_insert(index);
     }
 
     /// Promises to renew `lease` before this leader expires any lease. `ends_ns` is its expiry time in the
     /// applied state. Returns `false` if an entry that is already in the log, from this leader or an earlier
     /// one, may expire it. Always returns `false` if lease checkpoints are enabled, because the next leader
     /// would not restart the TTLs and so would not make up for a lost renewal.
-    pub(super) fn promise(&mut self, lease: i64, ends_ns: i64, applied: u64) -> bool {
+    pub(super) fn promise(&mut self, lease: i64, ends_ns: i64, applied: u64, now_ns: i64) -> bool {
         if self.has_lease_checkpoints || applied < self.leases.term_start_index {
             return false;
         }
 
         // An expiry that this leader has proposed may still end the lease.
         if applied < self.leases.proposed
-            && let Some((now_ns, renewed)) = &self.leases.ending
-            && ends_ns <= *now_ns
-            && !renewed.contains(&lease)
+            && self.leases.expiry_ns.is_some_and(|expiry_ns| ends_ns <= expiry_ns)
+            && !self.leases.logged.contains_key(&lease)
         {
             return false;
         }
 
-        self.leases.promised.insert(lease);
+        self.leases.promised.insert(lease, now_ns);
         true
+    }
+
+    /// Returns the remaining time of a lease, including its promised renewals. `times` are those in the applied
+    /// state. Returns `None` if it depends on a lease checkpoint from another leader's clock.
+    pub(super) fn remaining_ns(
+        &self,
+        lease: i64,
+        times: LeaseTimes,
+        applied: u64,
+        now_ns: i64,
+    ) -> Option<i64> {
+        let leases = &self.leases;
+        if leases.restart_index.is_none_or(|index| applied < index) {
+            return (!self.has_lease_checkpoints).then(|| times.renewed_at(now_ns).remaining_ns(now_ns));
+        }
+
+        let logged = leases.logged.get(&lease).filter(|_| applied < leases.proposed);
+        let renewed = leases.promised.get(&lease).or(logged).map(|at_ns| times.renewed_at(*at_ns));
+        Some(times.remaining_ns(now_ns).max(renewed.map_or(0, |times| times.remaining_ns(now_ns))))
     }
 
     /// Returns whether an entry with a token secret may be in flight, from this leader or the previous one.

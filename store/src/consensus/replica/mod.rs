@@ -13,8 +13,9 @@
 //! | [`in_flight`] | repeats the writes that were lost with a leader or a connection |
 //! | [`visible_leader`] | hides short elections from clients |
 //! | [`reads`] | batches linearizable reads into ReadIndex requests |
-//! | [`renewals`] | renews v3 leases from the leader's memory while disks are slow |
-//! | [`promised_renewals`] | counts those renewals in the remaining TTL of a lease |
+//! | [`lease_queries`] | asks the leader to renew a v3 lease or to report its TTL |
+//! | [`lease_answers`] | answers those queries from the leader's memory |
+//! | [`leases`] | carries the queries and the answers |
 //! | [`time_to_live`] | computes expiry times from the leader's clock |
 //! | [`maintenance`] | schedules the commands that no client has requested, such as key expiry |
 //! | [`internal_commands`] | proposes those commands |
@@ -45,12 +46,13 @@ pub mod backlog;
 pub mod compaction;
 mod in_flight;
 mod internal_commands;
+mod lease_answers;
+mod lease_queries;
+mod leases;
 pub mod maintenance;
 pub mod membership;
-mod promised_renewals;
 pub mod proposals;
 pub mod reads;
-mod renewals;
 mod time_to_live;
 mod visible_leader;
 
@@ -72,15 +74,16 @@ use crate::wire::command::{Command, CommandWithId};
 use crate::wire::raft_message::{self, ProposalHeader};
 use backlog::{Backlog, Unapplied};
 use compaction::LogSizes;
+use lease_answers::LeaseAnswerer;
+pub use lease_answers::RESTART_DELAY;
+use lease_queries::LeaseQueries;
+pub use lease_queries::{LeaseAnswers, LeaseQuery, LeaseResults, LeaseTtl};
 use maintenance::MaintenanceScheduler;
 use membership::Removal;
-pub use promised_renewals::PromisedRenewals;
 use proposals::Proposals;
 pub use proposals::{Proposal, ProposalMemory, ProposalQueueFull};
 use reads::QuorumReads;
 pub use reads::ReadWaiter;
-use renewals::Renewals;
-pub use renewals::{Promise, Renewal};
 use time_to_live::LeaderClock;
 use visible_leader::VisibleLeader;
 
@@ -113,6 +116,9 @@ pub struct ReplicaSettings {
     pub expire_batch_size: u32,
     /// Whether leases keep their remaining time when this member becomes the leader.
     pub lease_checkpoints: bool,
+    /// How long this member waits as a new leader before it restarts the TTLs of all leases. The server uses
+    /// [`RESTART_DELAY`].
+    pub lease_restart_delay: Duration,
 }
 
 /// The default for [`ReplicaSettings::catch_up_entries`]. etcd uses the same value.
@@ -125,6 +131,9 @@ const COMMIT_TICKS: u32 = 10;
 /// The number of ticks for which a member may be unable to accept entries before it sends its clients to
 /// other members.
 const STALLED_TICKS: u32 = 30;
+
+/// How soon a round tries again if it has found the applied state locked.
+const STATE_RETRY: Duration = Duration::from_millis(1);
 
 /// The time, read once for a whole round.
 #[derive(Debug, Clone, Copy)]
@@ -171,11 +180,11 @@ pub trait ReplicaContext {
     }
 
     /// Returns the TTL and the expiry time of the lease in the applied state, if the lease exists and the
-    /// user may renew it.
+    /// query is permitted.
     ///
     /// # Errors
     /// Returns [`StateBusy`] if the applied state is locked.
-    fn renewable(&self, renewal: &Renewal) -> Result<Option<LeaseTimes>, StateBusy>;
+    fn lease(&self, query: &LeaseQuery) -> Result<Option<LeaseTimes>, StateBusy>;
 
     /// Whether a client of this member still waits for the request with this number.
     fn is_awaited(&self, number: u64) -> bool;
@@ -228,9 +237,8 @@ pub struct RoundResult {
     /// The request numbers of the proposals that were refused because the queue is full: see
     /// [`ProposalQueueFull`].
     pub refused: Vec<u64>,
-    /// Lease renewals that the leader has acknowledged from memory. Their clients can get a response before
-    /// the renewals are applied.
-    pub promises: Vec<Promise>,
+    /// The lease queries that the leader has answered from memory.
+    pub leases: LeaseResults,
     /// The leader and the term that clients should see from now on, if they have changed.
     pub leadership: Option<Leadership>,
     /// Whether this member is the leader and has sent its heartbeats more than one interval late.
@@ -245,7 +253,8 @@ pub struct Replica<L: LogStore, R> {
     /// Whether the held proposals should be tried again without waiting for the next tick.
     is_retry_due: bool,
     reads: QuorumReads<R>,
-    renewals: Renewals,
+    lease_queries: LeaseQueries,
+    lease_answerer: LeaseAnswerer,
     maintenance: MaintenanceScheduler,
     backlog: Backlog,
     /// The commit index, and when it last changed or covered the whole log.
@@ -264,8 +273,8 @@ pub struct Replica<L: LogStore, R> {
     removal: Removal,
     /// The time of the last round.
     now: Instant,
-    /// Whether the next round is due at once, because the backlog has cleared or more keys may be due to
-    /// expire.
+    /// Whether the next round is due at once, because the backlog has cleared, more keys may be due to
+    /// expire, or a lease query can go on.
     unblocked: bool,
     next_tick: Instant,
 }
@@ -288,7 +297,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             reads: QuorumReads::new(settings.member, settings.incarnation),
             proposals: Proposals::new(settings.member, settings.incarnation),
             is_retry_due: false,
-            renewals: Renewals::new(settings.tick),
+            lease_queries: LeaseQueries::new(settings.tick),
+            lease_answerer: LeaseAnswerer::default(),
             last_commit: (0, now),
             blocked: None,
             maintenance: MaintenanceScheduler::new(&settings, now),
@@ -308,10 +318,15 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
     }
 
-    /// Returns when the next round is due even without input. That is the next tick, or now if the backlog
-    /// has cleared or more keys may be due to expire.
+    /// Returns when the next round is due even without input. That is the next tick at the latest.
     pub fn next_tick(&self) -> Instant {
-        if self.unblocked { self.now } else { self.next_tick }
+        if self.unblocked {
+            self.now
+        } else if self.lease_answerer.is_state_busy {
+            self.next_tick.min(self.now + STATE_RETRY)
+        } else {
+            self.next_tick
+        }
     }
 
     /// The leader and the term, as far as this member knows.
@@ -334,12 +349,13 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.node.log()
     }
 
-    /// Queues an entry to replicate. The next round proposes it together with the others.
+    /// Queues an entry to replicate. The next round proposes it together with the others, unless it is a lease
+    /// renewal that the leader acknowledges from memory.
     pub fn propose(&mut self, mut proposal: Proposal) {
-        if let Some(renewal) = proposal.renewal.take() {
-            self.renewals.track(proposal.number, renewal, self.now);
+        match proposal.renewal.take().filter(|_| !self.settings.lease_checkpoints) {
+            Some(renewal) => self.lease_queries.enqueue(proposal.number, renewal, Some(proposal)),
+            None => self.proposals.enqueue(proposal),
         }
-        self.proposals.enqueue(proposal);
     }
 
     /// Proposes a membership change. Returns before the change is committed; it is done once
@@ -374,15 +390,9 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             return;
         }
 
-        if self.node.leadership().is_leader {
-            let is_intercepted = self.renewals.intercept_request(&message, self.node.committed());
-            if is_intercepted {
-                return;
-            }
-        }
-
-        if kind == MessageType::MsgHeartbeat && message.term == self.leadership.term {
-            self.renewals.observe_heartbeat(&message.context);
+        let is_intercepted = self.intercept_lease_queries(&message, now);
+        if is_intercepted {
+            return;
         }
 
         if kind == MessageType::MsgAppend && !message.entries.is_empty() {
@@ -491,9 +501,14 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
     }
 
-    /// Whether this follower has so many entries that it cannot acknowledge yet, because they are not on
-    /// disk, that the leader may be sending no more.
+    /// Whether the leader may be sending no more entries, because this follower cannot acknowledge those that
+    /// are not on disk yet.
     fn may_have_paused_leader(&self) -> bool {
+        // After a lost connection, the leader sends nothing until its probe is acknowledged.
+        if !self.node.is_persisted() && self.node.lacks_committed_entries() {
+            return true;
+        }
+
         let persisted = self.node.persisted_index().max(self.log_sizes.first());
         let unacknowledged = InFlight {
             entries: self.log_sizes.last().saturating_sub(persisted),
@@ -623,7 +638,6 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     pub fn round(&mut self, now: Now, context: &impl ReplicaContext) -> Result<RoundResult, RaftNodeError> {
         let mut messages = Vec::new();
         let mut refused = Vec::new();
-        let mut promises = Vec::new();
 
         self.now = now.monotonic;
         self.backlog.clear_arrived();
@@ -649,22 +663,18 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             }
             self.propose_maintenance(now, context);
             self.step_down_if_stuck();
-
-            let request = self.renewals.request_promises(self.settings.member, now.monotonic, context);
-            if let Some(request) = request {
-                self.step(request, now);
-            }
+            self.lease_queries.expire(now.monotonic, context);
         } else if self.unblocked {
             self.propose_expiry(now, context);
         }
         self.unblocked = false;
-        self.promise_renewals(now, context);
 
         // Loops until nothing is left to do: when the leader has answered a ReadIndex request, the next one
         // is sent in the same round, and held proposals go out as soon as a leader is known.
         loop {
             let has_sent_request = self.reads.send_request(&mut self.node, now.monotonic);
-            let had_effects = self.process(&mut messages, &mut promises)?;
+            let has_sent_query = self.advance_lease_queries(now, context);
+            let had_effects = self.process(&mut messages)?;
 
             let has_leadership_changed = self.update_leadership();
             if has_leadership_changed {
@@ -674,7 +684,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             if self.is_retry_due {
                 self.is_retry_due = false;
                 refused.extend(self.proposals.retry_held(&mut self.node, now, context));
-            } else if !has_sent_request && !had_effects {
+            } else if !has_sent_request && !has_sent_query && !had_effects {
                 break;
             }
         }
@@ -692,7 +702,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
 
         let leadership = self.visible_leader.update(self.leadership, now.monotonic);
         self.prepare_to_send(&mut messages, now.wall_ns);
-        Ok(RoundResult { messages, refused, promises, leadership, is_late })
+        let leases = std::mem::take(&mut self.lease_queries.results);
+        Ok(RoundResult { messages, refused, leases, leadership, is_late })
     }
 
     /// Returns the messages whose entries have become durable, and whether a round is due at once.
@@ -714,18 +725,21 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// another round when it makes progress.
     pub fn waits_for_apply(&self) -> bool {
         let has_backlog = !self.backlog.tasks.is_empty() || self.is_backlog_full();
-        has_backlog || self.reads.is_waiting_for_apply() || self.maintenance.is_expiring()
+        let has_requests =
+            self.reads.is_waiting_for_apply() || self.lease_answerer.waits_for_apply(self.applied);
+        has_backlog || has_requests || self.maintenance.is_expiring()
     }
 
     /// Records that the state is applied up to `index`. Returns the reads that it can serve now.
     pub fn record_applied(&mut self, index: u64) -> Vec<R> {
         if index > self.applied {
             let was_backlog_full = self.is_backlog_full();
+            let had_lease_queries = self.lease_answerer.waits_for_apply(self.applied);
             self.applied = index;
             self.node.record_applied(index);
 
             let has_backlog_cleared = was_backlog_full && !self.is_backlog_full();
-            if has_backlog_cleared || self.maintenance.is_expiring() {
+            if has_backlog_cleared || had_lease_queries || self.maintenance.is_expiring() {
                 self.unblocked = true;
             }
         }
@@ -746,13 +760,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         &mut self.backlog.tasks
     }
 
-    /// Processes raft's pending effects, and collects the messages and the confirmed lease promises. Returns
-    /// whether there were any effects.
-    fn process(
-        &mut self,
-        messages: &mut Vec<Message>,
-        promises: &mut Vec<Promise>,
-    ) -> Result<bool, RaftNodeError> {
+    /// Processes raft's pending effects, and collects the messages. Returns whether there were any effects.
+    fn process(&mut self, messages: &mut Vec<Message>) -> Result<bool, RaftNodeError> {
         let Some(mut effects) = self.node.process()? else { return Ok(false) };
         messages.append(&mut effects.messages);
         self.is_retry_due |= self.proposals.recover_lost(&effects);
@@ -763,9 +772,9 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
 
         for read in effects.reads {
-            match renewals::promises(&read.request_ctx) {
-                Some(confirmed) => promises.extend(confirmed),
-                None => self.reads.confirm(&read.request_ctx, read.index),
+            let is_intercepted = self.intercept_lease_response(&read.request_ctx);
+            if !is_intercepted {
+                self.reads.confirm(&read.request_ctx, read.index);
             }
         }
 
@@ -789,7 +798,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.leadership = new;
         self.is_retry_due = true;
         self.maintenance.reset(self.node.last_index(), self.now);
-        self.renewals.reset();
+        self.lease_queries.repeat();
+        self.lease_answerer = LeaseAnswerer::default();
         self.removal = Removal::default();
         if new.is_leader {
             self.leader_clock = LeaderClock::default();
@@ -826,26 +836,6 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             self.transfer_leadership(None);
         }
     }
-
-    /// Takes the promises that this member has made or seen since the last call.
-    pub fn take_promised_renewals(&mut self) -> PromisedRenewals {
-        std::mem::take(&mut self.renewals.promised)
-    }
-
-    /// If this member is the leader, answers the pending requests for lease promises: see [`renewals`].
-    fn promise_renewals(&mut self, now: Now, context: &impl ReplicaContext) {
-        // Right after a change of leader, `maintenance` still has the state of the previous term.
-        if !self.leadership.is_leader || self.leadership != self.node.leadership() {
-            return;
-        }
-
-        for response in self.renewals.answer(&mut self.maintenance, self.applied, now.steady_ns, context) {
-            let from = response.from;
-            if let Err(InvalidMessage(why)) = self.node.step(response) {
-                self.log_refused(from, why);
-            }
-        }
-    }
 }
 
 /// Adds this member's clock to heartbeats, and its feature level to heartbeats and their responses.
@@ -866,4 +856,4 @@ fn annotate_heartbeats(messages: &mut [Message], wall_ns: i64) {
 mod tests;
 
 #[cfg(test)]
-mod renewals_tests;
+mod lease_tests;

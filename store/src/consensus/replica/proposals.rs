@@ -14,7 +14,7 @@ use raft::eraftpb::{Entry, Message};
 
 use super::compaction::entry_bytes;
 use super::in_flight::{Attempt, InFlight, ReceivedAttempts};
-use super::{Now, Renewal, ReplicaContext, time_to_live};
+use super::{LeaseQuery, Now, ReplicaContext, time_to_live};
 use crate::consensus::raft_node::{Effects, Leadership, RaftNode};
 use crate::storage::raft_log::LogStore;
 use crate::wire::raft_message::{PROPOSAL_HEADERS, ProposalHeader};
@@ -48,9 +48,9 @@ pub struct Proposal {
     /// When the request times out. The entry is not proposed after that, or after its client has cancelled
     /// it.
     pub deadline: Instant,
-    /// Set if the command is a client's renewal of a v3 lease. The leader may acknowledge the renewal with a
-    /// [`Promise`](super::Promise) before it is applied.
-    pub renewal: Option<Renewal>,
+    /// Set if the command is a client's renewal of a v3 lease. It is proposed only if the leader does not
+    /// acknowledge it from memory.
+    pub renewal: Option<LeaseQuery>,
     /// The memory reservation, which is held while the entry is queued, even if its client has disconnected.
     pub memory: ProposalMemory,
 }

@@ -25,6 +25,24 @@ pub struct LeaseTimes {
     pub ends_ns: i64,
 }
 
+impl LeaseTimes {
+    /// Returns the remaining time in nanoseconds. This is the full TTL if the lease comes from a backup and
+    /// no leader has started its timer yet, or if its expiry time overflows an `i64`.
+    pub fn remaining_ns(self, now_ns: i64) -> i64 {
+        let granted = expiry_time(0, self.ttl_s);
+        if self.ends_ns <= granted || self.ends_ns == i64::MAX {
+            return granted;
+        }
+        self.ends_ns.saturating_sub(now_ns).clamp(0, granted)
+    }
+
+    /// Returns the times after a renewal at `now_ns`.
+    #[must_use]
+    pub fn renewed_at(self, now_ns: i64) -> LeaseTimes {
+        LeaseTimes { ends_ns: expiry_time(now_ns, self.ttl_s), ..self }
+    }
+}
+
 /// A lease and the keys attached to it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct V3Lease {
@@ -41,14 +59,9 @@ impl V3Lease {
         self.keys.iter()
     }
 
-    /// Returns the remaining time in nanoseconds. This is the full TTL if the lease comes from a backup and
-    /// no leader has started its timer yet, or if its expiry time overflows an `i64`.
+    /// Returns the remaining time in nanoseconds: see [`LeaseTimes::remaining_ns`].
     pub fn remaining_ns(&self, now_ns: i64) -> i64 {
-        let granted = expiry_time(0, self.ttl_s);
-        if self.ends_ns <= granted || self.ends_ns == i64::MAX {
-            return granted;
-        }
-        self.ends_ns.saturating_sub(now_ns).clamp(0, granted)
+        self.times().remaining_ns(now_ns)
     }
 
     /// Returns the TTL and expiry time in their stored form.

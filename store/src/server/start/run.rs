@@ -40,7 +40,7 @@ use crate::consensus::raft_node::{RaftNode, RaftNodeConfig};
 use crate::consensus::replica::apply::EntryApplier;
 use crate::consensus::replica::backlog::MAX_UNAPPLIED;
 use crate::consensus::replica::maintenance::EXPIRE_BATCH_SIZE;
-use crate::consensus::replica::{CATCH_UP_ENTRIES, ReplicaSettings};
+use crate::consensus::replica::{CATCH_UP_ENTRIES, RESTART_DELAY, ReplicaSettings};
 use crate::data_dir::mark::Marker;
 use crate::data_dir::{self, OpenedDataDir, replay};
 use crate::logging::call_site::should_log;
@@ -62,6 +62,7 @@ use crate::shared::disk_space::{self, DiskSpaceMonitor};
 use crate::shared::handle::{MemberHandle, request_timeout};
 use crate::shared::inputs::{INPUT_QUEUE, Input};
 use crate::shared::limits::DRAIN_TIMEOUT;
+use crate::shared::limits::SPARE_HEAP_BYTES;
 use crate::state_machine::Machine;
 use crate::state_machine::membership::Member;
 use crate::storage::checkpoint::MemberIdentity;
@@ -143,7 +144,7 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
     } = data_dir::open(&config, joined)?;
     weft_common::watchdog::start()?;
     local_settings::publish(&config, identity.cluster_id);
-    allocator::set_for_serving().context("cannot start the trim thread")?;
+    allocator::set_for_serving(SPARE_HEAP_BYTES).context("cannot start the trim thread")?;
     revoked.extend(replay::all_revocations(&log, &machine)?);
     let members: Vec<Member> = machine.membership.members().cloned().collect();
     let me = identity.member_id;
@@ -518,8 +519,9 @@ fn start_threads(
         strict_removals: config.strict_reconfig,
         expire_batch_size: EXPIRE_BATCH_SIZE,
         lease_checkpoints: config.gates.lease_checkpoints,
+        lease_restart_delay: RESTART_DELAY,
     };
-    let driver = Driver::new(raft_node, input_queue, peers, tasks, Arc::clone(shared), settings);
+    let driver = Driver::new(raft_node, peers, tasks, Arc::clone(shared), settings);
     let applier = Applier {
         shared: Arc::clone(shared),
         tasks: task_queue,
@@ -531,7 +533,8 @@ fn start_threads(
             .with_existing_log(driver.log_since_checkpoint()),
         times: shared.metrics.apply_times(),
     };
-    let pair = Arc::new(RaftPair::new(driver, inputs.clone()).context("cannot create a timer")?);
+    let pair = Arc::new(RaftPair::new(driver, inputs.clone(), input_queue).context("cannot create a timer")?);
+    shared.inline_rounds.get_or_init(|| pair.inline_rounds());
     let space_monitor_args = (disk.space, Arc::clone(shared), inputs.clone(), config.v3.quota_bytes);
     let checkpoint_writer =
         CheckpointWriter::new(disk.state, disk.identity, Arc::clone(shared), job_queue, inputs)

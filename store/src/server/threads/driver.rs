@@ -6,25 +6,26 @@
 //! Messages that a connection cannot accept immediately go to a bounded queue, and are dropped when that is
 //! full, which Raft tolerates.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError};
-use std::time::{Duration, Instant};
+use std::sync::mpsc::{SyncSender, TrySendError};
+use std::time::Instant;
 
 use parking_lot::RwLockReadGuard;
 use raft::eraftpb::{Message, MessageType};
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use weft_common::watchdog::Progress;
 
 use crate::auth::token::{SECRET_BYTES, TokenSecret};
 use crate::consensus::raft_node::{Leadership, RaftNode, RaftNodeError};
 use crate::consensus::replica::{
-    ApplyTask, MissingSecret, Now, Promise, ProposalQueueFull, Renewal, Replica, ReplicaContext,
+    ApplyTask, LeaseQuery, LeaseTtl, MissingSecret, Now, ProposalQueueFull, Replica, ReplicaContext,
     ReplicaSettings, StateBusy,
 };
 use crate::keyspace::v3::request::V3Response;
 use crate::keyspace::v3::stored::LeaseTimes;
-use crate::os::clock::{now, now_ns, steady_ns, time_until};
+use crate::os::clock::{now, now_ns, steady_ns};
 use crate::peers::{CancellationCheck, PeerTable, Peers};
 use crate::shared::inputs::{Input, NewerMembers, ReceivedState};
 use crate::shared::read_group::ReadGroup;
@@ -35,23 +36,21 @@ use crate::state_machine::{CommandResponse, Machine};
 use crate::storage::raft_log::LogStore;
 use crate::wire::command::{Command, CommandWithId};
 
-/// The maximum number of inputs in one round of the loop.
-const MAX_BATCH: usize = 1024;
-
 /// The state of the raft thread.
 pub struct Driver<L: LogStore> {
     replica: Replica<L, Arc<ReadGroup>>,
-    inputs: Receiver<Input>,
     peers: Peers,
     shared: Arc<SharedState>,
     members: MemberLinks,
     stopping: bool,
-    /// Whether the next round must run immediately, without waiting for input.
-    is_due: bool,
+    /// Set if the next round must run at once, without waiting for input.
+    due_since: Option<Instant>,
     /// The memory permits of the peers' messages in this round.
     permits: Vec<OwnedSemaphorePermit>,
     /// The snapshots received in this round. Raft decides whether to install one.
     received_snapshots: Vec<ReceivedState>,
+    /// The clients that wait for the TTL of a lease, by request number.
+    lease_lookups: HashMap<u64, oneshot::Sender<LeaseTtl>>,
     /// Sends tasks to the apply thread.
     tasks: SyncSender<ApplyTask>,
     progress: Progress,
@@ -113,8 +112,8 @@ impl ReplicaContext for DriverContext<'_> {
         self.shared.lease_checkpoint()
     }
 
-    fn renewable(&self, renewal: &Renewal) -> Result<Option<LeaseTimes>, StateBusy> {
-        Ok(renewal.look_up(&*self.machine()?))
+    fn lease(&self, query: &LeaseQuery) -> Result<Option<LeaseTimes>, StateBusy> {
+        Ok(query.look_up(&*self.machine()?))
     }
 
     fn is_awaited(&self, number: u64) -> bool {
@@ -157,7 +156,6 @@ impl<L: LogStore> Driver<L> {
     /// Creates the driver, with a replica at the applied index of `shared`.
     pub fn new(
         raft_node: RaftNode<L>,
-        inputs: Receiver<Input>,
         (peers, table): (Peers, Arc<PeerTable>),
         tasks: SyncSender<ApplyTask>,
         shared: Arc<SharedState>,
@@ -168,14 +166,14 @@ impl<L: LogStore> Driver<L> {
         let members = MemberLinks { list: shared.members.subscribe(), table, adopted_index: 0 };
         Driver {
             replica,
-            inputs,
             peers,
             shared,
             members,
             stopping: false,
-            is_due: false,
+            due_since: None,
             permits: Vec::new(),
             received_snapshots: Vec::new(),
+            lease_lookups: HashMap::new(),
             tasks,
             progress: Progress::expect("the raft thread"),
         }
@@ -196,7 +194,7 @@ impl<L: LogStore> Driver<L> {
     /// Returns [`RaftNodeError`]; the member must stop.
     pub fn handle_log_progress(&mut self) -> Result<(), RaftNodeError> {
         let (messages, is_due) = self.replica.poll_log(now_ns())?;
-        self.is_due = is_due;
+        self.due_since = is_due.then(now);
         self.send(messages);
         Ok(())
     }
@@ -210,28 +208,23 @@ impl<L: LogStore> Driver<L> {
         }
     }
 
-    /// Waits for inputs until a round is due, and runs it. Returns `false` if the loop should exit.
+    /// Returns when the next round is due even without input.
+    pub fn next_round(&self) -> Instant {
+        self.due_since.unwrap_or_else(|| self.replica.next_tick())
+    }
+
+    /// Handles the inputs, and runs a round. Returns `false` if the loop should exit.
     ///
     /// # Errors
     /// Returns [`RaftNodeError`]; the member must stop.
-    pub fn round(&mut self) -> Result<bool, RaftNodeError> {
+    pub fn round(&mut self, inputs: impl IntoIterator<Item = Input>) -> Result<bool, RaftNodeError> {
         self.progress.advance();
+        self.due_since = None;
 
-        let wait = if self.is_due { Duration::ZERO } else { time_until(self.replica.next_tick()) };
-        self.is_due = false;
-
-        match self.inputs.recv_timeout(wait) {
-            Ok(input) => {
-                // Entries applied since the last round make room in the backlog for these inputs.
-                self.update_applied();
-                self.handle_input(input);
-                for _ in 1..MAX_BATCH {
-                    let Ok(input) = self.inputs.try_recv() else { break };
-                    self.handle_input(input);
-                }
-            }
-            Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => return Ok(false),
+        // Entries applied since the last round make room in the backlog for these inputs.
+        self.update_applied();
+        for input in inputs {
+            self.handle_input(input);
         }
 
         self.update_peers();
@@ -263,15 +256,14 @@ impl<L: LogStore> Driver<L> {
             self.respond(number, Err(ProposalQueueFull));
         }
 
-        if result.leadership.is_some() {
-            self.shared.promised_renewals.lock().clear();
-        }
-        let promised = self.replica.take_promised_renewals();
-        self.shared.promised_renewals.lock().merge(promised);
-
-        // Acknowledge the v3 lease renewals that the leader granted from memory, before they were applied.
-        for Promise { number, ttl_s } in result.promises {
+        for (number, ttl_s) in result.leases.promises {
             self.respond(number, Ok(CommandResponse::V3(Ok(V3Response::Renewed(ttl_s)))));
+        }
+        for (number, ttl) in result.leases.lookups {
+            // A client whose sender is dropped reads the applied state instead.
+            if let Some((sender, ttl)) = self.lease_lookups.remove(&number).zip(ttl) {
+                let _ = sender.send(ttl);
+            }
         }
 
         if let Some(new) = result.leadership {
@@ -315,6 +307,10 @@ impl<L: LogStore> Driver<L> {
         match input {
             Input::Propose(proposal) => self.replica.propose(*proposal),
             Input::Read(group) => self.replica.read(group),
+            Input::LookUpLease { number, lease, sender } => {
+                self.lease_lookups.insert(number, sender);
+                self.replica.look_up_lease(number, lease);
+            }
             Input::Peer(delivery) => {
                 self.permits.extend(delivery.permit);
                 self.replica.step(delivery.message, time());

@@ -2,7 +2,7 @@
 //!
 //! | thread | what it does |
 //! |---|---|
-//! | raft, log | [`driver`]: the loop around [`crate::consensus::replica::Replica`], which sends messages and writes the log. The two threads of the [`raft_pair`] swap these roles |
+//! | raft, log | [`driver`]: the loop around [`crate::consensus::replica::Replica`], which sends messages and writes the log. The two threads of the [`raft_pair`] swap these roles, and [lend the driver](idle_driver) to other threads while they wait |
 //! | apply | [`apply`]: applies committed entries, and notifies watchers and waiting clients |
 //! | checkpoint | [`checkpoint`]: writes the applied state to disk |
 //! | watch | [`watching`]: sends changes to the watches of the v3 API |
@@ -11,5 +11,6 @@
 pub mod apply;
 pub mod checkpoint;
 pub mod driver;
+mod idle_driver;
 pub(super) mod raft_pair;
 pub mod watching;

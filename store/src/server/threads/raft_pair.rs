@@ -2,8 +2,9 @@
 //! that a write needs no context switch. When a write takes longer than [`SLOW_WRITE`], the other thread
 //! takes over raft.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::SyncSender;
+use std::sync::mpsc::{Receiver, SyncSender};
 use std::time::Duration;
 
 use nix::errno::Errno;
@@ -12,12 +13,20 @@ use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFl
 use parking_lot::Mutex;
 
 use super::driver::Driver;
+use super::idle_driver::IdleDriver;
 use crate::consensus::raft_node::RaftNodeError;
-use crate::shared::inputs::Input;
+use crate::os::clock::time_until;
+use crate::shared::inputs::{InlineRounds, Input};
 use crate::storage::raft_log::queued::QueuedLog;
 
 /// How long a log write may block Raft before the other thread takes over. A good disk is faster than this.
 const SLOW_WRITE: Duration = Duration::from_millis(1);
+
+/// The maximum number of inputs in one round.
+const MAX_BATCH: usize = 1024;
+
+/// The driver and its queue, which belong to the thread that runs raft.
+type RaftLoop = (Box<Driver<QueuedLog>>, Receiver<Input>);
 
 /// A guard that stops the other thread when this one exits, even by a panic.
 struct StopBoth<'a>(&'a RaftPair);
@@ -31,8 +40,9 @@ impl Drop for StopBoth<'_> {
 
 /// The state that the two threads share. Each runs [`RaftPair::run_thread`].
 pub(in crate::server) struct RaftPair {
-    /// The driver, while neither thread runs it.
-    driver: Mutex<Option<Box<Driver<QueuedLog>>>>,
+    /// The loop, while neither thread runs it.
+    parked: Mutex<Option<RaftLoop>>,
+    idle: Arc<IdleDriver<QueuedLog>>,
     /// Wakes the idle thread.
     timer: TimerFd,
     is_stopped: AtomicBool,
@@ -47,12 +57,19 @@ impl RaftPair {
     pub(in crate::server) fn new(
         driver: Driver<QueuedLog>,
         inputs: SyncSender<Input>,
+        queue: Receiver<Input>,
     ) -> Result<RaftPair, Errno> {
         let timer = TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_CLOEXEC)?;
-        let driver = Mutex::new(Some(Box::new(driver)));
-        let pair = RaftPair { driver, timer, is_stopped: AtomicBool::new(false), inputs };
+        let parked = Mutex::new(Some((Box::new(driver), queue)));
+        let idle = Arc::new(IdleDriver::new(inputs.clone()));
+        let pair = RaftPair { parked, idle, timer, is_stopped: AtomicBool::new(false), inputs };
         pair.wake_other_in(Duration::from_nanos(1));
         Ok(pair)
+    }
+
+    /// Returns the handle with which other threads run rounds while these two are idle.
+    pub(in crate::server) fn inline_rounds(&self) -> Arc<dyn InlineRounds> {
+        Arc::clone(&self.idle) as _
     }
 
     /// The body of both threads. Returns when this member stops.
@@ -62,9 +79,9 @@ impl RaftPair {
     pub(in crate::server) fn run_thread(&self) -> Result<(), RaftNodeError> {
         let _end = StopBoth(self);
         while !self.is_stopped.load(Ordering::SeqCst) {
-            let driver = self.driver.lock().take();
-            match driver {
-                Some(driver) => self.run(driver)?,
+            let parked = self.parked.lock().take();
+            match parked {
+                Some(parked) => self.run(parked)?,
                 None => drop(self.timer.wait()),
             }
         }
@@ -72,22 +89,29 @@ impl RaftPair {
     }
 
     /// Runs raft and writes the log, until a write takes so long that the other thread takes over raft.
-    fn run(&self, mut driver: Box<Driver<QueuedLog>>) -> Result<(), RaftNodeError> {
+    fn run(&self, (mut driver, mut queue): RaftLoop) -> Result<(), RaftNodeError> {
         let log = driver.log().writer();
-        while driver.round()? {
+        loop {
+            let first;
+            (driver, first) = self.idle.lend(driver, |until| queue.recv_timeout(time_until(until)).ok())?;
+            let should_continue = driver.round(first.into_iter().chain(queue.try_iter()).take(MAX_BATCH))?;
+            if !should_continue {
+                break;
+            }
+
             // If the log is locked, the other thread is writing, and will write the new entries too.
             let Some(mut writer) = log.try_lock() else { continue };
             if !writer.fetch_next() {
                 continue;
             }
             // Park the driver during the write, so that the other thread can take it if the timer fires.
-            *self.driver.lock() = Some(driver);
+            *self.parked.lock() = Some((driver, queue));
             self.wake_other_in(SLOW_WRITE);
             writer.write_next();
             let _ = self.timer.unset();
-            let reclaimed = self.driver.lock().take();
+            let reclaimed = self.parked.lock().take();
             if let Some(reclaimed) = reclaimed {
-                driver = reclaimed;
+                (driver, queue) = reclaimed;
                 driver.handle_log_progress()?;
                 continue;
             }

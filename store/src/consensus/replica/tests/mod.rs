@@ -101,7 +101,7 @@ impl ReplicaContext for TestContext {
     fn next_lease_end(&self) -> Option<i64> {
         self.next_lease_end
     }
-    fn renewable(&self, _: &Renewal) -> Result<Option<LeaseTimes>, StateBusy> {
+    fn lease(&self, _: &LeaseQuery) -> Result<Option<LeaseTimes>, StateBusy> {
         Ok(None)
     }
     fn is_awaited(&self, number: u64) -> bool {
@@ -150,6 +150,7 @@ impl TestReplica {
         }
         let settings = ReplicaSettings {
             lease_checkpoints: false,
+            lease_restart_delay: RESTART_DELAY,
             member: 1,
             tick: TICK,
             incarnation: 7,
@@ -910,6 +911,8 @@ fn new_leader_restarts_lease_ttls_before_expiring_any() {
     fixture.round();
     fixture.apply_all();
     fixture.context.next_lease_end = Some(50);
+    fixture.round_after(200);
+    assert_eq!(fixture.apply_all(), [], "the previous leader may still be renewing leases");
     fixture.round_after(100);
     let commands = fixture.apply_all();
     assert_eq!(

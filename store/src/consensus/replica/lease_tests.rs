@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-//! Tests lease renewals in an in-process cluster of three replicas whose disks stall. Messages are delivered
+//! Tests lease queries in an in-process cluster of three replicas whose disks stall. Messages are delivered
 //! and entries are applied instantly.
 
 use std::collections::BTreeSet;
@@ -45,8 +45,8 @@ impl ReplicaContext for State {
     fn lease_checkpoint(&self) -> Option<i64> {
         self.machine.keyspace.leases().checkpoint()
     }
-    fn renewable(&self, renewal: &Renewal) -> Result<Option<LeaseTimes>, StateBusy> {
-        Ok(renewal.look_up(&self.machine))
+    fn lease(&self, query: &LeaseQuery) -> Result<Option<LeaseTimes>, StateBusy> {
+        Ok(query.look_up(&self.machine))
     }
     fn is_awaited(&self, number: u64) -> bool {
         self.awaited.contains(&number)
@@ -75,11 +75,13 @@ struct TestCluster {
     requests: u64,
     /// The TTL in the response to each renewal, by request number.
     responses: BTreeMap<u64, i64>,
+    /// The result of each TTL lookup, by request number.
+    lookups: BTreeMap<u64, Option<LeaseTtl>>,
     /// The member whose messages are lost, in both directions.
     cut_off: Option<u64>,
     /// The member that applies nothing.
     not_applying: Option<u64>,
-    /// Whether the leader runs an earlier release that does not support promise requests.
+    /// Whether the leader runs an earlier release that does not support lease queries.
     has_earlier_leader: bool,
     /// The member that runs a release without support for lease checkpoints.
     without_checkpoints: Option<u64>,
@@ -101,6 +103,7 @@ impl TestCluster {
             let node = RaftNode::new(&config, vec![1, 2, 3], machine.applied, MemLog::default()).unwrap();
             let settings = ReplicaSettings {
                 lease_checkpoints,
+                lease_restart_delay: RESTART_DELAY,
                 member: id,
                 tick: TICK,
                 incarnation: 7,
@@ -121,6 +124,7 @@ impl TestCluster {
             ticks: 0,
             requests: 0,
             responses: BTreeMap::new(),
+            lookups: BTreeMap::new(),
             cut_off: None,
             not_applying: None,
             has_earlier_leader: false,
@@ -164,7 +168,7 @@ impl TestCluster {
             Command::V3(Box::new(V3Request { user: Some(String::new()), ..V3Request::internal(0, op) }));
         let (replica, state) = &mut self.members[member];
         let id = RequestId { member: replica.settings.member, number };
-        let renewal = Renewal::from_command(&command);
+        let renewal = LeaseQuery::from_command(&command);
         let data = CommandWithId { id, command }.encode().into();
         state.awaited.insert(number);
         replica.propose(Proposal { number, data, ttl_ns: Some(0), deadline, renewal, memory: None });
@@ -181,18 +185,38 @@ impl TestCluster {
     fn advance(&mut self, ticks: u32) {
         for _ in 0..ticks {
             self.ticks += 1;
-            while ALL.map(|member| self.round(member)).contains(&true) {}
+            self.settle();
         }
     }
 
-    /// Runs a round of a member. Returns whether it has sent anything.
+    /// Runs rounds without advancing the time, until no member has anything to do.
+    fn settle(&mut self) {
+        while ALL.map(|member| self.round(member)).contains(&true) {}
+    }
+
+    /// Renews a lease without advancing the time. Returns the TTL in the response, if one has arrived.
+    fn renew_at_once(&mut self, member: usize, lease: i64) -> Option<i64> {
+        let number = self.request(member, V3Op::RenewLease(lease));
+        self.settle();
+        self.responses.get(&number).copied()
+    }
+
+    /// Returns the remaining seconds that the leader reports for a lease, or `None` if it declines.
+    fn look_up(&mut self, member: usize, lease: i64) -> Option<i64> {
+        self.requests += 1;
+        self.members[member].0.look_up_lease(self.requests, lease);
+        self.settle();
+        self.lookups[&self.requests].map(|ttl| ttl.remaining_s)
+    }
+
+    /// Runs a round of a member. Returns whether it has sent anything, or needs another round.
     fn round(&mut self, member: usize) -> bool {
         let now = self.now();
         let (replica, state) = &mut self.members[member];
         let me = replica.settings.member;
         let result = replica.round(now, &*state).unwrap();
-        let mut responses: Vec<_> =
-            result.promises.iter().map(|promise| (promise.number, promise.ttl_s)).collect();
+        let mut responses = result.leases.promises;
+        self.lookups.extend(result.leases.lookups);
         while self.not_applying != Some(me)
             && let Some(ApplyTask::Apply(entries)) = replica.tasks().pop_front()
         {
@@ -207,7 +231,7 @@ impl TestCluster {
             replica.record_applied(state.machine.applied.index);
         }
         self.responses.extend(responses.into_iter().filter(|(number, _)| state.awaited.remove(number)));
-        let has_sent = !result.messages.is_empty();
+        let has_sent = !result.messages.is_empty() || replica.unblocked;
         for mut message in result.messages {
             if self.cut_off.is_some_and(|id| id == me || id == message.to) {
                 continue;
@@ -230,18 +254,65 @@ impl TestCluster {
 #[test]
 fn every_member_counts_a_promised_renewal_in_the_remaining_ttl() {
     let mut cluster = TestCluster::new();
-    let mut known = ALL.map(|_| PromisedRenewals::default());
     cluster.stall(&ALL, true);
     for through in [ALL, ALL].concat() {
-        assert_eq!(cluster.renew(through, 1), Some(TTL_S));
-        let now_ns = cluster.now().steady_ns;
-        for ((replica, state), promised) in cluster.members.iter_mut().zip(&mut known) {
-            promised.merge(replica.take_promised_renewals());
-            let lease = |id| state.machine.keyspace.leases().get(id).unwrap();
-            assert_eq!(promised.remaining_ns(1, lease(1), now_ns) / 1_000_000_000, TTL_S - 1);
-            assert_eq!(promised.remaining_ns(2, lease(2), now_ns), lease(2).remaining_ns(now_ns));
-        }
+        assert_eq!(cluster.renew_at_once(through, 1), Some(TTL_S));
+        assert_eq!(ALL.map(|member| cluster.look_up(member, 1)), [Some(TTL_S); 3]);
+        cluster.advance(10);
+        assert_eq!(ALL.map(|member| cluster.look_up(member, 1)), [Some(TTL_S - 1); 3]);
     }
+    assert_eq!(ALL.map(|member| cluster.look_up(member, 2)), [Some(0); 3]);
+}
+
+#[test]
+fn many_renewals_of_a_lease_become_one_entry() {
+    let mut cluster = TestCluster::new();
+    let before = cluster.members[0].0.committed();
+    for member in [ALL, ALL].concat() {
+        assert_eq!(cluster.renew_at_once(member, 1), Some(TTL_S));
+    }
+    cluster.advance(2);
+    assert_eq!(cluster.members[0].0.committed(), before + 1);
+}
+
+#[test]
+fn an_unknown_lease_is_left_to_the_log_without_delay() {
+    let mut cluster = TestCluster::new();
+    for member in ALL {
+        assert_eq!(cluster.look_up(member, 9), None);
+        assert_eq!(cluster.renew_at_once(member, 9), Some(0));
+    }
+}
+
+#[test]
+fn a_lookup_without_an_answer_is_declined() {
+    let mut cluster = TestCluster::new();
+    cluster.cut_off = Some(2);
+    cluster.members[1].0.look_up_lease(77, 1);
+    cluster.advance(4);
+    assert_eq!(cluster.lookups.get(&77), Some(&None));
+}
+
+#[test]
+fn a_confirmation_lasts_only_briefly_and_only_if_every_successor_waits() {
+    for (earlier_release, ticks, expected) in [(None, 2, Some(TTL_S)), (None, 3, None), (Some(3), 1, None)] {
+        let mut cluster = TestCluster::new();
+        cluster.without_checkpoints = earlier_release;
+        cluster.advance(2);
+        assert_eq!(cluster.renew_at_once(0, 1), Some(TTL_S));
+        cluster.cut_off = Some(1);
+        cluster.advance(ticks);
+        assert_eq!(cluster.renew_at_once(0, 2), expected, "{earlier_release:?}, {ticks} ticks");
+    }
+}
+
+#[test]
+fn with_lease_checkpoints_a_renewal_waits_for_the_log() {
+    let mut cluster = TestCluster::with_checkpoints(true);
+    cluster.members[1].0.settings.lease_checkpoints = false;
+    assert_eq!(ALL.map(|member| cluster.renew_at_once(member, 1)), [Some(TTL_S); 3]);
+    cluster.stall(&ALL, true);
+    assert_eq!(ALL.map(|member| cluster.renew(member, 1)), [None; 3]);
 }
 
 #[test]
@@ -270,21 +341,17 @@ fn leases_renew_and_expire_when_each_sync_takes_longer_than_their_ttl() {
         }
         // The disks complete their pending writes, and stall again before the leader's next tick.
         cluster.stall(&ALL, false);
-        while ALL.map(|member| cluster.round(member)).contains(&true) {}
+        cluster.settle();
     }
     assert!(cluster.has_lease(0, 1) && !cluster.has_lease(0, 2));
 }
 
 #[test]
-fn a_promise_is_kept_although_the_renewal_never_reached_the_log() {
+fn a_promise_is_kept_although_the_lease_was_about_to_expire() {
     let mut cluster = TestCluster::new();
-    cluster.advance(TTL_TICKS - 10);
-    let now = cluster.now();
-    let (replica, state) = &mut cluster.members[1];
-    state.awaited.insert(77);
-    replica.renewals.track(77, Renewal { lease: 1, user: String::new() }, now.monotonic);
-    cluster.advance(TTL_TICKS);
-    assert_eq!(cluster.responses.get(&77), Some(&TTL_S));
+    cluster.advance(TTL_TICKS - 1);
+    assert_eq!(cluster.renew_at_once(1, 1), Some(TTL_S));
+    cluster.advance(TTL_TICKS - 1);
     assert!(cluster.has_lease(0, 1) && !cluster.has_lease(0, 2));
 }
 
@@ -357,6 +424,27 @@ fn a_former_leader_whose_disk_hangs_goes_on_renewing() {
     cluster.stall(&[0], false);
     cluster.advance(1);
     assert_eq!(stalled(&cluster), [false; 3]);
+}
+
+#[test]
+fn a_follower_with_a_stalled_disk_reports_it_once_it_gets_no_more_entries() {
+    for (writes, has_reconnected, is_reported) in [(20, false, false), (300, false, true), (20, true, true)] {
+        let mut cluster = TestCluster::new();
+        cluster.stall(&[1], true);
+        for number in 0..writes {
+            cluster.request(0, V3Op::GrantLease(GrantLease { id: 10 + number, ttl_s: 100 }));
+            cluster.settle();
+            if has_reconnected && number == 1 {
+                cluster.members[0].0.report_unreachable(2);
+            }
+        }
+        cluster.advance(35);
+        assert_eq!(cluster.members[1].0.is_stalled(), is_reported, "{writes} writes, {has_reconnected}");
+
+        cluster.stall(&[1], false);
+        cluster.advance(2);
+        assert!(!cluster.members[1].0.is_stalled() && cluster.has_lease(1, 9 + writes));
+    }
 }
 
 #[test]

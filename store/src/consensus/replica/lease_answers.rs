@@ -1,0 +1,146 @@
+//! Answers [lease queries](super::lease_queries) from the leader's memory, without a disk write and usually
+//! without a message.
+//!
+//! The answer to a renewal is a *promise* that the lease lasts for its whole TTL, counted from the request.
+//! This leader keeps it by writing the renewal to the log [before it expires any lease](super::maintenance).
+//! Any later leader keeps it by restarting the TTLs of all leases, as long as that happens after the request:
+//!
+//! 1. A quorum confirms this leader in response to heartbeats that were sent at some time T. Every later leader
+//!    is therefore elected after T.
+//! 2. A new leader waits for [`RESTART_DELAY`] before it restarts the TTLs, and expires no lease until then.
+//! 3. So this leader may answer every query that arrives up to [`TRUST_PERIOD_NS`] after T, even if it has been
+//!    deposed meanwhile.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::lease_queries::{self, LeaseAnswers, LeaseQuery, LeaseTtl, Queries};
+use super::maintenance::MaintenanceScheduler;
+use super::{ReplicaContext, StateBusy};
+
+/// How long after a quorum's confirmation the leader answers without another one.
+const TRUST_PERIOD_NS: i64 = 200_000_000;
+/// How long a new leader waits before it restarts the TTLs. It exceeds [`TRUST_PERIOD_NS`] by far more than two
+/// clocks drift apart. Neither depends on a setting, because members may be configured differently.
+pub const RESTART_DELAY: Duration = Duration::from_millis(250);
+/// How long a confirmation may take before it is requested again.
+const RETRY_NS: i64 = 100_000_000;
+/// The maximum number of queued queries. Further ones are dropped, as if the network had lost them.
+const MAX_QUEUED: usize = 32 << 10;
+/// The prefix of the context of a ReadIndex request for a confirmation. The time of the request follows.
+const CONFIRMATION_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0c";
+const SECOND_NS: i64 = 1_000_000_000;
+
+/// The circumstances in which a batch of queries has arrived.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Arrival {
+    /// The member that has sent the queries.
+    pub(super) from: u64,
+    /// The time of the arrival, or `None` if the message itself has confirmed this leader.
+    pub(super) unconfirmed_ns: Option<i64>,
+    /// The commit index. The entries up to it must be applied first, because they may revoke a lease.
+    pub(super) committed: u64,
+}
+
+/// The queries that wait at the leader, and its last confirmation.
+#[derive(Debug, Default)]
+pub(super) struct LeaseAnswerer {
+    queue: VecDeque<(Arrival, u64, LeaseQuery)>,
+    /// The time of the last arrival that needs a confirmation.
+    arrived_ns: Option<i64>,
+    /// When the last confirmation was requested.
+    requested_ns: Option<i64>,
+    /// When the last successful confirmation was requested.
+    confirmed_ns: Option<i64>,
+    /// Whether every member is known to wait for [`RESTART_DELAY`] when it becomes the leader.
+    pub(super) successors_wait: bool,
+    /// Whether the last attempt to answer has found the applied state locked.
+    pub(super) is_state_busy: bool,
+}
+
+impl LeaseAnswerer {
+    pub(super) fn enqueue(&mut self, arrival: Arrival, queries: Queries) {
+        self.arrived_ns = self.arrived_ns.max(arrival.unconfirmed_ns);
+        let room = MAX_QUEUED - self.queue.len();
+        self.queue.extend(queries.into_iter().take(room).map(|(number, query)| (arrival, number, query)));
+    }
+
+    /// Whether a query waits for entries after `applied`.
+    pub(super) fn waits_for_apply(&self, applied: u64) -> bool {
+        self.queue.front().is_some_and(|(arrival, ..)| arrival.committed > applied)
+    }
+
+    fn trust_period_ns(&self) -> i64 {
+        if self.successors_wait { TRUST_PERIOD_NS } else { 0 }
+    }
+
+    /// Returns the context of a ReadIndex request that confirms this leader, if one is due. That is the case
+    /// after half of the trust period, so that a steady stream of queries never waits.
+    pub(super) fn request_confirmation(&mut self, now_ns: i64) -> Option<Vec<u8>> {
+        let is_recent = self.arrived_ns <= self.confirmed_ns.map(|at_ns| at_ns + self.trust_period_ns() / 2);
+        let is_in_flight = self.requested_ns > self.confirmed_ns.max(Some(now_ns - RETRY_NS));
+        if is_recent || is_in_flight {
+            return None;
+        }
+        self.requested_ns = Some(now_ns);
+        Some(lease_queries::encode(CONFIRMATION_PREFIX, &now_ns))
+    }
+
+    /// Records the confirmation in the context of a ReadIndex response. Returns `false` if it has none.
+    pub(super) fn record_confirmation(&mut self, context: &[u8]) -> bool {
+        let requested_ns = lease_queries::decode(CONFIRMATION_PREFIX, context);
+        self.confirmed_ns = self.confirmed_ns.max(requested_ns);
+        requested_ns.is_some()
+    }
+
+    /// Answers the queries that the last confirmation and the state at `applied` cover. Returns each batch of
+    /// answers with the member that has asked.
+    pub(super) fn answer(
+        &mut self,
+        maintenance: &mut MaintenanceScheduler,
+        applied: u64,
+        now_ns: i64,
+        context: &impl ReplicaContext,
+    ) -> Vec<(u64, LeaseAnswers)> {
+        let trusted_until_ns = self.confirmed_ns.map(|at_ns| at_ns + self.trust_period_ns());
+        let mut batches: Vec<(u64, LeaseAnswers)> = Vec::new();
+        self.is_state_busy = false;
+
+        while let Some((arrival, number, query)) = self.queue.front()
+            && arrival.committed <= applied
+            && arrival.unconfirmed_ns <= trusted_until_ns
+        {
+            let Ok(answer) = answer_one(query, maintenance, applied, now_ns, context) else {
+                self.is_state_busy = true;
+                break;
+            };
+            match batches.last_mut() {
+                Some((to, answers)) if *to == arrival.from => answers.push((*number, answer)),
+                _ => batches.push((arrival.from, vec![(*number, answer)])),
+            }
+            self.queue.pop_front();
+        }
+        batches
+    }
+}
+
+/// Answers or declines a query. A missing lease is never reported from here, because a later leader may have
+/// granted it.
+fn answer_one(
+    query: &LeaseQuery,
+    maintenance: &mut MaintenanceScheduler,
+    applied: u64,
+    now_ns: i64,
+    context: &impl ReplicaContext,
+) -> Result<Option<LeaseTtl>, StateBusy> {
+    let Some(times) = context.lease(query)? else { return Ok(None) };
+    let remaining_s = match query {
+        LeaseQuery::Renew { lease, .. } => {
+            maintenance.promise(*lease, times.ends_ns, applied, now_ns).then_some(times.ttl_s)
+        }
+        LeaseQuery::TimeToLive { lease } => {
+            maintenance.remaining_ns(*lease, times, applied, now_ns).map(|left_ns| left_ns / SECOND_NS)
+        }
+    };
+    Ok(remaining_s.map(|remaining_s| LeaseTtl { granted_s: times.ttl_s, remaining_s }))
+}

@@ -1,0 +1,203 @@
+//! Sends the lease renewals and the TTL lookups of this member's clients to the leader, which [answers them
+//! from memory](super::lease_answers).
+//!
+//! The leader may decline a query, for example because the lease has expired. A renewal then becomes a log
+//! entry, like any write, and a lookup becomes a linearizable read. The same happens if there is no answer
+//! within [`TIMEOUT_TICKS`]. A renewal is also asked again until its entry is applied, because disks may stall.
+//!
+//! Queries and answers are carried in the context of a ReadIndex request. A leader that does not know them
+//! returns that context unchanged, which declines them all.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::{Proposal, ReplicaContext};
+use crate::keyspace::v3::request::V3Op;
+use crate::keyspace::v3::stored::LeaseTimes;
+use crate::state_machine::Machine;
+use crate::wire::command::Command;
+
+/// The number of ticks for which a query waits for the leader's answer.
+const TIMEOUT_TICKS: u32 = 3;
+/// The maximum number of queries in one message.
+const MAX_BATCH: usize = 1024;
+/// Prefixes of the contexts. The context of a read begins with a member ID, which is never 0.
+const QUERIES_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0q";
+const ANSWERS_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0a";
+
+/// A client's request that the leader can answer from memory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LeaseQuery {
+    /// Renew the lease on behalf of a user, whose name is empty for an anonymous client.
+    Renew { lease: i64, user: String },
+    /// Look up the lease's remaining time to live.
+    TimeToLive { lease: i64 },
+}
+
+impl LeaseQuery {
+    /// Returns the renewal in `command`, if the command is a client's lease renewal.
+    pub fn from_command(command: &Command) -> Option<LeaseQuery> {
+        let Command::V3(request) = command else { return None };
+        let Some(V3Op::RenewLease(lease)) = request.op else { return None };
+        Some(LeaseQuery::Renew { lease, user: request.user.clone()? })
+    }
+
+    /// Returns the ID of the lease.
+    pub fn lease(&self) -> i64 {
+        let (LeaseQuery::Renew { lease, .. } | LeaseQuery::TimeToLive { lease }) = self;
+        *lease
+    }
+
+    /// Returns the times of the lease, if it exists in `machine` and the query is permitted.
+    pub fn look_up(&self, machine: &Machine) -> Option<LeaseTimes> {
+        let leases = machine.keyspace.leases();
+        if let LeaseQuery::Renew { lease, user } = self {
+            machine.keyspace.users().check_op(user, &V3Op::RenewLease(*lease), leases).ok()?;
+        }
+        Some(leases.get(self.lease())?.times())
+    }
+}
+
+/// The leader's answer to a [`LeaseQuery`], in seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseTtl {
+    pub granted_s: i64,
+    pub remaining_s: i64,
+}
+
+/// Queries, each with the number of its client's request.
+pub(super) type Queries = Vec<(u64, LeaseQuery)>;
+/// Answers, each with the number of its client's request. `None` declines the query.
+pub type LeaseAnswers = Vec<(u64, Option<LeaseTtl>)>;
+
+/// The outcome of this member's queries.
+#[derive(Debug, Default)]
+pub struct LeaseResults {
+    /// The renewals that the leader has acknowledged from memory: the request number and the TTL in seconds.
+    pub promises: Vec<(u64, i64)>,
+    /// The result of each TTL lookup.
+    pub lookups: LeaseAnswers,
+}
+
+#[derive(Debug)]
+struct PendingQuery {
+    query: LeaseQuery,
+    /// The log entry of a renewal, until it is needed.
+    proposal: Option<Proposal>,
+}
+
+/// The queries of this member's clients that the leader has not answered yet.
+#[derive(Debug)]
+pub(super) struct LeaseQueries {
+    timeout: Duration,
+    pending: BTreeMap<u64, PendingQuery>,
+    unsent: VecDeque<u64>,
+    /// When each query that was sent times out, earliest first.
+    deadlines: VecDeque<(Instant, u64)>,
+    /// The renewals that must be written to the log.
+    pub(super) declined: Vec<Proposal>,
+    pub(super) results: LeaseResults,
+}
+
+impl LeaseQueries {
+    pub(super) fn new(tick: Duration) -> LeaseQueries {
+        LeaseQueries {
+            timeout: tick * TIMEOUT_TICKS,
+            pending: BTreeMap::new(),
+            unsent: VecDeque::new(),
+            deadlines: VecDeque::new(),
+            declined: Vec::new(),
+            results: LeaseResults::default(),
+        }
+    }
+
+    /// Queues a query. `proposal` is the log entry of a renewal.
+    pub(super) fn enqueue(&mut self, number: u64, query: LeaseQuery, proposal: Option<Proposal>) {
+        self.pending.insert(number, PendingQuery { query, proposal });
+        self.unsent.push_back(number);
+    }
+
+    /// Returns the next queries to send to the leader, if there are any.
+    pub(super) fn next_batch(&mut self, now: Instant) -> Option<Queries> {
+        let mut batch = Vec::new();
+        while batch.len() < MAX_BATCH
+            && let Some(number) = self.unsent.pop_front()
+        {
+            let Some(pending) = self.pending.get(&number) else { continue };
+            batch.push((number, pending.query.clone()));
+            self.deadlines.push_back((now + self.timeout, number));
+        }
+        (!batch.is_empty()).then_some(batch)
+    }
+
+    /// Handles the leader's answers.
+    pub(super) fn record_answers(&mut self, answers: LeaseAnswers) {
+        for (number, answer) in answers {
+            let Some(pending) = self.pending.get_mut(&number) else { continue };
+            match (&pending.query, answer) {
+                (LeaseQuery::TimeToLive { .. }, _) => self.results.lookups.push((number, answer)),
+                (LeaseQuery::Renew { .. }, Some(ttl)) => self.results.promises.push((number, ttl.granted_s)),
+                (LeaseQuery::Renew { .. }, None) => {
+                    self.declined.extend(pending.proposal.take());
+                    continue;
+                }
+            }
+            self.pending.remove(&number);
+        }
+    }
+
+    /// Declines the queries that are unanswered after their timeout, and repeats the renewals among them.
+    pub(super) fn expire(&mut self, now: Instant, context: &impl ReplicaContext) {
+        let overdue = self.deadlines.partition_point(|(deadline, _)| *deadline <= now);
+        let numbers: Vec<u64> = self.deadlines.drain(..overdue).map(|(_, number)| number).collect();
+        self.record_answers(numbers.iter().map(|number| (*number, None)).collect());
+
+        for number in numbers {
+            if self.pending.contains_key(&number) && context.is_awaited(number) {
+                self.unsent.push_back(number);
+            } else {
+                self.pending.remove(&number);
+            }
+        }
+    }
+
+    /// Makes the queries in flight due again, because they were sent to another leader.
+    pub(super) fn repeat(&mut self) {
+        self.unsent.extend(self.deadlines.drain(..).map(|(_, number)| number));
+    }
+}
+
+/// Returns the answers that decline all `queries`.
+pub(super) fn decline(queries: &Queries) -> LeaseAnswers {
+    queries.iter().map(|(number, _)| (*number, None)).collect()
+}
+
+pub(super) fn encode_queries(queries: &Queries) -> Vec<u8> {
+    encode(QUERIES_PREFIX, queries)
+}
+
+pub(super) fn encode_answers(answers: &LeaseAnswers) -> Vec<u8> {
+    encode(ANSWERS_PREFIX, answers)
+}
+
+/// Returns the queries in the context of a ReadIndex request, or `None` if it is not about leases.
+pub(super) fn decode_queries(context: &[u8]) -> Option<Queries> {
+    decode(QUERIES_PREFIX, context)
+}
+
+/// Returns the answers in the context of a ReadIndex response, or `None` if it is not about leases.
+pub(super) fn decode_answers(context: &[u8]) -> Option<LeaseAnswers> {
+    decode(ANSWERS_PREFIX, context).or_else(|| decode_queries(context).as_ref().map(decline))
+}
+
+pub(super) fn encode(prefix: &[u8], value: &impl Serialize) -> Vec<u8> {
+    postcard::to_extend(value, prefix.to_vec()).expect("postcard can encode integers and strings")
+}
+
+/// Decodes a context that begins with `prefix`. Ignores the suffix that a leader adds to make it unique.
+pub(super) fn decode<T: DeserializeOwned>(prefix: &[u8], context: &[u8]) -> Option<T> {
+    postcard::take_from_bytes(context.strip_prefix(prefix)?).ok().map(|(value, _)| value)
+}
