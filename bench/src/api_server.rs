@@ -36,9 +36,9 @@ type Connection = SendRequest<Bytes>;
 
 /// A simulated Kubernetes object and the last revision that its client has seen, which is 0 before the object
 /// exists.
-struct Object {
-    key: Bytes,
-    revision: i64,
+pub(crate) struct Object {
+    pub(crate) key: Bytes,
+    pub(crate) revision: i64,
 }
 
 /// Returns the objects that client `n` updates.
@@ -92,7 +92,7 @@ pub(crate) fn run(
             tasks.spawn(async move {
                 let mut objects = objects(n, clients);
                 for object in objects.iter_mut().filter(|_| operation == LoadOperation::Update) {
-                    ensure!(!try_update(&connection, object).await?, "an object is missing");
+                    ensure!(!try_update(&connection, object, Bytes::new()).await?, "an object is missing");
                 }
                 Ok((connection, objects))
             });
@@ -188,12 +188,13 @@ async fn watch_objects(connection: &Connection) -> Result<watch::Receiver<i64>> 
 }
 
 async fn update(connection: &Connection, object: &mut Object) -> Result<()> {
-    while !try_update(connection, object).await? {}
+    // Use pseudo-random data, because a compressing log would shrink a repeated byte to almost nothing.
+    while !try_update(connection, object, pseudo_random_value(object.revision).into()).await? {}
     Ok(())
 }
 
 /// Writes the object if it has not changed, and reads it otherwise. Returns whether it was written.
-async fn try_update(connection: &Connection, object: &mut Object) -> Result<bool> {
+pub(crate) async fn try_update(connection: &Connection, object: &mut Object, value: Bytes) -> Result<bool> {
     let key = || object.key.clone();
     let guard = Compare {
         key: key(),
@@ -201,8 +202,6 @@ async fn try_update(connection: &Connection, object: &mut Object) -> Result<bool
         target_union: Some(TargetUnion::ModRevision(object.revision)),
         ..Compare::default()
     };
-    // Use pseudo-random data, because a compressing log would shrink a repeated byte to almost nothing.
-    let value = pseudo_random_value(object.revision).into();
     let put = Request::RequestPut(PutRequest { key: key(), value, ..PutRequest::default() });
     let get = Request::RequestRange(RangeRequest { key: key(), ..RangeRequest::default() });
     let [success, failure] = [put, get].map(|request| vec![RequestOp { request: Some(request) }]);

@@ -6,6 +6,7 @@
 //! | `requests` | The throughput and latency of a three-tier application: Weft versus Docker Swarm, flannel's set-up and bare hosts |
 //! | `idle` | The traffic and CPU time of hosts without any load: Weft versus etcd with flanneld |
 //! | `store` | Three Weft store members versus three members of etcd, under the same load |
+//! | `workloads` | The store versus etcd on leases, lists, large values, flannel's requests, restores and commands, with TLS |
 //! | `failover` | The pause and the failed writes when a member fails: Weft versus etcd |
 //! | `overlay` | TCP between containers over Weft's overlay, over a manually configured kernel VXLAN device, and over the underlay |
 //! | `leases` | Route installation for thousands of subnet leases: overlayd versus raw netlink requests |
@@ -55,6 +56,7 @@ mod traffic;
 mod volumes;
 mod waits;
 mod watcher;
+mod workloads;
 
 use std::path::PathBuf;
 
@@ -87,6 +89,8 @@ enum Benchmark {
     Idle(idle::IdleArgs),
     /// Compare throughput, latency and memory with etcd, on three members each.
     Store(store::StoreBenchArgs),
+    /// Compare leases, lists, large values, restores and commands with etcd, over TLS.
+    Workloads(workloads::WorkloadsArgs),
     /// Compare the pause and the failed writes with etcd when a member fails (needs root).
     Failover(failover::FailoverArgs),
     /// Measure TCP throughput and latency across two hosts (needs root and iperf3).
@@ -160,6 +164,7 @@ pub fn main() -> anyhow::Result<()> {
         Benchmark::Requests(args) => requests::run(&args)?,
         Benchmark::Idle(args) => idle::run(&args)?,
         Benchmark::Store(args) => store::run(&args)?,
+        Benchmark::Workloads(args) => workloads::run(&args)?,
         Benchmark::Failover(args) => failover::run(&args)?,
         Benchmark::Overlay(args) => overlay::run(&args)?,
         Benchmark::Leases(args) => leases::run(&args)?,

@@ -1,23 +1,18 @@
 //! A minimal watch client for etcd's v3 API. The load generators use it to measure how long a change takes to
 //! reach a watcher.
 
-use anyhow::{Context, Result, bail, ensure};
-use bytes::{Buf, Bytes, BytesMut};
+use anyhow::{Result, ensure};
+use bytes::Bytes;
 use etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use etcd_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use h2::client::SendRequest;
-use h2::{RecvStream, SendStream};
-use prost::Message;
 
-use crate::grpc::{PREFIX_BYTES, frame, post};
+use crate::grpc::GrpcStream;
+
+pub(crate) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 /// A single watch on its own gRPC stream.
-pub(crate) struct BenchWatcher {
-    responses: RecvStream,
-    buffer: BytesMut,
-    /// The request stream. Dropping it ends the watch.
-    _requests: SendStream<Bytes>,
-}
+pub(crate) struct BenchWatcher(GrpcStream);
 
 impl BenchWatcher {
     /// Watches the keys in `key..range_end`. The watch is established when this function returns.
@@ -39,14 +34,8 @@ impl BenchWatcher {
         connection: &SendRequest<Bytes>,
         create: WatchCreateRequest,
     ) -> Result<BenchWatcher> {
-        let mut connection = connection.clone().ready().await?;
-        let (response, mut requests) = connection.send_request(post("/etcdserverpb.Watch/Watch")?, false)?;
-        requests.send_data(
-            frame(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }),
-            false,
-        )?;
-        let responses = response.await?.into_body();
-        let mut watcher = BenchWatcher { responses, buffer: BytesMut::new(), _requests: requests };
+        let mut watcher = BenchWatcher(GrpcStream::open(connection, WATCH).await?);
+        watcher.0.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })?;
         let created = watcher.next().await?;
         ensure!(created.created && !created.canceled, "cannot create the watch: {}", created.cancel_reason);
         Ok(watcher)
@@ -64,19 +53,6 @@ impl BenchWatcher {
 
     /// Waits for the next watch response.
     pub(crate) async fn next(&mut self) -> Result<WatchResponse> {
-        loop {
-            if let Some(&[_, a, b, c, d]) = self.buffer.first_chunk::<PREFIX_BYTES>() {
-                let length = usize::try_from(u32::from_be_bytes([a, b, c, d]))?;
-                if self.buffer.len() >= PREFIX_BYTES + length {
-                    self.buffer.advance(PREFIX_BYTES);
-                    return WatchResponse::decode(self.buffer.split_to(length).freeze())
-                        .context("cannot decode a watch response");
-                }
-            }
-            let Some(data) = self.responses.data().await else { bail!("the watch has ended") };
-            let data = data?;
-            self.responses.flow_control().release_capacity(data.len())?;
-            self.buffer.extend_from_slice(&data);
-        }
+        self.0.next().await
     }
 }
