@@ -316,6 +316,24 @@ fn with_lease_checkpoints_a_renewal_waits_for_the_log() {
 }
 
 #[test]
+fn a_renewal_holds_while_lease_checkpoints_are_being_turned_off() {
+    let mut cluster = TestCluster::with_checkpoints(true);
+    let (replica, _) = &mut cluster.members[2];
+    replica.settings.lease_checkpoints = false;
+    replica.maintenance = MaintenanceScheduler::new(&replica.settings, cluster.start);
+    cluster.request(0, V3Op::GrantLease(GrantLease { id: 3, ttl_s: 30 }));
+    cluster.advance(220);
+
+    cluster.members[0].0.transfer_leadership(Some(&[3]));
+    cluster.settle();
+    assert!(cluster.is_leader(2));
+    assert_eq!(cluster.renew_at_once(2, 3), Some(30));
+    cluster.cut_off = Some(3);
+    cluster.advance(299);
+    assert!(cluster.has_lease(0, 3));
+}
+
+#[test]
 fn only_the_renewed_lease_outlasts_a_stall_of_all_disks() {
     for member in [0, 1] {
         let mut cluster = TestCluster::new();

@@ -65,6 +65,13 @@ struct LeaseProposals {
     expiry_ns: Option<i64>,
 }
 
+impl LeaseProposals {
+    /// Whether all leases in the state at `applied` run by this leader's clock.
+    fn are_restarted(&self, applied: u64) -> bool {
+        self.restart_index.is_some_and(|index| index <= applied)
+    }
+}
+
 /// An `Expire` entry that is proposed and not applied yet.
 #[derive(Debug)]
 struct Expiry {
@@ -197,11 +204,12 @@ impl MaintenanceScheduler {
     }
 
     /// Promises to renew `lease` before this leader expires any lease. `ends_ns` is its expiry time in the
-    /// applied state. Returns `false` if an entry that is already in the log, from this leader or an earlier
-    /// one, may expire it. Always returns `false` if lease checkpoints are enabled, because the next leader
-    /// would not restart the TTLs and so would not make up for a lost renewal.
+    /// applied state. Returns `false` if an entry that is already in the log may expire it.
+    ///
+    /// Also returns `false` while the next leader could resume the TTLs from a lease checkpoint, because that
+    /// would not make up for a lost renewal. An earlier leader's checkpoint lasts until the TTLs are restarted.
     pub(super) fn promise(&mut self, lease: i64, ends_ns: i64, applied: u64, now_ns: i64) -> bool {
-        if self.has_lease_checkpoints || applied < self.leases.term_start_index {
+        if self.has_lease_checkpoints || !self.leases.are_restarted(applied) {
             return false;
         }
 
@@ -227,7 +235,7 @@ impl MaintenanceScheduler {
         now_ns: i64,
     ) -> Option<i64> {
         let leases = &self.leases;
-        if leases.restart_index.is_none_or(|index| applied < index) {
+        if !leases.are_restarted(applied) {
             return (!self.has_lease_checkpoints).then(|| times.renewed_at(now_ns).remaining_ns(now_ns));
         }
 
