@@ -169,10 +169,7 @@ pub fn verify(
         verifiers.iter().map(|algorithm| algorithm as _).collect();
     let lists: Vec<&CertRevocationList<'_>> = revoked.iter().collect();
     let revocation = RevocationOptionsBuilder::new(&lists).ok().map(|options| {
-        options
-            .with_depth(RevocationCheckDepth::EndEntity)
-            .with_status_policy(UnknownStatusPolicy::Allow)
-            .build()
+        options.with_depth(RevocationCheckDepth::Chain).with_status_policy(UnknownStatusPolicy::Allow).build()
     });
     let leaf = patched.map_or(certificate, |patched| &patched.der);
     let parsed = EndEntityCert::try_from(leaf).map_err(to_rustls_error)?;

@@ -140,20 +140,14 @@ fn admit(client: &Arc<ClientConfig>, server: &ServerTls) -> Result<HandshakeKind
     Ok(session.handshake_kind().unwrap())
 }
 
-/// Replaces a file, with a modification time that differs from the previous one on every file system.
-fn replace(path: &Path, text: &str) {
-    let modified = fs::metadata(path).unwrap().modified().unwrap();
-    fs::write(path, text).unwrap();
-    fs::File::open(path).unwrap().set_modified(modified + std::time::Duration::from_secs(5)).unwrap();
-}
-
 #[test]
 fn session_is_resumed_only_while_its_certificate_is_trusted() {
     let revoke = |dir: &Path, revoked: &RevocationList| {
         let certificate = &pem::certificates(&dir.join("both.pem")).unwrap()[0];
         revoked.extend(trust::identity(certificate).unwrap().revocations());
     };
-    let replace_ca = |dir: &Path, _: &RevocationList| replace(&dir.join("ca.pem"), &authority(&[]).1.pem());
+    let replace_ca =
+        |dir: &Path, _: &RevocationList| write_newer(&dir.join("ca.pem"), &authority(&[]).1.pem());
 
     for (distrust, cause) in
         [(&revoke as &dyn Fn(&Path, &RevocationList), "revoked"), (&replace_ca, "wrong CA")]
@@ -192,10 +186,10 @@ fn client_presents_its_renewed_certificate_once_that_of_its_session_has_expired(
         let expires_at = crate::os::clock::wall_clock() + std::time::Duration::from_secs(1);
         let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
         params.not_after = expires_at.into();
-        replace(&dir.path().join("both.pem"), &params.signed_by(&key, &ca).unwrap().pem());
+        write_newer(&dir.path().join("both.pem"), &params.signed_by(&key, &ca).unwrap().pem());
         admit(&client, &server).ok().map(|_| expires_at)
     });
-    replace(&dir.path().join("both.pem"), &renewed);
+    write_newer(&dir.path().join("both.pem"), &renewed);
     eventually("its expiry", TIMEOUT, || (crate::os::clock::wall_clock() > expires_at).then_some(()));
 
     assert_eq!(admit(&client, &server), Ok(HandshakeKind::Full));
@@ -567,6 +561,31 @@ fn a_revoked_certificate_is_refused_as_soon_as_it_is_in_the_list() {
     let (_, error) = handshake(&client("lost"), &server, "127.0.0.1").unwrap_err();
     assert!(error.contains("revoked"), "{error}");
     handshake(&client("both"), &server, "127.0.0.1").unwrap();
+}
+
+#[test]
+fn a_revoked_intermediate_ca_admits_nobody() {
+    let (dir, root) = authority(&[("both", BOTH)]);
+    let dir = dir.path();
+    let mut params = CertificateParams::new(Vec::new()).unwrap();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.distinguished_name.push(DnType::CommonName, "intermediate");
+    let intermediate = CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), &root).unwrap();
+    let key = KeyPair::generate().unwrap();
+    let leaf = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap().signed_by(&key, &intermediate);
+    fs::write(dir.join("intermediate.pem"), intermediate.pem()).unwrap();
+    fs::write(dir.join("leaf.pem"), leaf.unwrap().pem() + &intermediate.pem()).unwrap();
+    fs::write(dir.join("leaf-key.pem"), key.serialize_pem()).unwrap();
+
+    for (revoked, is_accepted) in [(&[][..], true), (&["intermediate"], false)] {
+        write_crl(dir, &root, revoked);
+        let checking = Tls { crl_file: Some(dir.join("crl.pem")), ..tls(dir, "both", true) };
+        for (client, server) in [(&tls(dir, "leaf", true), &checking), (&checking, &tls(dir, "leaf", true))] {
+            let client = client_config(client).unwrap().unwrap();
+            let server = server_config(server, true, &[]).unwrap().unwrap();
+            assert_eq!(handshake(&client, &server, "127.0.0.1").is_ok(), is_accepted, "{revoked:?}");
+        }
+    }
 }
 
 #[test]

@@ -65,7 +65,9 @@ impl SessionTickets {
             return verified.map(drop).inspect_err(|_| *self.key.lock() = None);
         }
 
-        let earliest_s = chain.iter().filter_map(expiry_s).min();
+        // A client may also send expired certificates that its chain does not need.
+        let now_s = UnixTime::now().as_secs();
+        let earliest_s = chain.iter().filter_map(expiry_s).filter(|expiry_s| *expiry_s >= now_s).min();
         if let Some((key, earliest_s)) = self.key.lock().as_mut().zip(earliest_s) {
             key.expires_s = key.expires_s.min(earliest_s);
         }

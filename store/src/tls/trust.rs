@@ -81,11 +81,9 @@ impl Verifiers {
         // A CRL lists only revoked certificates, and only those of its own CA.
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), pem::provider())
             .with_crls(lists.clone())
-            .only_check_end_entity_revocation()
             .allow_unknown_revocation_status();
         let servers = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), pem::provider())
             .with_crls(lists.clone())
-            .only_check_end_entity_revocation()
             .allow_unknown_revocation_status();
         // The CA file has already been validated, so blame the CRL file.
         let unusable = |error: rustls::client::VerifierBuilderError| {
