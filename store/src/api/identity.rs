@@ -101,6 +101,11 @@ impl Credentials {
         }
     }
 
+    /// Returns the user name in the client's certificate, unless the client sends other credentials.
+    pub(super) fn only_certificate_name(&self) -> Option<&str> {
+        self.certificate_name().filter(|_| self.token.is_none() && self.authorization.is_none())
+    }
+
     /// Returns the identity in the client's certificate.
     pub(super) fn identity(&self) -> Option<&CertificateIdentity> {
         self.certificate.as_ref().map(|certificate| &certificate.identity)

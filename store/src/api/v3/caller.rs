@@ -332,7 +332,10 @@ impl Caller {
         op: V3Op,
         memory: ProposalMemory,
     ) -> Result<V3Response, GrpcStatus> {
-        Ok(self.api.handle.propose_v3(op, Some(self.user.clone()), memory).await??)
+        // This member may not have applied the entry that enables authentication yet.
+        let certified = self.credentials.only_certificate_name().filter(|_| self.user.is_empty());
+        let user = certified.unwrap_or(&self.user).to_owned();
+        Ok(self.api.handle.propose_v3(op, Some(user), memory).await??)
     }
 
     /// Waits until this member has applied every write that was acknowledged before the call.
@@ -443,7 +446,33 @@ async fn leader_lost(shared: &SharedState, grace_period: Duration) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::identity::ClientCertificate;
     use crate::api::testing;
+    use crate::shared::inputs::Input;
+    use crate::wire::command::{Command, CommandWithId};
+
+    #[tokio::test]
+    async fn write_names_the_user_of_its_certificate_before_authentication_is_applied() -> anyhow::Result<()>
+    {
+        let (api, queue) = testing::member(testing::machine());
+        let from = SocketAddr::from(([192, 0, 2, 1], 1));
+        let anonymous = Caller::anonymous(api, from);
+        let issued = rcgen::generate_simple_self_signed([])?;
+        let identity = pki::identity::CertificateIdentity::from_der(issued.cert.der())?;
+        let certificate = Arc::new(ClientCertificate { name: Some("root".to_owned()), identity });
+
+        for (header, expected) in [("accept", "root"), ("token", "")] {
+            let request = hyper::Request::builder().header(header, "x").extension(Arc::clone(&certificate));
+            let credentials = Credentials::new(from, &request.body(())?.into_parts().0);
+            let caller = Caller { credentials, ..anonymous.clone() };
+            assert!(caller.propose_with(V3Op::RevokeLease(1), None).now_or_never().is_none());
+
+            let Input::Propose(proposal) = queue.try_recv()? else { anyhow::bail!("no proposal") };
+            let command = CommandWithId::decode(&proposal.data)?.command;
+            assert!(matches!(command, Command::V3(request) if request.user.as_deref() == Some(expected)));
+        }
+        Ok(())
+    }
 
     #[tokio::test]
     async fn stalled_member_rejects_calls_except_lease_renewals() {
