@@ -14,12 +14,7 @@ use super::{
     replicas,
 };
 use crate::{
-    apply::{
-        merges::Merges,
-        responses,
-        rollout::Rollout,
-        suspension::Users,
-    },
+    apply::{merges::Merges, responses, rollout::Rollout, suspension::Users},
     args::{ClusterArgs, RestartArgs, StartArgs, StopArgs, Timing},
     planning::{
         Plan, World, describe, lifecycle,
