@@ -275,9 +275,9 @@ async fn serve(
 
         // Messages that have arrived together share a round of the raft thread.
         let is_last = stream.buffer().is_empty();
-        let handled =
-            if is_last { acceptor.inbox.try_run_inline(message, &acceptor.shared) } else { Err(message) };
-        let Err(message) = handled else { continue };
+        let unhandled =
+            if is_last { acceptor.inbox.try_run_inline(message, &acceptor.shared) } else { Some(message) };
+        let Some(message) = unhandled else { continue };
         if !acceptor.inbox.put(message, body.len()).await {
             peer.stats.count_refused();
             acceptor.log_dropped(from, hello.from);

@@ -61,20 +61,18 @@ impl Inbox {
     }
 
     /// Handles a message on this thread, if it needs no log write and overtakes no other message.
-    ///
-    /// # Errors
     /// Returns the message if it must be queued.
-    pub(super) fn try_run_inline(&self, message: Message, shared: &SharedState) -> Result<(), Message> {
+    pub(super) fn try_run_inline(&self, message: Message, shared: &SharedState) -> Option<Message> {
         let has_entries = matches!(message.get_msg_type(), MessageType::MsgAppend | MessageType::MsgPropose)
             && !message.entries.is_empty();
         if has_entries || Arc::strong_count(&self.queued) > 1 {
-            return Err(message);
+            return Some(message);
         }
 
         let input = Input::Peer(Box::new(PeerMessage { message, permit: None, queued: None }));
         match shared.try_run_inline(input) {
-            Err(Input::Peer(refused)) => Err(refused.message),
-            _ => Ok(()),
+            Err(Input::Peer(refused)) => Some(refused.message),
+            _ => None,
         }
     }
 
