@@ -22,6 +22,7 @@ use cli_protocol::projects::{
     section,
     stream::Chunks,
 };
+use nix::unistd::{getegid, geteuid};
 use overlay_api::containers::engine::FullId;
 use serde_json::{Value, json};
 use tar::{Builder, EntryType, Header};
@@ -138,8 +139,8 @@ fn append(archive: &mut Builder<impl Write>, kind: EntryType, name: &Path, conte
     header.set_entry_type(kind);
     header.set_size(contents.len() as u64);
     header.set_mode(if kind.is_dir() { 0o700 } else { 0o600 });
-    header.set_uid(0);
-    header.set_gid(0);
+    header.set_uid(geteuid().as_raw().into());
+    header.set_gid(getegid().as_raw().into());
     Ok(archive.append_data(&mut header, name, contents)?)
 }
 
