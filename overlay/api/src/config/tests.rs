@@ -166,8 +166,8 @@ fn the_data_path_is_chosen_and_tuned_by_flags() {
         obsolete_flags: vec!["datapath-inject"],
     };
     assert_eq!(c.datapath, expected);
-    let expected_settings =
-        "datapath=rust datapath-spin-us=0 datapath-queues=2 datapath-cpus=0, 2 datapath-source-check=false";
+    let expected_settings = "datapath=rust datapath-user-space=false datapath-spin-us=0 datapath-queues=2 \
+        datapath-cpus=0, 2 datapath-source-check=false";
     assert!(c.to_string().contains(expected_settings), "{c}");
     assert_eq!(config("-status-socket off", &[]).status_socket, None);
     assert_eq!(config("-status-socket /s", &[]).status_socket.unwrap().to_str(), Some("/s"));
