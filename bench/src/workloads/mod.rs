@@ -1,5 +1,5 @@
-//! The `workloads` benchmark. It compares the store with etcd on the operations beyond small puts and gets, with
-//! mutual TLS and large values. Both clusters run at the same time, and take turns in each round.
+//! The `workloads` benchmark. It compares the store with etcd on the operations beyond small puts and gets,
+//! with mutual TLS and large values. Both clusters run at the same time, and take turns in each round.
 
 #![expect(clippy::disallowed_methods, reason = "measures real time")]
 

@@ -169,8 +169,8 @@ impl Side {
     pub(super) fn tls_client(&self, protocol: &[u8], resumption: Resumption) -> Result<TlsConnector> {
         let file = |name| self.certificates.join(name);
         let chain = pem::certificates(&file("server.pem"))?;
-        // Go's client prefers AES-128. Otherwise each store would get another cipher, because only etcd overrides
-        // the client's order.
+        // Go's client prefers AES-128. Otherwise each store would get another cipher, because only etcd
+        // overrides the client's order.
         let cipher_suites = vec![TLS13_AES_128_GCM_SHA256];
         let provider = CryptoProvider { cipher_suites, ..Arc::unwrap_or_clone(pem::provider()) };
         let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
@@ -226,8 +226,8 @@ impl Side {
     }
 }
 
-/// Returns a number below `count`. Consecutive arguments give distant results, and the first `count` give each
-/// result once, because the factor is a prime that divides no count in use.
+/// Returns a number below `count`. Consecutive arguments give distant results, and the first `count` give
+/// each result once, because the factor is a prime that divides no count in use.
 pub(super) fn scattered(number: usize, count: usize) -> usize {
     number * 7919 % count
 }

@@ -15,8 +15,9 @@ use crate::load::read_response;
 
 const SUBNETS: &str = "/v2/keys/coreos.com/network/subnets";
 const LEASES: usize = 1000;
-const RENEWAL: &str = "ttl=86400&value=%7B%22PublicIP%22%3A%22192.168.31.63%22%2C%22BackendType%22%3A%22vxlan%22%2C\
-    %22BackendData%22%3A%7B%22VtepMAC%22%3A%22a2%3A5e%3Ab0%3A43%3A09%3Aa7%22%7D%7D";
+const RENEWAL: &str = "ttl=86400&value=%7B%22PublicIP%22%3A%22192.168.31.63%22%2C\
+    %22BackendType%22%3A%22vxlan%22%2C%22BackendData%22%3A%7B\
+    %22VtepMAC%22%3A%22a2%3A5e%3Ab0%3A43%3A09%3Aa7%22%7D%7D";
 const REFRESH: &str = "ttl=86400&refresh=true&prevExist=true";
 
 pub(super) const GROUP: Group = Group {

@@ -10,7 +10,8 @@ use super::dial::LinkError;
 use super::{IO_TIMEOUT, WRITE_BUFFER};
 use crate::wire::peer::{self, FRAME_HEADER_BYTES, PeerFrameKind};
 
-/// The memory that a frame's header alone can reserve. The buffer of a larger frame grows as its data arrives.
+/// The memory that a frame's header alone can reserve. The buffer of a larger frame grows as its data
+/// arrives.
 const MAX_RESERVED_BYTES: usize = 2 << 20;
 
 /// Reads the next frame; `None` if the other side has closed the connection before it.

@@ -282,8 +282,8 @@ impl MemberHandle {
         }
     }
 
-    /// Asks the leader for the TTL of a lease. Returns `None` if it does not know the lease, or does not answer
-    /// soon.
+    /// Asks the leader for the TTL of a lease. Returns `None` if it does not know the lease, or does not
+    /// answer soon.
     pub async fn look_up_lease(&self, lease: i64) -> Option<LeaseTtl> {
         let number = self.next_request_number.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();

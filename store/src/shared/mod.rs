@@ -200,8 +200,8 @@ impl SharedState {
         self.waiters.lock().contains_key(&number)
     }
 
-    /// Handles an input on this thread if the Raft thread is idle. Under load, the queue is better, because its
-    /// inputs share a round and its messages.
+    /// Handles an input on this thread if the Raft thread is idle. Under load, the queue is better, because
+    /// its inputs share a round and its messages.
     ///
     /// # Errors
     /// Returns the input if it must be queued.

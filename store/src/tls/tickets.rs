@@ -1,8 +1,8 @@
 //! Issues the session tickets of a listener that requires client certificates.
 //!
-//! rustls does not verify the certificate of a resumed session again. So the ticket key is replaced whenever a
-//! certificate may have lost its validity. Clients then fall back to a full handshake, in which they present
-//! the certificate that they have now.
+//! rustls does not verify the certificate of a resumed session again. So the ticket key is replaced whenever
+//! a certificate may have lost its validity. Clients then fall back to a full handshake, in which they
+//! present the certificate that they have now.
 
 use std::sync::Arc;
 
@@ -30,7 +30,8 @@ struct TicketKey {
     ticketer: Arc<dyn ProducesTickets>,
     /// The version of the CA and CRL files, and the number of revocations, when the key was created.
     trust_version: (usize, usize),
-    /// The end of the key's lifetime, or the earliest expiry of a certificate that has a ticket, in Unix time.
+    /// The end of the key's lifetime, or the earliest expiry of a certificate that has a ticket, in Unix
+    /// time.
     expires_s: u64,
 }
 
@@ -55,8 +56,8 @@ impl SessionTickets {
     /// Must be called after each handshake, before the connection is used.
     ///
     /// # Errors
-    /// The session was resumed with a certificate that is no longer trusted. That happens only if the trust has
-    /// changed during the handshake in which its ticket was issued.
+    /// The session was resumed with a certificate that is no longer trusted. That happens only if the trust
+    /// has changed during the handshake in which its ticket was issued.
     pub(super) fn admit(&self, session: &CommonState) -> Result<(), rustls::Error> {
         let chain = session.peer_certificates().unwrap_or_default();
         let (leaf, intermediates) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;

@@ -1,5 +1,5 @@
-//! Tests that a lease lasts for the TTL of each renewal, even if the leader that has acknowledged it from memory
-//! was already deposed. The checkers compare every expiry with the acknowledged renewals.
+//! Tests that a lease lasts for the TTL of each renewal, even if the leader that has acknowledged it from
+//! memory was already deposed. The checkers compare every expiry with the acknowledged renewals.
 
 use store::keyspace::v3::request::{GrantLease, V3Op};
 

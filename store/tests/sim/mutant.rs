@@ -38,8 +38,8 @@ pub(crate) enum Mutant {
     ProposalOutlivesTerm,
     /// A member proposes a queued write although its client has given up.
     CancellationIgnored,
-    /// A new leader restarts the TTLs of leases while its predecessor may still renew them. Random faults rarely
-    /// show this, so it has [a scenario](crate::leases) instead of a place in [`Mutant::ALL`].
+    /// A new leader restarts the TTLs of leases while its predecessor may still renew them. Random faults
+    /// rarely show this, so it has [a scenario](crate::leases) instead of a place in [`Mutant::ALL`].
     LeasesRestartAtOnce,
 }
 

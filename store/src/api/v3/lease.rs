@@ -1,7 +1,7 @@
 //! Implements etcd's gRPC service `Lease`.
 //!
-//! The leader decides when leases expire. Any member grants and revokes them through the Raft log. Renewals and
-//! the remaining TTL usually come from the leader's memory (see [`crate::consensus::replica`]).
+//! The leader decides when leases expire. Any member grants and revokes them through the Raft log. Renewals
+//! and the remaining TTL usually come from the leader's memory (see [`crate::consensus::replica`]).
 
 use etcd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,

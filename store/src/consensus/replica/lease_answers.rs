@@ -5,11 +5,11 @@
 //! This leader keeps it by writing the renewal to the log [before it expires any lease](super::maintenance).
 //! Any later leader keeps it by restarting the TTLs of all leases, as long as that happens after the request:
 //!
-//! 1. A quorum confirms this leader in response to heartbeats that were sent at some time T. Every later leader
-//!    is therefore elected after T.
+//! 1. A quorum confirms this leader in response to heartbeats that were sent at some time T. Every later
+//!    leader is therefore elected after T.
 //! 2. A new leader waits for [`RESTART_DELAY`] before it restarts the TTLs, and expires no lease until then.
-//! 3. So this leader may answer every query that arrives up to [`TRUST_PERIOD_NS`] after T, even if it has been
-//!    deposed meanwhile.
+//! 3. So this leader may answer every query that arrives up to [`TRUST_PERIOD_NS`] after T, even if it has
+//!    been deposed meanwhile.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -20,8 +20,8 @@ use super::{ReplicaContext, StateBusy};
 
 /// How long after a quorum's confirmation the leader answers without another one.
 const TRUST_PERIOD_NS: i64 = 200_000_000;
-/// How long a new leader waits before it restarts the TTLs. It exceeds [`TRUST_PERIOD_NS`] by far more than two
-/// clocks drift apart. Neither depends on a setting, because members may be configured differently.
+/// How long a new leader waits before it restarts the TTLs. It exceeds [`TRUST_PERIOD_NS`] by far more than
+/// two clocks drift apart. Neither depends on a setting, because members may be configured differently.
 pub const RESTART_DELAY: Duration = Duration::from_millis(250);
 /// How long a confirmation may take before it is requested again.
 const RETRY_NS: i64 = 100_000_000;

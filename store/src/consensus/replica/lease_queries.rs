@@ -3,7 +3,8 @@
 //!
 //! The leader may decline a query, for example because the lease has expired. A renewal then becomes a log
 //! entry, like any write, and a lookup becomes a linearizable read. The same happens if there is no answer
-//! within [`TIMEOUT_TICKS`]. A renewal is also asked again until its entry is applied, because disks may stall.
+//! within [`TIMEOUT_TICKS`]. A renewal is also asked again until its entry is applied, because disks may
+//! stall.
 //!
 //! Queries and answers are carried in the context of a ReadIndex request. A leader that does not know them
 //! returns that context unchanged, which declines them all.

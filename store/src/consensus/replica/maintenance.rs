@@ -52,8 +52,8 @@ pub(super) struct MaintenanceScheduler {
 struct LeaseProposals {
     /// The last index when this term began. The timestamps in later entries come from this leader's clock.
     term_start_index: u64,
-    /// The index of the entry with which this leader restarts the TTLs of all leases, or 0 if there were none.
-    /// No lease expires before that.
+    /// The index of the entry with which this leader restarts the TTLs of all leases, or 0 if there were
+    /// none. No lease expires before that.
     restart_index: Option<u64>,
     /// The index of the last entry about leases.
     proposed: u64,
@@ -207,7 +207,8 @@ impl MaintenanceScheduler {
     /// applied state. Returns `false` if an entry that is already in the log may expire it.
     ///
     /// Also returns `false` while the next leader could resume the TTLs from a lease checkpoint, because that
-    /// would not make up for a lost renewal. An earlier leader's checkpoint lasts until the TTLs are restarted.
+    /// would not make up for a lost renewal. An earlier leader's checkpoint lasts until the TTLs are
+    /// restarted.
     pub(super) fn promise(&mut self, lease: i64, ends_ns: i64, applied: u64, now_ns: i64) -> bool {
         if self.has_lease_checkpoints || !self.leases.are_restarted(applied) {
             return false;
@@ -225,8 +226,8 @@ impl MaintenanceScheduler {
         true
     }
 
-    /// Returns the remaining time of a lease, including its promised renewals. `times` are those in the applied
-    /// state. Returns `None` if it depends on a lease checkpoint from another leader's clock.
+    /// Returns the remaining time of a lease, including its promised renewals. `times` are those in the
+    /// applied state. Returns `None` if it depends on a lease checkpoint from another leader's clock.
     pub(super) fn remaining_ns(
         &self,
         lease: i64,

@@ -349,8 +349,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.node.log()
     }
 
-    /// Queues an entry to replicate. The next round proposes it together with the others, unless it is a lease
-    /// renewal that the leader acknowledges from memory.
+    /// Queues an entry to replicate. The next round proposes it together with the others, unless it is a
+    /// lease renewal that the leader acknowledges from memory.
     pub fn propose(&mut self, mut proposal: Proposal) {
         match proposal.renewal.take().filter(|_| !self.settings.lease_checkpoints) {
             Some(renewal) => self.lease_queries.enqueue(proposal.number, renewal, Some(proposal)),

@@ -2,8 +2,8 @@
 //! in-memory index. This module changes nothing on disk.
 //!
 //! Each segment is read twice, and several segments are read at a time. The first pass verifies and indexes
-//! the frames. The second pass decodes and hashes the live records. In between, the segments are examined from
-//! newest to oldest, because a record's removal is listed after the record itself.
+//! the frames. The second pass decodes and hashes the live records. In between, the segments are examined
+//! from newest to oldest, because a record's removal is listed after the record itself.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
