@@ -173,7 +173,8 @@ async fn inspect(process: &Process, service: Service) -> Result<Daemon> {
     };
     let certificates_in = |flag: &str| {
         let path = path_of(flag)?;
-        anyhow::Ok(only_certificates(&fs::read_to_string(&path).with_context(|| path.display().to_string())?))
+        let read = || only_certificates(&fs::read(&path)?);
+        read().with_context(|| path.display().to_string())
     };
     let authorities = ca_flags.iter().map(|flag| certificates_in(flag)).collect::<Result<_>>()?;
     let certificate = certificates_in(certificate_flag)?;
@@ -202,11 +203,10 @@ async fn inspect(process: &Process, service: Service) -> Result<Daemon> {
 
 /// Returns the certificates in a PEM file. The file may also have a private key, which must not leave the
 /// host.
-fn only_certificates(pem: &str) -> String {
-    const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-    const END: &str = "-----END CERTIFICATE-----";
-    let bodies = pem.split(BEGIN).skip(1).filter_map(|rest| rest.split_once(END));
-    bodies.flat_map(|(body, _)| [BEGIN, body, END, "\n"]).collect()
+fn only_certificates(file: &[u8]) -> Result<String> {
+    let mut blocks = pem::parse_many(file)?;
+    blocks.retain(|block| block.tag() == "CERTIFICATE");
+    Ok(pem::encode_many_config(&blocks, pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF)))
 }
 
 fn cannot_carry_over(unit: &str, settings: &[String]) -> anyhow::Error {
@@ -320,9 +320,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn private_key_beside_a_certificate_stays_on_the_host() {
+    fn private_key_beside_a_certificate_stays_on_the_host() -> Result<()> {
         let block = |kind| format!("-----BEGIN {kind}-----\nAAAA\n-----END {kind}-----\n");
         let pem = [block("PRIVATE KEY"), block("CERTIFICATE"), block("EC PRIVATE KEY")].concat();
-        assert_eq!(only_certificates(&pem), block("CERTIFICATE"));
+        assert_eq!(only_certificates(pem.as_bytes())?, block("CERTIFICATE"));
+        Ok(())
     }
 }
