@@ -70,6 +70,10 @@ fn planned_events_fail_no_request_and_none_reaches_another_project() -> Result<(
     fails_no_request(app, "a removal", |app| {
         app.run("cli cluster remove web2 --yes --restart-docker")?.ok().map(drop)
     })?;
+    // Both projects are isolated, so their containers stay stopped until the operator starts them.
+    let left_running = app.machine(1)?.run("docker ps --quiet")?;
+    ensure!(left_running.ok()?.is_empty(), "{left_running}");
+    app.machine(1)?.run("docker start redis shop-web-1")?.ok()?;
     let after_removal = running(app)?;
     ensure!(after_removal.matches(" 172.18.").count() == 2, "{after_removal}");
     for name in ["cache", "web"] {
