@@ -118,12 +118,16 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
         fd_stores.iter().for_each(FdStore::hand_over);
         let _ = notify(&[NotifyState::Stopping], &[]);
         let why = outcome.as_ref().map_or_else(|error| format!("{ENDED}{error}"), |()| STOPPED.to_owned());
-        if let Some(client) = source::open(&config).ok().and_then(|source| source.store()) {
-            last_report::record_exit_reason(&client, &config, why).await;
-        }
-        // Tasks clean up when they are dropped. Otherwise the kernel would close each port's BPF links during
-        // process exit, which takes seconds.
-        local.stop(async { drop(timeout(SHUTDOWN_TIMEOUT, tasks.shutdown()).await) }).await;
+        let cleanup = async {
+            // Tasks clean up when they are dropped. Otherwise the kernel would close each port's BPF links
+            // during process exit, which takes seconds.
+            let _ = timeout(SHUTDOWN_TIMEOUT, tasks.shutdown()).await;
+            // Until now, they may have blocked both worker threads, so that this write would time out.
+            if let Some(client) = source::open(&config).ok().and_then(|source| source.store()) {
+                last_report::record_exit_reason(&client, &config, why).await;
+            }
+        };
+        local.stop(cleanup).await;
         if outcome.is_ok() {
             info!("Exiting cleanly...");
         }
