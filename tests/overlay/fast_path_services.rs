@@ -74,9 +74,9 @@ fn check_with_each_offload(backend: &str, flags: &[&str], chosen: &[Trip]) -> Re
 }
 
 #[test]
-fn external_traffic_uses_the_slow_path_by_default() -> Result<()> {
+fn external_traffic_uses_the_slow_path_when_disabled() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let trips = Trips::new(&fabric, VXLAN, RUST)?;
+    let trips = Trips::new(&fabric, VXLAN, &["-datapath=rust", "-datapath-fast-path-external=false"])?;
     drop(trips.testbed.flows_on_the_fast_path(FlowOptions::default())?);
     for (trip, family) in with_both_families(&[Published, Outside]) {
         let (path, ports) = trips.open(trip, family)?;
