@@ -20,7 +20,7 @@ use crate::host::kernel::notifications::TopologyChanges;
 const SETTLING_TIME: Duration = Duration::from_secs(5);
 /// How long a scan is valid without a change of the host's links. A container can also change its own
 /// address.
-const MAX_AGE: Duration = Duration::from_secs(300);
+const MAX_AGE: Duration = Duration::from_secs(5);
 
 /// Scans the containers only if they may have changed, because a scan queries every network namespace.
 pub(crate) struct DuplicateAddresses {
