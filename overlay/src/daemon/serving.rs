@@ -29,7 +29,6 @@ use crate::backend::DualStack;
 use crate::catalog::Catalog;
 use crate::daemon::{leftovers, origin};
 use crate::diagnosis::Reporter;
-use crate::diagnosis::duplicate_addresses::DuplicateAddresses;
 use crate::diagnosis::probe::{self, Identity, ProbeContext, Prober};
 use crate::host::CloudRoute;
 use crate::host::cni;
@@ -272,7 +271,6 @@ impl Startup<'_> {
             netlink: Netlink::open()?.for_family(self.family()),
             external: endpoint.external,
             isolation: self.isolation.clone(),
-            duplicates: DuplicateAddresses::new(identities.iter().map(|identity| identity.subnet).collect()),
             renew_margin: config.renew_margin,
             certificate: config.tls.cert.clone(),
             tls_files: config.tls.clone(),

@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, watch};
 use tracing::{debug, warn};
 
 use super::docker;
-use super::duplicate_addresses::DuplicateAddresses;
+use super::duplicate_addresses;
 use super::exchange::Exchange;
 use super::probe::examine::conntrack_fault;
 use super::probe::forwarding::device_faults;
@@ -55,7 +55,6 @@ pub(crate) struct Reporter {
     pub(crate) netlink: Netlink,
     pub(crate) external: External,
     pub(crate) isolation: Isolation,
-    pub(crate) duplicates: DuplicateAddresses,
     pub(crate) renew_margin: Duration,
     /// The file with the client certificate for the store.
     pub(crate) certificate: Option<PathBuf>,
@@ -206,7 +205,8 @@ impl Reporter {
         let mut faults: Vec<Fault> = errors.into_iter().map(problem::Problem::into_fault).collect();
         faults.extend(problems.into_iter().map(|(code, text)| Fault::new(code, text, "")));
         faults.extend(device_faults(&self.netlink, &self.me).await);
-        faults.extend(self.duplicates.fault().await);
+        let subnets = [&self.me].into_iter().chain(&self.ipv6).map(|identity| identity.subnet).collect();
+        faults.extend(duplicate_addresses::fault(subnets).await);
         faults.extend(conntrack_fault());
         faults.extend(replaced_binary());
         if matches!(self.exchange, Exchange::Store(_)) {

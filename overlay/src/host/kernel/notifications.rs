@@ -91,19 +91,7 @@ impl TopologyChanges {
 
     /// Discards all pending notifications.
     pub(crate) fn drain(&self) {
-        self.take_pending();
-    }
-
-    /// Discards all pending notifications, and returns whether there were any.
-    pub(crate) fn take_pending(&self) -> bool {
-        let mut has_changed = false;
-        loop {
-            match self.0.socket_ref().recv(&mut Vec::with_capacity(16), libc::MSG_DONTWAIT) {
-                Ok(_) => has_changed = true,
-                // Any other error means that notifications were lost.
-                Err(error) => return has_changed || error.kind() != io::ErrorKind::WouldBlock,
-            }
-        }
+        while self.0.socket_ref().recv(&mut Vec::with_capacity(16), libc::MSG_DONTWAIT).is_ok() {}
     }
 }
 
