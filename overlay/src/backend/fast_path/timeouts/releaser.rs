@@ -5,7 +5,6 @@
 //! established, so that it would apply to the next connection with the same ports, and some kernels let it
 //! expire after ten seconds. The connection's socket tells which of the two is wrong.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::verdict::{self, Judge, KnownSockets};
 use crate::host::kernel::conntrack;
-use crate::host::kernel::conntrack::tcp::{self, Connection, Key};
+use crate::host::kernel::conntrack::tcp::{self, Key, Lookup, Stage};
 use crate::host::kernel::sysctl::{self, Timeout};
 use crate::host::kernel::tcp_sockets::{HostSockets, Sockets as _};
 use crate::host::system::cpu_time::measure_cpu_time;
@@ -48,7 +47,7 @@ pub(in crate::backend::fast_path) struct Releaser {
     refreshed_at: Option<Instant>,
     known: KnownSockets,
     /// The reset connections that still had a socket at the last poll. Their RST may have been in a queue.
-    survivors: Vec<Key>,
+    survivors: Vec<(Key, Stage)>,
 }
 
 impl Releaser {
@@ -143,9 +142,12 @@ impl Releaser {
         self.known = known;
         tcp::set_timeout(&verdicts.expiring, full_timeout)?;
 
-        // A listing takes long, so a new connection may have the same addresses and ports by now.
+        // A listing takes long, so the connection may have closed in order by now, or a new one may have the
+        // same addresses and ports.
+        let entries = Lookup::open()?;
         for (key, seconds) in &verdicts.released {
-            if self.sockets.find(key)?.is_some() {
+            let is_unchanged = entries.find(key.ends[0], key.zone)? == Some((*key, Stage::Established));
+            if !is_unchanged || self.sockets.find(key)?.is_some() {
                 continue;
             }
             tcp::set_timeout(&[*key], *seconds)?;
@@ -169,12 +171,14 @@ impl Releaser {
 
     /// Handles the survivors of the last poll, and then the new resets.
     fn handle_resets(&mut self, programs: &Programs) -> io::Result<()> {
-        let survivors: Vec<_> = self.survivors.drain(..).map(|key| key.ends[0]).collect();
+        let survivors: Vec<_> = self.survivors.drain(..).map(|(key, _)| key.ends[0]).collect();
         if !survivors.is_empty()
             && let Some(full_timeout) = Timeout::Established.read()
         {
             // The receivers have ignored these resets, so their sequence numbers were wrong.
-            tcp::set_timeout(&self.close_unless_alive(&survivors)?, full_timeout)?;
+            let alive = self.close_unless_alive(&survivors)?.into_iter();
+            let established = alive.filter(|(_, stage)| *stage == Stage::Established).map(|(key, _)| key);
+            tcp::set_timeout(&established.collect::<Vec<_>>(), full_timeout)?;
         }
 
         self.survivors =
@@ -182,28 +186,30 @@ impl Releaser {
         Ok(())
     }
 
-    /// Closes the entries of these connections, except for the established ones that still have a socket,
-    /// which it returns. It also spares those whose socket is hidden, so that their next packet can restore
-    /// the timeout.
-    fn close_unless_alive(&mut self, directions: &[[SocketAddr; 2]]) -> io::Result<Vec<Key>> {
+    /// Closes the entries of these connections, except for those that still have a socket, which it returns.
+    /// It also spares established ones whose socket is hidden, so that their next packet can restore the
+    /// timeout.
+    fn close_unless_alive(&mut self, directions: &[[SocketAddr; 2]]) -> io::Result<Vec<(Key, Stage)>> {
         if self.refreshed_at.is_none_or(|refreshed_at| refreshed_at.elapsed() >= REFRESH_INTERVAL) {
             self.sockets.refresh()?;
             self.refreshed_at = Some(Instant::now());
         }
 
-        let mut alive = Vec::new();
-        let mut spared = BTreeSet::new();
-        for Connection { key, .. } in tcp::find_established(directions)? {
-            if self.sockets.find(&key)?.is_some() {
-                alive.push(key);
-            } else if !self.known.is_hidden(&key) {
+        let entries = Lookup::open()?;
+        let (mut alive, mut dead) = (Vec::new(), Vec::new());
+        for direction in directions {
+            // An entry in another stage belongs to a later connection with the same ports.
+            let Some((key, stage @ (Stage::Established | Stage::Closing))) = entries.find(*direction, 0)?
+            else {
                 continue;
+            };
+            if self.sockets.find(&key)?.is_some() {
+                alive.push((key, stage));
+            } else if stage == Stage::Closing || !self.known.is_hidden(&key) {
+                dead.push(*direction);
             }
-            spared.extend(key.ends);
         }
-
-        let dead = directions.iter().filter(|direction| !spared.contains(*direction));
-        conntrack::close(&dead.copied().collect::<Vec<_>>())?;
+        conntrack::close(&dead)?;
         Ok(alive)
     }
 }

@@ -7,7 +7,7 @@ use netlink_sys::Socket;
 use overlay_types::{Family, Subnet};
 
 use super::{
-    CHANGE, ESTABLISHED, HAS_SEEN_REPLY, LIST, ORIGINAL, REPLY, STATUS, TIMEOUT, message, parse_tuple, send,
+    CHANGE, CLOSE, ESTABLISHED, HAS_SEEN_REPLY, LIST, ORIGINAL, REPLY, STATUS, TIMEOUT, message, parse_tuple, send,
     tcp_state, tuple,
 };
 use crate::host::kernel::bulk::{REQUEST_ACK, query};
@@ -19,6 +19,11 @@ use crate::host::kernel::responses;
 const GET: [u16; 2] = [LIST[0], REQUEST_ACK];
 /// `CTA_ZONE`.
 const ZONE: u16 = 18;
+/// More TCP states (`TCP_CONNTRACK_*`).
+const FIN_WAIT: u8 = 4;
+const CLOSE_WAIT: u8 = 5;
+const LAST_ACK: u8 = 6;
+const TIME_WAIT: u8 = 7;
 
 /// Identifies the entry of a TCP connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -57,21 +62,39 @@ pub(crate) fn for_each_established(mut visit: impl FnMut(Connection)) -> io::Res
     query(&Socket::new(PROTOCOL)?, LIST, 0, &[], visit_entry).map(drop)
 }
 
-/// Looks up connections by the source and destination of either direction. Returns the established ones.
-///
-/// # Errors
-/// Fails if a netlink request fails.
-pub(crate) fn find_established(directions: &[[SocketAddr; 2]]) -> io::Result<Vec<Connection>> {
-    let socket = Socket::new(PROTOCOL)?;
-    let mut connections = Vec::new();
-    for [from, to] in directions {
-        let family = family_code(Family::of(from.ip()));
-        match query(&socket, GET, family, &tuple(ORIGINAL, *from, *to), parse) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            found => connections.extend(found?),
+/// What an entry's TCP state says about its connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stage {
+    Opening,
+    Established,
+    /// Conntrack has seen a FIN or a RST.
+    Closing,
+    /// Both ends have closed the connection in order (`TIME_WAIT`).
+    Finished,
+}
+
+/// Looks up single entries.
+pub(crate) struct Lookup(Socket);
+
+impl Lookup {
+    /// # Errors
+    /// Fails if the netlink socket cannot be opened.
+    pub(crate) fn open() -> io::Result<Self> {
+        Socket::new(PROTOCOL).map(Self)
+    }
+
+    /// Finds an entry by the source and destination of either direction.
+    ///
+    /// # Errors
+    /// Fails if the netlink request fails.
+    pub(crate) fn find(&self, direction: [SocketAddr; 2], zone: u16) -> io::Result<Option<(Key, Stage)>> {
+        let family = family_code(Family::of(direction[0].ip()));
+        let parse = |entry: &[u8]| Some((parse_key(entry)?, parse_stage(entry)?));
+        match query(&self.0, GET, family, &identify(direction, zone), parse) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            found => Ok(found?.pop()),
         }
     }
-    Ok(connections)
 }
 
 /// Makes these entries expire after `seconds`, unless another packet arrives.
@@ -80,15 +103,37 @@ pub(crate) fn find_established(directions: &[[SocketAddr; 2]]) -> io::Result<Vec
 /// Fails if the requests cannot be sent. Missing entries are not detected.
 pub(crate) fn set_timeout(keys: &[Key], seconds: u32) -> io::Result<()> {
     let request = |key: &Key| {
-        let [client, destination] = key.ends[0];
-        let mut attributes = vec![tuple(ORIGINAL, client, destination), number(TIMEOUT, seconds)];
-        // A kernel without zones rejects the attribute.
-        if key.zone != 0 {
-            attributes.push(attribute(ZONE, &key.zone.to_be_bytes()));
-        }
-        message(CHANGE, client.ip(), &attributes)
+        let [client, _] = key.ends[0];
+        message(CHANGE, client.ip(), &[identify(key.ends[0], key.zone), number(TIMEOUT, seconds)])
     };
     send(&keys.iter().map(request).collect::<Vec<_>>())
+}
+
+/// Encodes the attributes that select an entry.
+fn identify([from, to]: [SocketAddr; 2], zone: u16) -> Vec<u8> {
+    let mut attributes = tuple(ORIGINAL, from, to);
+    // A kernel without zones rejects the attribute.
+    if zone != 0 {
+        attributes.extend(attribute(ZONE, &zone.to_be_bytes()));
+    }
+    attributes
+}
+
+fn parse_stage(entry: &[u8]) -> Option<Stage> {
+    Some(match tcp_state(entry)? {
+        ESTABLISHED => Stage::Established,
+        FIN_WAIT | CLOSE_WAIT | LAST_ACK | CLOSE => Stage::Closing,
+        TIME_WAIT => Stage::Finished,
+        _ => Stage::Opening,
+    })
+}
+
+fn parse_key(entry: &[u8]) -> Option<Key> {
+    let field = |kind| responses::attribute(entry, 4, kind);
+    Some(Key {
+        ends: [parse_tuple(field(ORIGINAL)?)?, parse_tuple(field(REPLY)?)?],
+        zone: field(ZONE).and_then(<[u8]>::first_chunk).copied().map_or(0, u16::from_be_bytes),
+    })
 }
 
 fn parse(entry: &[u8]) -> Option<Connection> {
@@ -96,15 +141,9 @@ fn parse(entry: &[u8]) -> Option<Connection> {
         return None;
     }
 
-    let field = |kind| responses::attribute(entry, 4, kind);
-    let integer = |kind| Some(u32::from_be_bytes(field(kind)?.try_into().ok()?));
-
-    let key = Key {
-        ends: [parse_tuple(field(ORIGINAL)?)?, parse_tuple(field(REPLY)?)?],
-        zone: field(ZONE).and_then(<[u8]>::first_chunk).copied().map_or(0, u16::from_be_bytes),
-    };
+    let integer = |kind| Some(u32::from_be_bytes(responses::attribute(entry, 4, kind)?.try_into().ok()?));
     Some(Connection {
-        key,
+        key: parse_key(entry)?,
         seconds_left: integer(TIMEOUT)?,
         is_answered: integer(STATUS)? & HAS_SEEN_REPLY != 0,
     })
