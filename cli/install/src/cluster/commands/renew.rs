@@ -93,15 +93,8 @@ pub(crate) async fn run<R: Remote>(
     }
     let health = cluster.show_health().await?;
     // Hosts whose certificates had expired may still be reconnecting, so only the store decides.
-    cluster.has_failed |= health.code != Some(0) && !is_only_degraded(&health.stdout);
+    cluster.has_failed |= health.code != Some(0) && cluster.read_store().await.is_err();
     Ok(cluster.finish())
-}
-
-/// Returns whether a report of `cli health`, as text or JSON, says that the store works.
-fn is_only_degraded(report: &str) -> bool {
-    let verdict = report.lines().next_back().unwrap_or_default();
-    verdict.starts_with("cluster is degraded")
-        || serde_json::from_str::<serde_json::Value>(verdict).is_ok_and(|json| json["healthy"] == true)
 }
 
 /// Rotates the CA: makes the hosts trust both CAs, reissues all certificates, and then removes the old CA.
