@@ -46,7 +46,7 @@ changed")]
     /// List the snapshots of a project's scheduled backups
     #[command(after_help = "Exit codes: 0 success; 1 the repository or a snapshot cannot be read; 2 usage")]
     Snapshots(SnapshotsArgs),
-    /// Read a whole backup, and verify that it can be restored
+    /// Read a whole backup, and verify that it is complete and intact
     #[command(after_help = "\
 Examples:
   cli volume verify shop                              the newest scheduled backup

@@ -35,7 +35,7 @@ pub(crate) async fn run(ssh: &Ssh, args: &VerifyArgs) -> Result<Exit> {
     }
 
     if source.gaps.is_empty() {
-        screen.step(&format!("the backup of {} can be restored", args.source.project));
+        screen.step(&format!("the backup of {} is complete and intact", args.source.project));
         Ok(Exit::Success)
     } else {
         screen.step(&format!("the backup of {} is incomplete", args.source.project));
