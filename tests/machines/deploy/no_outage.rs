@@ -149,7 +149,7 @@ fn scheduled_backup(site: &Site<'_>) -> Result<()> {
     under_load(site, schedule, "its live copies must follow the backup of web1")?;
     site.edit(FILE, "sleep 10; ", "")?;
 
-    site.expect("cli volume verify shop", 0, "can be restored")?;
+    site.expect("cli volume verify shop", 0, "is complete and intact")?;
     lose_data(site)?;
     site.expect("cli volume restore shop --yes", 0, "shop-db-1 has loaded its dump")?;
     expect_restored(site)
@@ -186,9 +186,11 @@ fn failing_dump(site: &Site<'_>) -> Result<()> {
     ensure!(output.stdout.contains("no-such-option"), "the cause is missing: {output}");
     ensure!(site.containers("shop")? == running, "the deployment has gone on");
     ensure!(site.ok("cli volume snapshots shop")? == snapshots, "the failed dump has become a snapshot");
-    wait_for("the report", TIMEOUT, || {
-        site.expect("cli health --strict", 1, "dump command has exited with 1")
+    let report = wait_for("the report", TIMEOUT, || {
+        site.expect("cli health --strict", 1, "dump command has exited with 1, and `journalctl")
     })?;
+    ensure!(!report.stdout.contains("no-such-option"), "the store has the command's messages: {report}");
+    site.on(0, "journalctl -u weft-volume-backup-shop | grep -q no-such-option")?;
     site.expect("cli volume backup shop broken.tar --yes", 1, "no-such")?;
 
     site.ok("test ! -e broken.tar")?;
@@ -211,7 +213,7 @@ fn restore_before_the_deployment(site: &Site<'_>) -> Result<()> {
 
     // No service may run on a part of the dump.
     site.edit(FILE, "-U $$user postgres", "-U $$user postgres; echo no more room >&2; false")?;
-    site.expect("cli deploy shop --yes", 1, "the restore command has exited with 1: ")?;
+    site.expect("cli deploy shop --yes", 1, "the restore command has exited with 1 after it printed: ")?;
     ensure!(site.on(1, "docker ps -qf name=shop")?.is_empty(), "the application runs");
     site.edit(FILE, "; echo no more room >&2; false", "")?;
     site.expect("cli deploy shop --yes", 3, "it has read only a part of its restored dump")?;

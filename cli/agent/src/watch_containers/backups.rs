@@ -2,7 +2,7 @@
 
 use std::{convert::Infallible, fs, time::Duration};
 
-use cli_protocol::projects::backups::files::{STATUSES, read_statuses};
+use cli_protocol::projects::backups::files::{STATUSES, read_public_statuses};
 use overlay_api::services::backups::Statuses;
 use tokio::{sync::watch, time::sleep};
 
@@ -15,7 +15,7 @@ pub(super) async fn follow(sender: watch::Sender<Statuses>) -> Infallible {
         // Two changes within one tick of the kernel's clock have the same time, so the files are read twice.
         let before = stamp();
         for _ in 0..2 {
-            let statuses = read_statuses();
+            let statuses = read_public_statuses();
             if *sender.borrow() != statuses {
                 sender.send_replace(statuses);
             }

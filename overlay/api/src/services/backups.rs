@@ -23,7 +23,7 @@ pub struct Status {
     pub due_s: Option<i64>,
     /// The time of the newest snapshot.
     pub saved_s: Option<i64>,
-    /// The reason why the last attempt has failed. It contains no credentials.
+    /// The reason why the last attempt has failed. In the store, it contains no credentials.
     pub failure: Option<Label>,
     /// The number of attempts that have ended.
     pub attempts: u64,

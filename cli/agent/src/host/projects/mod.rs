@@ -389,9 +389,7 @@ impl Agent {
                 self.transfers.outgoing = Some(dumps::export(self.docker()?, &call).await?);
                 call.respond(())
             }
-            Request::LoadDump(call) => {
-                call.respond(dumps::load(self.docker()?, self.directory()?, &call).await?)
-            }
+            Request::LoadDump(call) => call.respond(dumps::load(self.directory()?, &call)?),
             Request::DeleteDump(call) => call.respond(dumps::delete(self.directory()?, &call.name)?),
             Request::CheckRoom(call) => {
                 call.respond(staging::check_room(self.docker()?, &call.parcels).await?)

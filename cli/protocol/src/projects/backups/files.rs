@@ -50,6 +50,9 @@ pub fn write_assignment(project: &Name, assignment: Option<&Assignment>) -> Resu
     write_durably(&path, 0o600, &serde_json::to_vec(assignment)?).context(SCHEDULES)
 }
 
+/// The text in an error that precedes the messages of a user's command.
+pub const BEFORE_MESSAGES: &str = " after it printed: ";
+
 /// Shortens a reason. The state is part of the host's record in the store, which must stay small.
 pub fn to_label(why: &str) -> Label {
     why.chars().take(400).collect::<String>().into()
@@ -59,10 +62,18 @@ pub fn read_status(project: &Name) -> Option<Status> {
     serde_json::from_slice(&fs::read(status_path(project)).ok()?).ok()
 }
 
-pub fn read_statuses() -> Statuses {
+/// Returns the states for the store. They lack the messages of a user's command, which can contain passwords
+/// and rows.
+pub fn read_public_statuses() -> Statuses {
     let read = |path: PathBuf| {
         let project: Name = path.file_name()?.to_str()?.strip_suffix(".json")?.parse().ok()?;
-        let status = read_status(&project)?;
+        let mut status = read_status(&project)?;
+        if let Some((why, _)) =
+            status.failure.as_ref().and_then(|why| why.as_str().split_once(BEFORE_MESSAGES))
+        {
+            let advice = format!("`journalctl -u weft-volume-backup-{project}` there has its messages");
+            status.failure = Some(format!("{why}, and {advice}").into());
+        }
         Some((project, status))
     };
     fs::read_dir(STATUSES).into_iter().flatten().flatten().filter_map(|entry| read(entry.path())).collect()

@@ -15,16 +15,17 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use cli_common::json::items;
 use cli_protocol::projects::{
-    DumpState, hash,
+    DumpState,
+    backups::files::BEFORE_MESSAGES,
+    hash,
     requests::{ExportDump, LoadDump},
     section,
     stream::Chunks,
 };
 use nix::unistd::{getegid, geteuid};
 use overlay_api::containers::engine::FullId;
-use serde_json::{Value, json};
+use serde_json::json;
 use tar::{Builder, EntryType, Header};
 
 use super::{BUFFER_BYTES, locate, pack::Node};
@@ -40,8 +41,6 @@ const BEGUN: &str = "begun";
 const PART_BYTES: usize = 16 << 20;
 /// The number of the last lines of a command's messages that an error has.
 const ERROR_LINES: usize = 3;
-/// A shorter value is an option. Hiding it would garble every message.
-const MIN_SECRET_BYTES: usize = 4;
 
 /// The scripts get the command as `$1`, and the marker as `$2`. Without `pipefail`, `pg_dump | gzip` would
 /// succeed although `pg_dump` fails.
@@ -57,11 +56,7 @@ if read -r rest || test -n "$rest"; then echo 'it has not read all of its input'
 printf %s "$2""#;
 
 /// The shell of a container.
-struct Shell {
-    command: Command,
-    /// The values that no message may show, because the store publishes the reason for a failed backup.
-    secrets: Vec<String>,
-}
+struct Shell(Command);
 
 /// A script that is running. Dropping it ends only Docker's client. A signal could leave orphans in the
 /// container, and PostgreSQL restarts if it inherits one that was killed.
@@ -69,27 +64,22 @@ struct Script {
     child: Child,
     marker: String,
     messages: File,
-    secrets: Vec<String>,
 }
 
 pub(in crate::host::projects) async fn export(docker: &Docker<'_>, call: &ExportDump) -> Result<Chunks> {
     let ExportDump { parcel, container, command } = call;
     let root = locate(docker, &parcel.name).await?.with_context(|| format!("{} is gone", parcel.name))?;
-    let shell = Shell::of_container(docker, container).await?;
+    let shell = Shell::of_container(container)?;
 
     let (prefix, command) = (PathBuf::from(&parcel.prefix), command.0.clone());
     Ok(Chunks::spawn(move |out| shell.dump(&command, &root, &prefix, out)))
 }
 
-pub(in crate::host::projects) async fn load(
-    docker: &Docker<'_>,
-    directory: &Directory,
-    call: &LoadDump,
-) -> Result<()> {
+pub(in crate::host::projects) fn load(directory: &Directory, call: &LoadDump) -> Result<()> {
     let Some(state) = state(directory, &call.name) else { return Ok(()) };
     ensure!(state == DumpState::Waiting, "an earlier attempt has left incomplete data");
 
-    let shell = Shell::of_container(docker, &call.container).await?;
+    let shell = Shell::of_container(&call.container)?;
     let path = path(directory, &call.name);
     File::create(path.join(BEGUN)).and_then(|_| File::open(&path)?.sync_all())?;
     shell.restore(&call.command.0, &path)?;
@@ -145,24 +135,11 @@ fn append(archive: &mut Builder<impl Write>, kind: EntryType, name: &Path, conte
 }
 
 impl Shell {
-    async fn of_container(docker: &Docker<'_>, container: &str) -> Result<Self> {
+    fn of_container(container: &str) -> Result<Self> {
         let id = FullId::try_from(container.to_owned())?;
-        let inspected: Value = docker.get(&format!("containers/{}/json", id.as_str())).await?;
-
-        let mut secrets = Vec::new();
-        let variables =
-            items(&inspected["Config"]["Env"]).filter_map(|entry| entry.as_str()?.split_once('='));
-        for (name, value) in variables.filter(|(_, value)| value.len() >= MIN_SECRET_BYTES) {
-            let name = name.to_ascii_uppercase();
-            if ["PASS", "PWD", "SECRET", "TOKEN", "KEY", "AUTH", "URL"].iter().any(|word| name.contains(word))
-            {
-                secrets.push(value.to_owned());
-            }
-        }
-
         let mut command = Command::new("docker");
         command.args(["exec", "--interactive", id.as_str(), "sh"]);
-        Ok(Self { command, secrets })
+        Ok(Self(command))
     }
 
     fn start(mut self, script: &str, command: &str) -> Result<Script> {
@@ -170,10 +147,10 @@ impl Shell {
         // A pipe that nobody reads would block the command.
         let messages = tempfile::tempfile()?;
 
-        self.command.args(["-c", &format!("{CHOOSE_SHELL}\n{script}"), "sh", command, &marker]);
-        self.command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(messages.try_clone()?);
-        let child = self.command.spawn().context("cannot run docker")?;
-        Ok(Script { child, marker, messages, secrets: self.secrets })
+        self.0.args(["-c", &format!("{CHOOSE_SHELL}\n{script}"), "sh", command, &marker]);
+        self.0.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(messages.try_clone()?);
+        let child = self.0.spawn().context("cannot run docker")?;
+        Ok(Script { child, marker, messages })
     }
 
     /// Writes the section of a dump. It has no checksum unless the command has succeeded.
@@ -244,13 +221,12 @@ impl Script {
         if bytes.is_empty() && output.starts_with(b"OCI runtime exec failed") {
             bytes = output.to_vec();
         }
-        let hide = |text: String, secret: &String| text.replace(secret, "***");
-        let messages = self.secrets.iter().fold(String::from_utf8_lossy(&bytes).into_owned(), hide);
+        let messages = String::from_utf8_lossy(&bytes);
 
         let lines: Vec<&str> = messages.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
         match lines[lines.len().saturating_sub(ERROR_LINES)..].join("; ").as_str() {
             "" => anyhow!("the {kind} command {how}"),
-            last => anyhow!("the {kind} command {how}: {last}"),
+            last => anyhow!("the {kind} command {how}{BEFORE_MESSAGES}{last}"),
         }
     }
 }
@@ -270,7 +246,7 @@ mod tests {
     fn shell(filter: &str) -> Shell {
         let mut command = Command::new("sh");
         command.args(["-c", &format!(r#"sh "$@" {filter}"#), "docker"]);
-        Shell { command, secrets: vec!["hunter2".to_owned()] }
+        Shell(command)
     }
 
     /// Makes a dump, unpacks it, and feeds it to `restore`.
@@ -303,10 +279,10 @@ mod tests {
     fn no_failure_passes_for_success() {
         for (dump, filter, restore, why) in [
             (
-                "echo rows; echo wrong hunter2 >&2; exit 3",
+                "echo rows; echo no >&2; exit 3",
                 "",
                 "cat",
-                "dump command has exited with 3: wrong ***",
+                "dump command has exited with 3 after it printed: no",
             ),
             ("echo rows; false; echo more", "", "cat", "dump command has exited with 1"),
             ("false | cat; echo rows", "", "cat", "dump command has exited with 1"),
@@ -314,7 +290,12 @@ mod tests {
             ("echo rows", "</dev/null | head -c 20", "cat", "dump command was cut short"),
             ("echo rows", "", "cat; false", "restore command has exited with 1"),
             ("echo rows", "", "true", "has not read all of its input"),
-            ("head -c 999999 /dev/zero", "", "echo no table >&2; exit 2", "has exited with 2: no table"),
+            (
+                "head -c 999999 /dev/zero",
+                "",
+                "echo no table >&2; exit 2",
+                "with 2 after it printed: no table",
+            ),
         ] {
             let error = round_trip(dump, filter, restore).err().map(|error| error.to_string());
             assert!(error.as_ref().is_some_and(|error| error.contains(why)), "{dump}, {restore}: {error:?}");
