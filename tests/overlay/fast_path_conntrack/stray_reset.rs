@@ -4,17 +4,19 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::os::fd::AsRawFd as _;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use etherparse::PacketBuilder;
+use nix::sys::signal::Signal;
 use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrStorage};
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::fast_path::{through, wait_taken};
+use weft_tests::flows::Ports;
 use weft_tests::flows::connection::Connection;
 use weft_tests::ns::Namespace;
-use weft_tests::testbed::{KERNEL, RUST, VXLAN};
+use weft_tests::testbed::{A, B, KERNEL, RUST, Testbed, VXLAN};
 use weft_tests::trips::{Family, Trip, Trips};
 
-use crate::fast_path_rules::{wait_entry_expires_soon, wait_entry_lasts_days};
+use crate::fast_path_rules::{conntrack_entry, wait_entry_expires_soon, wait_entry_lasts_days};
 
 #[test]
 fn connection_keeps_its_entries_until_a_reset_is_valid() -> Result<()> {
@@ -54,6 +56,29 @@ fn connection_keeps_its_entries_until_a_reset_is_valid() -> Result<()> {
             }
         }
     }
+    Ok(())
+}
+
+#[test]
+fn reset_that_is_handled_late_spares_a_connection_that_has_closed_in_order() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut testbed = Testbed::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
+    let address = testbed.path(A, B).address;
+    let open = |listening| Connection::at(testbed.path(A, B), Ports { listening, ..Ports::default() });
+    let (closed, reset) = (open(81)?, open(82)?);
+    wait_taken(&through(&testbed.nodes), || closed.exchange(1 << 20).and(reset.exchange(1 << 20)))?;
+
+    testbed.nodes[A].process()?.signal(Signal::SIGSTOP)?;
+    send_stray_reset(&testbed.containers[A].ns, &closed.client, 64)?;
+    closed.close()?;
+    reset.reset()?;
+    testbed.nodes[A].process()?.signal(Signal::SIGCONT)?;
+
+    // overlayd handles both resets at once.
+    let host = &fabric.hosts[A].ns;
+    wait_entry_expires_soon(host, address, 82)?;
+    let (state, seconds) = conntrack_entry(host, address, 81)?;
+    ensure!(state == "TIME_WAIT", "{state} for {seconds} s");
     Ok(())
 }
 
