@@ -22,15 +22,19 @@ pub(crate) enum Choice {
 }
 
 pub(crate) fn choose(argv: &[OsString]) -> Choice {
-    let cli = Cli::command();
+    let mut cli = Cli::command();
     let words = for_clap(argv, &cli);
     let name = command_name(&words).unwrap_or_default();
     let is_users_command = v2::is_users_command(name);
     // Both APIs also have `member`, but they share their members.
     let is_in_both_apis = is_users_command || ["get", "watch"].contains(&name);
-    let v2_syntax = if is_users_command { v2::UsersLine::command() } else { cli.clone() };
+    let as_v2 = if is_users_command {
+        v2::UsersLine::command().try_get_matches_from(words)
+    } else {
+        cli.try_get_matches_from_mut(words)
+    };
 
-    match v2_syntax.try_get_matches_from(words).map_err(|error| error.kind()) {
+    match as_v2.map_err(|error| error.kind()) {
         Ok(_) if is_in_both_apis && is_valid_for_v3(argv) => Choice::Either,
         Err(ErrorKind::InvalidSubcommand | ErrorKind::UnknownArgument) if is_for_v3(argv, &cli) => Choice::V3,
         // Any other error, such as an invalid value, is a mistake in a v2 command.
@@ -45,19 +49,21 @@ fn v3_syntax() -> Command {
 }
 
 fn is_valid_for_v3(argv: &[OsString]) -> bool {
-    v3_syntax().try_get_matches_from(for_clap(argv, &v3_syntax())).is_ok()
+    let v3_syntax = v3_syntax();
+    let words = for_clap(argv, &v3_syntax);
+    v3_syntax.try_get_matches_from(words).is_ok()
 }
 
 /// Returns whether the command line is valid for v3, or names a command that `cli` does not have but v3 does.
 fn is_for_v3(argv: &[OsString], cli: &Command) -> bool {
-    let v3_syntax = v3_syntax();
-    let words = for_clap(argv, &v3_syntax);
+    let syntax = v3_syntax();
+    let words = for_clap(argv, &syntax);
 
-    match v3_syntax.clone().try_get_matches_from(&words) {
+    match syntax.try_get_matches_from(&words) {
         Ok(_) => true,
         Err(error) if error.kind() == ErrorKind::DisplayHelp => true,
         Err(_) => {
-            let matches = v3_syntax.ignore_errors(true).try_get_matches_from(&words).ok();
+            let matches = v3_syntax().ignore_errors(true).try_get_matches_from(&words).ok();
             let name = matches.as_ref().and_then(clap::ArgMatches::subcommand_name);
             name.is_some_and(|name| cli.find_subcommand(name).is_none())
         }

@@ -112,7 +112,8 @@ fn run(argv: &[OsString], auth_api: Api, version: &'static str) -> ExitCode {
         return Exit::Success.into();
     }
 
-    let argv = command_line::for_clap(argv, &Cli::command());
+    let root = root_command(argv, version);
+    let argv = command_line::for_clap(argv, &root);
     let command = command_name(&argv).unwrap_or_default();
     if auth_api == Api::V2 && v2::is_users_command(command) {
         return v2::run_users(&argv);
@@ -121,7 +122,7 @@ fn run(argv: &[OsString], auth_api: Api, version: &'static str) -> ExitCode {
     let result = if command == "member" && v3::has_write_out_flag(&argv) {
         run_v3_member(&argv)
     } else {
-        parse_and_run(&argv, version)
+        parse_and_run(&argv, root)
     };
     result.unwrap_or_else(|error| {
         if output::is_closed_pipe(&error) {
@@ -153,8 +154,8 @@ fn run_v3_member(argv: &[OsString]) -> anyhow::Result<ExitCode> {
     Ok(v3::etcdctl(argv))
 }
 
-fn parse_and_run(argv: &[OsString], version: &'static str) -> anyhow::Result<ExitCode> {
-    let matches = help::brief(root_command(argv, version)).try_get_matches_from(argv);
+fn parse_and_run(argv: &[OsString], root: clap::Command) -> anyhow::Result<ExitCode> {
+    let matches = help::brief(root).try_get_matches_from(argv);
     let (mut cli, matches) = match matches.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)))
     {
         Ok(parsed) => parsed,

@@ -37,7 +37,11 @@ const PLACE_OPTIONS: [&str; 3] = ["host", "list", "skip"];
 /// # Errors
 /// Returns a request for help, or a usage error.
 pub fn parse<P: Parser>(args: &[OsString]) -> Result<P, clap::Error> {
-    P::try_parse_from(for_clap(args, &P::command()))
+    // Building the definitions takes longer than parsing, so they are built only once.
+    let mut root = P::command();
+    let words = for_clap(args, &root);
+    let mut matches = root.try_get_matches_from_mut(words)?;
+    P::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut root))
 }
 
 /// Returns the name that this binary was invoked under.

@@ -42,12 +42,14 @@ struct KeyLine {
 /// Returns the API for a `get`, `watch`, `user`, `role` or `auth` command line that is valid for both. If the
 /// store does not tell, prints why, and returns the exit code instead.
 pub fn detect_api(argv: &[OsString]) -> Result<Api, Exit> {
-    let (store, key) = match (parse::<KeyLine>(argv), parse::<UsersLine>(argv)) {
-        (Ok(KeyLine { command: KeyCommand::Get(args) }), _) if args.key.is_some() => (args.store, args.key),
-        (Ok(KeyLine { command: KeyCommand::Watch(args) }), _) if args.key.is_some() => (args.store, args.key),
-        (_, Ok(line)) => (line.store, None),
-        // The v2 command reports a missing key.
-        _ => return Ok(Api::V2),
+    let (store, key) = match parse::<KeyLine>(argv).map(|line| line.command) {
+        Ok(KeyCommand::Get(args)) if args.key.is_some() => (args.store, args.key),
+        Ok(KeyCommand::Watch(args)) if args.key.is_some() => (args.store, args.key),
+        _ => match parse::<UsersLine>(argv) {
+            Ok(line) => (line.store, None),
+            // The v2 command reports a missing key.
+            Err(_) => return Ok(Api::V2),
+        },
     };
     // The v2 command reports invalid settings.
     let Some(client) = client_without_prompt(&store) else { return Ok(Api::V2) };
