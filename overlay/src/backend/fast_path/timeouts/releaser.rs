@@ -19,7 +19,7 @@ use super::verdict::{self, Judge, KnownSockets};
 use crate::host::kernel::conntrack;
 use crate::host::kernel::conntrack::tcp::{self, Key, Lookup, Stage};
 use crate::host::kernel::sysctl::{self, Timeout};
-use crate::host::kernel::tcp_sockets::{HostSockets, Sockets as _};
+use crate::host::kernel::tcp_sockets::{HostSockets, Place, Sockets as _};
 use crate::host::system::cpu_time::measure_cpu_time;
 use crate::problem::{log_info, log_warn};
 
@@ -47,7 +47,14 @@ pub(in crate::backend::fast_path) struct Releaser {
     refreshed_at: Option<Instant>,
     known: KnownSockets,
     /// The reset connections that still had a socket at the last poll. Their RST may have been in a queue.
-    survivors: Vec<(Key, Stage)>,
+    survivors: Vec<Survivor>,
+}
+
+/// A connection that has a socket although it was reset.
+struct Survivor {
+    key: Key,
+    stage: Stage,
+    place: Place,
 }
 
 impl Releaser {
@@ -171,14 +178,16 @@ impl Releaser {
 
     /// Handles the survivors of the last poll, and then the new resets.
     fn handle_resets(&mut self, programs: &Programs) -> io::Result<()> {
-        let survivors: Vec<_> = self.survivors.drain(..).map(|(key, _)| key.ends[0]).collect();
+        let survivors: Vec<_> = self.survivors.drain(..).map(|survivor| survivor.key.ends[0]).collect();
         if !survivors.is_empty()
             && let Some(full_timeout) = Timeout::Established.read()
         {
-            // The receivers have ignored these resets, so their sequence numbers were wrong.
-            let alive = self.close_unless_alive(&survivors)?.into_iter();
-            let established = alive.filter(|(_, stage)| *stage == Stage::Established).map(|(key, _)| key);
-            tcp::set_timeout(&established.collect::<Vec<_>>(), full_timeout)?;
+            // The receivers have ignored these resets, so their sequence numbers were probably wrong.
+            let mut alive = self.close_unless_alive(&survivors)?;
+            alive.retain(|survivor| survivor.stage == Stage::Established);
+            tcp::set_timeout(&alive.iter().map(|survivor| survivor.key).collect::<Vec<_>>(), full_timeout)?;
+            // On a busy host, a valid RST may still be in a queue. The next pass then misses the socket.
+            self.known.remember(alive.iter().map(|survivor| (survivor.key, survivor.place)));
         }
 
         self.survivors =
@@ -189,7 +198,7 @@ impl Releaser {
     /// Closes the entries of these connections, except for those that still have a socket, which it returns.
     /// It also spares established ones whose socket is hidden, so that their next packet can restore the
     /// timeout.
-    fn close_unless_alive(&mut self, directions: &[[SocketAddr; 2]]) -> io::Result<Vec<(Key, Stage)>> {
+    fn close_unless_alive(&mut self, directions: &[[SocketAddr; 2]]) -> io::Result<Vec<Survivor>> {
         if self.refreshed_at.is_none_or(|refreshed_at| refreshed_at.elapsed() >= REFRESH_INTERVAL) {
             self.sockets.refresh()?;
             self.refreshed_at = Some(Instant::now());
@@ -203,8 +212,8 @@ impl Releaser {
             else {
                 continue;
             };
-            if self.sockets.find(&key)?.is_some() {
-                alive.push((key, stage));
+            if let Some(place) = self.sockets.find(&key)? {
+                alive.push(Survivor { key, stage, place });
             } else if stage == Stage::Closing || !self.known.is_hidden(&key) {
                 dead.push(*direction);
             }

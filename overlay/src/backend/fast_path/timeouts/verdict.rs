@@ -68,6 +68,19 @@ impl KnownSockets {
         self.records.push((self.hasher.hash_one(key), record));
     }
 
+    /// Adds the sockets that were found between two passes.
+    pub(super) fn remember(&mut self, found: impl IntoIterator<Item = (Key, Place)>) {
+        let count = self.records.len();
+        for (key, place) in found {
+            self.push(&key, Record::FoundAt(place));
+        }
+        if self.records.len() > count {
+            // This sort is quick for a list that is nearly sorted.
+            self.records.sort_by_key(|(hash, _)| *hash);
+            self.records.dedup_by_key(|(hash, _)| *hash);
+        }
+    }
+
     /// Returns whether a missing socket proves nothing about this connection.
     pub(super) fn is_hidden(&self, key: &Key) -> bool {
         self.get(key) == Some(Record::Hidden)

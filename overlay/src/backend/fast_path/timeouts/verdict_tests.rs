@@ -92,6 +92,20 @@ fn released(end: (End, bool), entries: &[Connection], excess: usize) -> Vec<u16>
     verdicts.released.iter().map(|(key, _)| port_of(key)).collect()
 }
 
+#[test]
+fn socket_that_was_found_between_passes_is_missed_by_the_next() {
+    let entries: Vec<_> = (1..=20).map(|port| connection(port, FULL_TIMEOUT)).collect();
+    let model = Model {
+        connections: (1..=20).map(|port| (port, (End::Router, false))).collect(),
+        ..Model::default()
+    };
+
+    let mut known = KnownSockets::default();
+    known.remember(entries[..10].iter().map(|entry| (entry.key, PLACE)));
+    let expected: Vec<_> = entries[..10].iter().map(|entry| (entry.key, CLOSED_SECONDS)).collect();
+    assert_eq!(pass(&mut known, &model, &entries, 0).released, expected);
+}
+
 /// The events between two passes.
 #[derive(Debug, Clone)]
 struct Step {
