@@ -277,10 +277,10 @@ pub(crate) const FLAGS: &[Flag] = &[
     flag(
         "datapath-fast-path-external",
         Kind::Bool,
-        "false",
-        "also use the fast path for published ports and external connections; firewall \
-         rules then see only one of their packets per second. If given, it overrides \
-         Backend.ExternalFastPath",
+        "",
+        "use the fast path for published ports and external connections even if a firewall rule needs all \
+         of their packets, or with false, never; by default, TCP uses it where the rules allow that. If \
+         given, it overrides Backend.ExternalFastPath",
     ),
     flag(
         "wireguard-implementation",
