@@ -1,5 +1,5 @@
-//! Decides which release runs on restored data. A newer image may convert the data as soon as it starts, so a
-//! restore returns to the backup's release if it can. The jobs run again, because one may be a migration.
+//! Decides which release runs on restored data. The jobs run again, because one may be a migration. A newer
+//! image or job may convert the data at once, so a restore returns to the backup's release if it can.
 
 use std::{collections::BTreeSet, slice};
 
@@ -63,6 +63,12 @@ fn jobs(release: &Release) -> impl Iterator<Item = &String> {
     services.filter(|(_, service)| service.is_job && service.total_replicas() > 0).map(|(name, _)| name)
 }
 
+/// Returns whether `other` has no job that is new or has changed since `saved`.
+fn has_same_jobs(saved: &Release, other: &Release) -> bool {
+    let revision = |release: &Release, name| release.services.get(name).map(|job| job.revision.clone());
+    jobs(other).all(|name| revision(saved, name) == revision(other, name))
+}
+
 pub(crate) fn has_dump(items: &[Item]) -> bool {
     items.iter().any(|item| item.mode == CopyMode::Dump)
 }
@@ -88,9 +94,11 @@ impl<'a> Restoring<'a> {
 
     /// Returns the release of the history to which the restore would return.
     fn target(self) -> Option<&'a Release> {
-        let saved = self.saved.filter(|_| !self.keeps_release && !self.runs_saved_images())?;
-        let mut known = self.history.current.iter().chain(&self.history.previous);
-        known.find(|release| has_same_images(saved, release))
+        let saved = self.saved.filter(|_| !self.keeps_release)?;
+        let History { current, previous, is_unfinished, .. } = self.history;
+        let candidates = current.iter().chain(previous).filter(|release| has_same_images(saved, release));
+        let closest = candidates.min_by_key(|release| !has_same_jobs(saved, release))?;
+        (*is_unfinished || Some(closest) != current.as_ref()).then_some(closest)
     }
 
     /// Returns whether this revision of a job had already run when the backup was made.
@@ -132,9 +140,9 @@ impl<'a> Restoring<'a> {
         };
 
         match self.saved {
-            _ if self.runs_saved_images() => {}
+            _ if self.runs_saved_images() && self.target().is_none() => {}
             Some(saved) => notes.push(format!(
-                "the backup is from {}. {reason}, so the present images may convert the restored data. To \
+                "the backup is from {}. {reason}, so the present release may convert the restored data. To \
                  prevent that, run `cli stop {project}` before the restore, and deploy that release after it",
                 rollback::summary(project, saved, Some(current))
             )),
@@ -183,7 +191,7 @@ impl<'a> Restoring<'a> {
 fn obstacle_to_return(target: &Release, items: &[Item], world: &World) -> Option<String> {
     if let Some(own) = volumes::untouched(items, world).first() {
         let shown = volumes::shown(&own.key, &world.ledger, &world.project_dir);
-        return Some(format!("{shown} is not restored, and the present images may have converted it"));
+        return Some(format!("{shown} is not restored, and the present release may have converted it"));
     }
     obstacle(target, items, world)
 }

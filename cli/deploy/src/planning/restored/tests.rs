@@ -73,6 +73,17 @@ fn other_images_never_start_on_restored_data_without_a_note() {
 }
 
 #[test]
+fn job_that_has_changed_since_the_backup_does_not_run_on_its_data() {
+    let saved = release("one", "");
+    for (changed, sequel) in [("migrate", Sequel::Return(saved.clone())), ("db", Sequel::RunJobs)] {
+        let mut current = saved.clone();
+        current.services.insert(changed.to_owned(), release("one", "x").services[changed].clone());
+        let history = history(saved.clone(), current);
+        assert_eq!(decide(Some(&saved), &history, &world(&history)), (sequel, String::new()), "{changed}");
+    }
+}
+
+#[test]
 fn host_of_a_job_is_needed_unless_the_job_has_run_on_the_saved_data() {
     let history = history(release("one", ""), release("two", ""));
     let needs = |saved: Option<&Release>| {
