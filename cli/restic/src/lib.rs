@@ -61,8 +61,8 @@ pub struct Restic<'a> {
 /// The error of a command that has found the repository locked by another one.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the repository is locked by {holder}. If that process has died, its lock expires after 30 minutes, or \
-     with `restic unlock` on its machine"
+    "the repository is locked by {holder}. If that process has died, a backup or `restic unlock` removes \
+     its lock after 30 minutes"
 )]
 pub struct Locked {
     holder: String,
@@ -158,7 +158,7 @@ impl<'a> Restic<'a> {
 
     /// Runs a command whose duration depends on the size of the repository.
     fn run(&self, arguments: &[&str]) -> Result<Ended> {
-        Process::spawn(self.command(&self.program).args(arguments))?.wait()
+        Process::spawn(self.command(&self.program).args(arguments))?.wait_while_busy(self.stall_timeout)
     }
 
     fn require_success(&self, ended: &Ended) -> Result<()> {
@@ -172,7 +172,7 @@ impl<'a> Restic<'a> {
     }
 
     fn wait(&self, process: &mut Process) -> Result<()> {
-        self.require_success(&process.wait().context("cannot wait for restic")?)
+        self.require_success(&process.wait_while_busy(self.stall_timeout)?)
     }
 
     /// Quotes one of restic's messages, without any secret.

@@ -1,20 +1,28 @@
 //! Starts restic, and collects its messages.
 
 use std::{
-    fs::File,
+    fs::{self, File},
     io::{Read as _, Seek as _},
     process::{Child, Command, Stdio},
     thread,
+    time::Duration,
 };
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use nix::{
     sched::{CloneFlags, unshare},
-    unistd::sethostname,
+    sys::signal::{Signal, kill},
+    unistd::{Pid, gethostname, sethostname},
 };
 use weft_common::host::boot_id;
 
 use crate::messages::Ended;
+
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The traffic that counts as progress. An idle restic still renews its lock, and pings its server.
+const MIN_PROGRESS_BYTES: u64 = 64 << 10;
+/// How long restic gets to remove its lock before it is killed.
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// A running program. Dropping it kills the process.
 pub(crate) struct Process {
@@ -37,7 +45,33 @@ impl Process {
         Ok(Self { child, errors })
     }
 
-    pub(crate) fn wait(&mut self) -> Result<Ended> {
+    /// Waits for the end, and fails if the process hardly reads or writes for `stall_timeout`. restic has no
+    /// such limit for `sftp:`, and version 0.14 has none at all.
+    pub(crate) fn wait_while_busy(&mut self, stall_timeout: Duration) -> Result<Ended> {
+        let (mut transferred, mut idle) = (0, Duration::ZERO);
+        while self.child.try_wait()?.is_none() {
+            match self.transferred_bytes() {
+                Some(bytes) if bytes < transferred + MIN_PROGRESS_BYTES => idle += POLL_INTERVAL,
+                bytes => (transferred, idle) = (bytes.unwrap_or_default(), Duration::ZERO),
+            }
+            if idle > stall_timeout {
+                kill(Pid::from_raw(self.child.id().cast_signed()), Signal::SIGINT)?;
+                thread::sleep(GRACE_PERIOD);
+                bail!("restic has made no progress for {} s", stall_timeout.as_secs());
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+        self.wait()
+    }
+
+    /// Returns how much the process has read and written, including its sockets, if the kernel counts that.
+    fn transferred_bytes(&self) -> Option<u64> {
+        let counters = fs::read_to_string(format!("/proc/{}/io", self.child.id())).ok()?;
+        let counter = |name| counters.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok());
+        Some(counter("rchar: ")? + counter("wchar: ")?)
+    }
+
+    fn wait(&mut self) -> Result<Ended> {
         let status = self.child.wait()?;
 
         let mut errors = Vec::new();
@@ -70,7 +104,9 @@ pub(crate) fn wait_with_output(command: &mut Command) -> Result<Ended> {
 /// restic takes a lock for stale if it has this host's name, but no process here has its PID. With the name
 /// `web1`, it would remove the live lock of another cluster's `web1`, and then prune that backup's data.
 fn take_unique_name() -> Result<()> {
-    let name = format!("weft-{}", boot_id().context("the kernel has no boot ID")?);
+    // A host name has at most 64 bytes, and the boot ID takes 36.
+    let boot_id = boot_id().context("the kernel has no boot ID")?;
+    let name = format!("weft-{:.22}-{boot_id}", gethostname()?.to_string_lossy());
     unshare(CloneFlags::CLONE_NEWUTS)?;
     Ok(sethostname(name)?)
 }

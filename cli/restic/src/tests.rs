@@ -327,11 +327,13 @@ fn stalled_transfers_end_and_leave_no_snapshot(program: PathBuf) -> Result<()> {
     let site = Site::with_repository(program)?;
     let snapshot = site.back_up(b"row")?;
     let restic = site.restic();
-    let upload = restic.upload("web1", ORDER, None, &Contents::default(), b"head")?;
+    let hasty = Restic { brief_timeout: SHORT, stall_timeout: SHORT, ..site.restic() };
+    let mut upload = restic.upload("web1", ORDER, None, &Contents::default(), b"head")?;
 
     site.server.signal(Signal::SIGSTOP)?;
-    drop(upload);
-    let hasty = Restic { brief_timeout: SHORT, stall_timeout: SHORT, ..site.restic() };
+    upload.restic = &hasty;
+    expect_error(upload.commit(), "no progress for 2 s")?;
+    expect_error(hasty.check(None), "no progress for 2 s")?;
     expect_error(hasty.list(), "no answer within 2 s")?;
     expect_error(hasty.create(), "no answer within 2 s")?;
     expect_error(hasty.upload("web1", ORDER, None, &Contents::default(), b"head"), "has not opened")?;

@@ -13,16 +13,18 @@ use anyhow::{Result, bail};
 use cli_protocol::projects::backups::{Contents, Order};
 use rustix::io::ioctl_fionread;
 
-use crate::{Restic, process::Process, tags};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+use crate::{
+    Restic,
+    process::{POLL_INTERVAL, Process},
+    tags,
+};
 
 /// A snapshot in the making. It exists only after [`Self::commit`].
 ///
 /// restic takes the end of its input for the end of the archive, and saves a snapshot even after a read
 /// error. A *guard* process therefore keeps the pipe open, and kills restic if this process dies.
 pub struct Upload<'a> {
-    restic: &'a Restic<'a>,
+    pub(crate) restic: &'a Restic<'a>,
     // The fields are dropped in this order, so restic is dead before its input ends.
     process: Process,
     guard: Process,
