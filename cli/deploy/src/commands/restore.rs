@@ -11,6 +11,7 @@ use crate::{
     planning::{
         World,
         domains::{self, Handover},
+        dumps,
         restore::{self, Failed, Restore},
         stage::Stage,
     },
@@ -63,6 +64,11 @@ pub(super) async fn restore(session: &mut Session<'_>, failed: Failed<'_>, befor
     }
 
     session.clean(Some(failed.release)).await;
+    if let Some(problem) = dumps::check(&plan.release, &world, &BTreeSet::new()).first() {
+        session.screen.print(&format!("The data of {project} is incomplete. {problem}."));
+        return;
+    }
+
     let outcome = if !plan.left.is_empty() {
         format!("is undone except for {}. {next}", english_list(plan.left.keys()))
     } else if has_earlier_release {

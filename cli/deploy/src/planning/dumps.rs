@@ -53,7 +53,7 @@ pub(crate) fn of_release<'a>(release: &'a Release, world: &World) -> Vec<(&'a St
 }
 
 /// Refuses a release in which a service would run on empty or incomplete data.
-pub(super) fn check(release: &Release, world: &World, accepted: &BTreeSet<String>) -> Problems {
+pub(crate) fn check(release: &Release, world: &World, accepted: &BTreeSet<String>) -> Problems {
     let mut problems = Problems::new();
     for (name, dump) in of_release(release, world) {
         let Pending { item: Item { host, .. }, target, .. } = &dump;

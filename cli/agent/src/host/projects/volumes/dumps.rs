@@ -10,8 +10,10 @@
 use std::{
     fs::{self, File},
     io::{self, Read as _, Seek as _, Write},
+    os::fd::AsFd as _,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    time::Duration,
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -23,7 +25,10 @@ use cli_protocol::projects::{
     section,
     stream::Chunks,
 };
-use nix::unistd::{getegid, geteuid};
+use nix::{
+    poll::{PollFd, PollFlags, PollTimeout, poll},
+    unistd::{getegid, geteuid},
+};
 use overlay_api::containers::engine::FullId;
 use serde_json::json;
 use tar::{Builder, EntryType, Header};
@@ -41,6 +46,10 @@ const BEGUN: &str = "begun";
 const PART_BYTES: usize = 16 << 20;
 /// The number of the last lines of a command's messages that an error has.
 const ERROR_LINES: usize = 3;
+/// A database may quote a whole row in a message.
+const MAX_LINE_CHARACTERS: usize = 300;
+/// How long a dump may write nothing. One that waits for a table would otherwise keep the project locked.
+const MAX_SILENCE: Duration = Duration::from_secs(30 * 60);
 
 /// The scripts get the command as `$1`, and the marker as `$2`. Without `pipefail`, `pg_dump | gzip` would
 /// succeed although `pg_dump` fails.
@@ -56,7 +65,10 @@ if read -r rest || test -n "$rest"; then echo 'it has not read all of its input'
 printf %s "$2""#;
 
 /// The shell of a container.
-struct Shell(Command);
+struct Shell {
+    command: Command,
+    max_silence: Duration,
+}
 
 /// A script that is running. Dropping it ends only Docker's client. A signal could leave orphans in the
 /// container, and PostgreSQL restarts if it inherits one that was killed.
@@ -139,7 +151,7 @@ impl Shell {
         let id = FullId::try_from(container.to_owned())?;
         let mut command = Command::new("docker");
         command.args(["exec", "--interactive", id.as_str(), "sh"]);
-        Ok(Self(command))
+        Ok(Self { command, max_silence: MAX_SILENCE })
     }
 
     fn start(mut self, script: &str, command: &str) -> Result<Script> {
@@ -147,9 +159,9 @@ impl Shell {
         // A pipe that nobody reads would block the command.
         let messages = tempfile::tempfile()?;
 
-        self.0.args(["-c", &format!("{CHOOSE_SHELL}\n{script}"), "sh", command, &marker]);
-        self.0.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(messages.try_clone()?);
-        let child = self.0.spawn().context("cannot run docker")?;
+        self.command.args(["-c", &format!("{CHOOSE_SHELL}\n{script}"), "sh", command, &marker]);
+        self.command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(messages.try_clone()?);
+        let child = self.command.spawn().context("cannot run docker")?;
         Ok(Script { child, marker, messages })
     }
 
@@ -157,6 +169,7 @@ impl Shell {
     fn dump(self, command: &str, root: &Path, prefix: &Path, out: &mut dyn Write) -> Result<()> {
         let node = Node::of_root(root)?;
         ensure!(node.is_dir(), "{} is no directory, so it cannot have a dump", root.display());
+        let max_silence = self.max_silence;
         let mut script = self.start(DUMP, command)?;
         let mut output = script.child.stdout.take().context("docker has no output")?;
 
@@ -171,6 +184,13 @@ impl Shell {
 
             let (mut unwritten, mut buffer) = (Vec::new(), vec![0; BUFFER_BYTES]);
             loop {
+                let mut readable = [PollFd::new(output.as_fd(), PollFlags::POLLIN)];
+                ensure!(
+                    poll(&mut readable, PollTimeout::try_from(max_silence)?)? > 0,
+                    "the dump command has written nothing for {} minutes: it may be waiting for a lock in the \
+                     database",
+                    max_silence.as_secs() / 60
+                );
                 let length = output.read(&mut buffer)?;
                 if length == 0 {
                     return Err(script.failure("dump", &unwritten));
@@ -223,7 +243,8 @@ impl Script {
         }
         let messages = String::from_utf8_lossy(&bytes);
 
-        let lines: Vec<&str> = messages.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+        let lines = messages.lines().map(str::trim).filter(|line| !line.is_empty());
+        let lines: Vec<String> = lines.map(|line| line.chars().take(MAX_LINE_CHARACTERS).collect()).collect();
         match lines[lines.len().saturating_sub(ERROR_LINES)..].join("; ").as_str() {
             "" => anyhow!("the {kind} command {how}"),
             last => anyhow!("the {kind} command {how}{BEFORE_MESSAGES}{last}"),
@@ -246,7 +267,7 @@ mod tests {
     fn shell(filter: &str) -> Shell {
         let mut command = Command::new("sh");
         command.args(["-c", &format!(r#"sh "$@" {filter}"#), "docker"]);
-        Shell(command)
+        Shell { command, max_silence: MAX_SILENCE }
     }
 
     /// Makes a dump, unpacks it, and feeds it to `restore`.
@@ -272,6 +293,17 @@ mod tests {
             let dump = format!("head -c {} /dev/zero; printf x", bytes - 1);
             round_trip(&dump, "", &format!(r#"test "$(cksum)" = "$( ({dump}) | cksum)""#))?;
         }
+        Ok(())
+    }
+
+    #[test]
+    fn silent_dump_fails() -> Result<()> {
+        let root = tempfile::tempdir()?;
+        // The script ends with its input, but its output never arrives.
+        let shell = Shell { max_silence: Duration::from_millis(50), ..shell("3>&1 >/dev/null") };
+
+        let dumped = shell.dump("echo rows", root.path(), Path::new("web1/data"), &mut io::sink());
+        assert!(dumped.is_err_and(|error| error.to_string().contains("has written nothing for")));
         Ok(())
     }
 

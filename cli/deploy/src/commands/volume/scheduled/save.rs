@@ -114,6 +114,8 @@ pub(super) async fn save(
     let finished = async {
         copied?;
         archive.export(here, CopyMode::Live, STALL_TIMEOUT).await?;
+        // The archive is complete, and a slow repository must not keep a deployment waiting.
+        here.agent.request(requests::Unlock).await?;
         backup::end(archive.file)
     };
     let saved = match finished.await {
@@ -129,7 +131,8 @@ async fn lock_and_survey(agent: &Agent, project: &Name) -> Result<(History, Worl
     if let Some(Err(why)) = agent.request(requests::Describe).await?.docker {
         bail!("Docker does not respond: {why}");
     }
-    let copy = agent.request(knowledge::lock_request(project)).await?;
+    let holder = format!("the backup's unit weft-volume-backup-{project} on {}", agent.host());
+    let copy = agent.request(requests::Lock { holder, ..knowledge::lock_request(project) }).await?;
     let Knowledge { history, record, ledger, .. } =
         Knowledge::newest(project, vec![copy], &read_registry(agent).await);
 
