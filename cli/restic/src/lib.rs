@@ -33,7 +33,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use cli_common::output::to_error_line;
 use cli_protocol::projects::backups::{Listing, Repository};
 use overlay_api::containers::Name;
