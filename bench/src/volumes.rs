@@ -67,6 +67,8 @@ pub(crate) fn run(args: &VolumesArgs) -> Result<BenchReport> {
     ] {
         seconds(&format!("cli deploy -p shop --yes; ssh root@web1 'cd {DATA} && {fill} && sync'"))?;
         for (operation, with_weft, with_tar) in &operations {
+            // Both sides read the archive from the page cache.
+            seconds("test ! -e weft.tar || cat weft.tar >/dev/null")?;
             let tar = seconds(with_tar)?;
             seconds(&format!("rm -f plain.tar; ssh root@web2 rm -rf {COPY}; sync"))?;
             let weft = seconds(with_weft)?;

@@ -33,6 +33,7 @@ pub mod requests;
 pub mod section;
 pub mod stream;
 pub mod tree;
+pub mod write_behind;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -27,6 +27,7 @@ use cli_protocol::projects::{
     release::{Data, History, Release},
     requests, section,
     stream::Consumer,
+    write_behind::WriteBehind,
 };
 use cli_ssh::{screen::Screen, ssh::Ssh};
 use overlay_api::{containers::Name, services::deployment::is_within};
@@ -316,8 +317,9 @@ async fn append_section(
     file: &File,
     stall: Duration,
 ) -> Result<()> {
-    let mut out = BufWriter::with_capacity(BUFFER_BYTES, file.try_clone()?);
+    let file = file.try_clone()?;
     let mut writer = Consumer::spawn(move |input| {
+        let mut out = BufWriter::with_capacity(BUFFER_BYTES, WriteBehind::new(&file));
         section::read(input, &mut out, |_| Ok(()))?;
         Ok(out.flush()?)
     });

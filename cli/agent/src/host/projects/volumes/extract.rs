@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use cli_protocol::projects::{paths::join, section};
+use cli_protocol::projects::{paths::join, section, write_behind::WriteBehind};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, futimens, makedev, mknodat, utimensat};
 use tar::{Entry, EntryType, Header};
 
@@ -113,13 +113,14 @@ impl Extractor<'_> {
     /// The `tar` crate would write 8 KiB at a time, and each attribute would need a lookup of the path.
     fn add_file(&mut self, created: &Created, contents: &mut impl Read) -> Result<()> {
         let Created { path, header, records, .. } = created;
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+        let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+        let mut out = WriteBehind::new(&file);
         loop {
             self.buffer.clear();
             if contents.take(BUFFER_BYTES as u64).read_to_end(&mut self.buffer)? == 0 {
                 break;
             }
-            file.write_all(&self.buffer)?;
+            out.write_all(&self.buffer)?;
         }
 
         // The order is that of `Created::finish`.
