@@ -3,7 +3,7 @@
 //! | modules | job |
 //! |---|---|
 //! | [`command_line`], [`exit`], [`runtime`] | parse a command line, run a command, and return an exit code |
-//! | [`output`], [`highlight`], [`section`], [`inconclusive`] | print results and errors |
+//! | [`output`], [`highlight`], [`section`], [`shortfall`] | print results, notes and errors |
 //! | [`replace`], [`run`], [`store_binary`] | replace files, and run other programs |
 //! | [`connect`], [`member`], [`kube`] | connect to the store or to the Kubernetes API |
 //! | [`json`] | read JSON whose parts may be missing |
@@ -31,6 +31,7 @@ pub mod replace;
 pub mod run;
 pub mod runtime;
 pub mod section;
+pub mod shortfall;
 pub mod store_binary;
 
 // Linking this crate clears the user's environment variables, which would otherwise affect tests that parse a

@@ -64,6 +64,7 @@ pub(crate) async fn with_screen(
         Exit::Unchanged
     });
 
+    let exit = screen.conclude(exit);
     screen.finish()?;
     Ok(if screen.has_failed() { Exit::Failure } else { exit }.into())
 }

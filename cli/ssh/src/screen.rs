@@ -13,7 +13,11 @@ use std::{
     time::Instant,
 };
 
-use cli_common::output::{OutputFormat, print_json};
+use cli_common::{
+    exit::Exit,
+    output::{OutputFormat, print_json},
+    shortfall::Shortfalls,
+};
 use serde::Serialize;
 use serde_json::Value;
 use store_client::Printable;
@@ -32,6 +36,7 @@ pub struct Screen {
     checks_begun: Mutex<Instant>,
     has_failed: AtomicBool,
     uses_stderr: bool,
+    pub shortfalls: Shortfalls,
 }
 
 /// The object that `-o json` prints.
@@ -71,6 +76,7 @@ impl Screen {
             checks_begun: Mutex::new(started),
             has_failed,
             uses_stderr: false,
+            shortfalls: Shortfalls::default(),
         }
     }
 
@@ -134,6 +140,20 @@ impl Screen {
 
     pub fn has_failed(&self) -> bool {
         self.has_failed.load(Ordering::Relaxed)
+    }
+
+    /// Returns the exit code of a command, which is no success after a failure or a shortfall.
+    pub fn conclude(&self, exit: Exit) -> Exit {
+        if exit != Exit::Success {
+            return exit;
+        }
+        if self.has_failed() {
+            return Exit::Failure;
+        }
+
+        let Some(line) = self.shortfalls.failure() else { return Exit::Success };
+        self.print(&line);
+        Exit::Failure
     }
 
     pub fn begin_checks(&self) {
