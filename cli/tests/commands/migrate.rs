@@ -111,10 +111,19 @@ fn hidden_keys_are_discovered_from_history_or_given_as_prefixes() {
                 && notes[0].contains("cli store dump --hidden"),
             "{once:?}"
         );
+        assert_eq!(once.code, 1, "{once:?}");
+        assert!(once.stdout.ends_with("fails without --accept hidden-keys\n"), "{once:?}");
+        assert!(!once.stdout.contains("Everything is copied"), "{once:?}");
         assert_eq!([value(&new, "/jobs/_busy/2"), value(&new, "/jobs/_quiet")], ["1\n", ""]);
 
         // Pass the hidden keys that were not discovered as prefixes, except `/jobs/_quiet`.
-        let prefix_args = ["--overwrite", "--prefix=/", "--prefix=/_quiet", "--prefix=/_quiet/b/_deep"];
+        let prefix_args = [
+            "--overwrite",
+            "--prefix=/",
+            "--prefix=/_quiet",
+            "--prefix=/_quiet/b/_deep",
+            "--accept=hidden-keys",
+        ];
         let mut following = RunningCommand::start(&cli(), &new, &[&from[..], &prefix_args].concat());
         let lines = following.lines(3);
         assert!(lines[1].contains("/_quiet, /_quiet/b/_deep, /jobs/_busy"), "{lines:?}");
@@ -178,6 +187,8 @@ fn data_that_is_not_copied_is_reported() {
     let outcome = run(&cli(), &new, &args);
     assert!(outcome.code == 1 && outcome.stderr.contains("the old store has v3 keys (1)"), "{outcome:?}");
     let outcome = run(&cli(), &new, &[&args[..], &["--only=v2"]].concat());
-    assert_eq!(outcome.code, 0, "{outcome:?}");
+    assert_eq!(outcome.code, 1, "{outcome:?}");
     assert!(outcome.stdout.contains("users of the v2 API, which are not copied"), "{outcome:?}");
+    let outcome = run(&cli(), &new, &[&args[..], &["--only=v2", "--accept=v2-users"]].concat());
+    assert_eq!(outcome.code, 0, "{outcome:?}");
 }

@@ -8,7 +8,10 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use cli_common::output::name;
+use cli_common::{
+    output::name,
+    shortfall::{Shortfall, Shortfalls},
+};
 use store_client::Printable;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -35,6 +38,7 @@ pub(super) struct Coordinator {
     /// Whether all v3 keys are copied.
     v3_is_done: watch::Sender<bool>,
     pub(super) once: bool,
+    pub(super) shortfalls: Shortfalls,
 }
 
 impl Coordinator {
@@ -47,7 +51,13 @@ impl Coordinator {
             is_v2_quiet: watch::Sender::new(!with_v2),
             v3_is_done: watch::Sender::new(!with_v3),
             once,
+            shortfalls: Shortfalls::default(),
         }
+    }
+
+    /// Prints what is not copied.
+    pub(super) fn print_shortfalls(&self, shortfalls: impl IntoIterator<Item = Shortfall>) -> Result<()> {
+        print_lines(shortfalls.into_iter().map(|shortfall| self.shortfalls.note(shortfall)))
     }
 
     /// Records that one of the copies has completed its initial sync.

@@ -20,6 +20,7 @@ use cli_common::{
     connect::{self, StoreArgs, login::Api},
     exit::Exit,
     runtime::with_runtime,
+    shortfall::AcceptArgs,
 };
 use store_client::{
     ClientError, Config,
@@ -61,10 +62,10 @@ within an hour to resume. After an hour, it needs --overwrite if there are v2 ke
 v2 keys are copied with their remaining TTLs. Keys whose names begin with _ are hidden and do not appear in \
 listings. A hidden key is copied automatically if it changes during the migration or was among the last 1000 \
 changes. To find the others, run `cli store dump --hidden DIR` on the old etcd's data directory, and pass \
-them with --prefix:
-  cli migrate --from https://192.168.31.10:2379 --prefix / --prefix /_registry --prefix /jobs/_locks
+them with --prefix. If the old store has had more changes, confirm that with --accept hidden-keys:
+  cli migrate --from https://192.168.31.10:2379 --prefix / --prefix /_registry --accept hidden-keys
 
-Exit codes: 0 copied; 1 failed; 2 usage")]
+Exit codes: 0 copied; 1 failed, or hidden keys or v2 users may be missing; 2 usage")]
 pub struct MigrateArgs {
     /// Client URLs of the old etcd, separated by commas
     #[arg(long, value_name = "URLS", value_delimiter = ',', required = true)]
@@ -93,6 +94,8 @@ pub struct MigrateArgs {
     /// Overwrite existing v2 keys in the new store, and delete those that the old store does not have
     #[arg(long)]
     overwrite: bool,
+    #[command(flatten)]
+    accepted: AcceptArgs,
     #[command(flatten)]
     pub store: StoreArgs,
 }
@@ -162,6 +165,7 @@ async fn run_async(args: &MigrateArgs) -> Result<Exit> {
     }
 
     let coordinator = Coordinator::new(with_v2, replayer.is_some(), args.once);
+    coordinator.shortfalls.accept(&args.accepted);
     let copying = async {
         let options = v2::CopyOptions { prefixes: &args.prefix, overwrites: args.overwrite, has_user };
         if with_v2 { v2::run(old.v2(), new.v2(), options, &coordinator).await } else { Ok(None) }
@@ -183,6 +187,10 @@ async fn run_async(args: &MigrateArgs) -> Result<Exit> {
     };
     if with_v2 {
         v2::remove_marker(new.v2()).await;
+    }
+    if let Some(failure) = coordinator.shortfalls.failure() {
+        print_line(&format!("The other keys are copied. {failure}"))?;
+        return Ok(Exit::Failure);
     }
     print_line(&summary_line(index, revision))?;
     Ok(Exit::Success)

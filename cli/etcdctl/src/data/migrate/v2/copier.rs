@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use cli_common::shortfall::Shortfall;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use store_client::{Client, ClientError, DeleteOptions, GetOptions, Node, PutOptions, Response};
 use tokio::time::Instant;
@@ -52,7 +53,7 @@ pub(super) struct Copier {
     next_comparison: Instant,
     /// Whether any in-order keys (keys that the store names after its index) were seen.
     has_in_order_keys: bool,
-    notes: Vec<String>,
+    notes: Vec<Shortfall>,
     /// One of the keys that clients have written since the last call to [`Copier::copy_remaining`].
     written: Option<String>,
 }
@@ -114,8 +115,13 @@ impl Copier {
         &self.prefixes
     }
 
-    /// Takes the notes for the user that have accumulated since the last call.
-    pub(super) fn take_notes(&mut self) -> Vec<String> {
+    /// Returns whether the old store's history has lost changes, which may have created hidden keys.
+    pub(super) fn has_short_history(&self) -> bool {
+        self.index > HISTORY
+    }
+
+    /// Takes the shortfalls that have accumulated since the last call.
+    pub(super) fn take_notes(&mut self) -> Vec<Shortfall> {
         std::mem::take(&mut self.notes)
     }
 
@@ -295,9 +301,10 @@ impl Copier {
         }
         let pair = self.read_both(&name).await?;
         if pair.new.node.is_some() && !self.may_replace(&name) {
-            self.notes.push(format!(
+            let text = format!(
                 "{name} is not copied, because the new store has it already: to replace it, use --overwrite"
-            ));
+            );
+            self.notes.push(Shortfall::new(&name, text));
             self.skipped.insert(name);
             return Ok(None);
         }

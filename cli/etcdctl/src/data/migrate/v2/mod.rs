@@ -11,7 +11,7 @@ mod prefixes;
 use std::mem;
 
 use anyhow::{Context as _, Result, bail};
-use cli_common::output::name;
+use cli_common::{output::name, shortfall::Shortfall};
 use store_client::{Client, ClientError, GetOptions, UsersRequest};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -48,12 +48,17 @@ pub(super) async fn run(
 ) -> Result<Option<u64>> {
     let mut copier = Copier::new(old.clone(), new.clone(), options.prefixes, options.overwrites);
     let copied = copier.initial_sync(|error| explain_old_store_error(error, options.has_user)).await?;
-    print_lines(copier.take_notes())?;
+    coordinator.print_shortfalls(copier.take_notes())?;
     if copied > 0 {
         print_line(&format!("Copied {copied} v2 keys, up to index {} of the old store", copier.index()))?;
-        print_lines(hidden_keys_note(copier.prefixes()))?;
     }
-    print_lines(users_note(old).await)?;
+    let hidden_keys = hidden_keys_note(copier.prefixes());
+    if copier.has_short_history() {
+        coordinator.print_shortfalls(hidden_keys.map(|text| Shortfall::new("hidden-keys", text)))?;
+    } else if copied > 0 {
+        print_lines(hidden_keys)?;
+    }
+    coordinator.print_shortfalls(users_note(old).await.map(|text| Shortfall::new("v2-users", text)))?;
     coordinator.caught_up();
     let mut is_disconnected = false;
     loop {
@@ -61,7 +66,7 @@ pub(super) async fn run(
             followed = copier.follow() => followed,
             () = coordinator.v2_may_end() => break,
         };
-        print_lines(copier.take_notes())?;
+        coordinator.print_shortfalls(copier.take_notes())?;
         match followed {
             Ok(()) => is_disconnected = false,
             Err(error) if error.is_temporary() => {
@@ -75,19 +80,16 @@ pub(super) async fn run(
         return Ok(Some(copier.index()));
     }
     let has_keys = has_keys(old).await.unwrap_or_default();
-    if has_keys {
-        print_lines(hidden_keys_note(copier.prefixes()))?;
-    }
     Ok(has_keys.then(|| copier.index()))
 }
 
 /// Copies the last changes, and checks that all clients have stopped writing.
 async fn finish(copier: &mut Copier, coordinator: &Coordinator) -> Result<()> {
-    copy_rest(copier).await?;
+    copy_rest(copier, coordinator).await?;
     let mut warn_at = Instant::now() + WARN_AFTER;
     loop {
         sleep(coordinator.quiet_time()).await;
-        let Some(key) = copy_rest(copier).await? else { break };
+        let Some(key) = copy_rest(copier, coordinator).await? else { break };
         if Instant::now() >= warn_at {
             coordinator.report_writer(&key)?;
             warn_at = Instant::now() + WARN_AFTER;
@@ -95,7 +97,7 @@ async fn finish(copier: &mut Copier, coordinator: &Coordinator) -> Result<()> {
     }
     coordinator.v2_finished().await;
     // A write at this point is an error, because v3 changes are no longer being replicated.
-    if let Some(key) = copy_rest(copier).await? {
+    if let Some(key) = copy_rest(copier, coordinator).await? {
         bail!(
             "a client wrote the key {} of the old store at the last moment: stop it, and run this command \
              again",
@@ -106,11 +108,11 @@ async fn finish(copier: &mut Copier, coordinator: &Coordinator) -> Result<()> {
 }
 
 /// Copies the remaining changes. Returns one of the keys that were written since the last call, if any.
-async fn copy_rest(copier: &mut Copier) -> Result<Option<String>> {
+async fn copy_rest(copier: &mut Copier, coordinator: &Coordinator) -> Result<Option<String>> {
     let mut is_disconnected = false;
     loop {
         let result = copier.copy_remaining().await;
-        print_lines(copier.take_notes())?;
+        coordinator.print_shortfalls(copier.take_notes())?;
         match result {
             Err(error) if error.is_temporary() && error.is_from_new_store => {
                 wait_before_retry(&one_line(&error), mem::replace(&mut is_disconnected, true)).await?;
