@@ -24,6 +24,12 @@ fn rule_of_another_program_is_named_on_either_host() -> Result<()> {
     };
     wait_verdict("5432", 0, ": allowed")?;
 
+    let untraced = ["reach", &client.to_string(), &format!("{server}:5432/sctp")];
+    let out = pair.cli(&untraced)?;
+    ensure!(out.exits(1)?.contains("SCTP is not traced"), "{out}");
+    ensure!(out.stderr.contains("add --accept untraced"), "{out}");
+    pair.cli(&[&untraced[..], &["--accept", "untraced"]].concat())?.ok()?;
+
     fabric.hosts[1].ns.sh("iptables -I DOCKER-USER -p tcp --dport 5432 -j DROP")?;
     wait_verdict(
         "5432",

@@ -18,9 +18,10 @@ use clap::Args;
 use cli_common::{
     connect::StoreArgs,
     exit::Exit,
-    output::{OutputFormat, print_json},
+    output::{OutputFormat, print_json, print_stderr},
     runtime::with_runtime,
     section::english_list,
+    shortfall::{AcceptArgs, Shortfall, Shortfalls},
 };
 use overlay_api::wire::mesh::reach::{Decision, Flow, Port, ReachQuery, ReachRequest, Side, Trace};
 use overlay_types::{Family, Subnet};
@@ -49,7 +50,8 @@ The hosts read their rules, and the sockets of containers, from the kernel. If l
 the connection, they also trace a few TCP SYNs or empty UDP datagrams through their firewalls. \
 `cli ping-mesh` tests the paths, and `cli help isolation` explains the rules.
 
-Exit codes: 0 allowed to all addresses of TO, even if nothing listens; 1 refused, or not known; 2 usage")]
+Exit codes: 0 allowed to all addresses of TO, even if nothing listens; 1 refused, not known, or not traced \
+within the cluster and --accept untraced is not given; 2 usage")]
 pub struct ReachArgs {
     /// A container, a Compose service or an address; in Kubernetes NAMESPACE/POD
     #[arg(required_unless_present = "if_isolated")]
@@ -63,6 +65,8 @@ pub struct ReachArgs {
     /// Key prefix of the overlay network in the store
     #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
     prefix: String,
+    #[command(flatten)]
+    accepted: AcceptArgs,
     #[command(flatten)]
     pub store: StoreArgs,
     #[command(flatten)]
@@ -91,6 +95,8 @@ struct Verdict {
     status: Status,
     /// Whether a socket of the server accepts the connection, if its host can tell.
     listening: Option<bool>,
+    /// Whether a host has not tested its firewall for an allowed connection within the cluster.
+    untraced: bool,
     reasons: Vec<String>,
     #[serde(rename = "cures")]
     fixes: BTreeSet<String>,
@@ -105,19 +111,14 @@ async fn run_async(args: &ReachArgs, out: &mut (dyn Write + Send)) -> Result<Exi
     let is_json = args.store.output == OutputFormat::Json;
     let endpoints = args.from.as_deref().zip(args.to.as_ref());
     if let Some(endpoints) = endpoints.filter(|_| args.kube.is_given()) {
-        return Box::pin(explain(
-            &kube::reach::open(&args.kube, &args.store).await?,
-            endpoints,
-            is_json,
-            out,
-        ))
-        .await;
+        return Box::pin(explain(&kube::reach::open(&args.kube, &args.store).await?, endpoints, args, out))
+            .await;
     }
     let Some(hosts) = Box::pin(containers::reach::open(&args.store, &args.prefix)).await? else {
         return Ok(Exit::Usage);
     };
     if let Some(endpoints) = endpoints {
-        return Box::pin(explain(&hosts, endpoints, is_json, out)).await;
+        return Box::pin(explain(&hosts, endpoints, args, out)).await;
     }
     let impact = Box::pin(hosts.isolation_impact()).await?;
     if is_json {
@@ -133,7 +134,7 @@ async fn run_async(args: &ReachArgs, out: &mut (dyn Write + Send)) -> Result<Exi
 async fn explain(
     hosts: &impl ReachSource,
     (from, (to, port)): (&str, &(String, Port)),
-    is_json: bool,
+    args: &ReachArgs,
     out: &mut dyn Write,
 ) -> Result<Exit> {
     let (resolved, connections) = hosts.connections(from, to, *port).await?;
@@ -158,14 +159,14 @@ async fn explain(
         verdicts.extend(batch);
     }
     let is_allowed = !verdicts.is_empty() && verdicts.iter().all(|verdict| verdict.status == Status::Allowed);
-    if is_json {
+    if args.store.output == OutputFormat::Json {
         print_json(
             out,
             &serde_json::json!({"allowed": is_allowed, "resolves": resolved, "connections": verdicts}),
         )?;
     } else {
         writeln!(out, "{resolved}")?;
-        for Verdict { case: Connection { from, to, port, .. }, status, listening, reasons, fixes } in
+        for Verdict { case: Connection { from, to, port, .. }, status, listening, reasons, fixes, .. } in
             &verdicts
         {
             let caveat = if *status == Status::Allowed && *listening == Some(false) {
@@ -178,7 +179,14 @@ async fn explain(
             reasons.iter().chain(fixes).try_for_each(|line| writeln!(out, "  {line}"))?;
         }
     }
-    Ok(if is_allowed { Exit::Success } else { Exit::Failure })
+
+    let shortfalls = Shortfalls::default();
+    shortfalls.accept(&args.accepted);
+    if is_allowed && verdicts.iter().any(|verdict| verdict.untraced) {
+        let text = "labels and policies allow the connection, but a firewall that was not tested may drop it";
+        print_stderr(format_args!("Note: {}.", shortfalls.note(Shortfall::new("untraced", text))));
+    }
+    Ok(if is_allowed && shortfalls.failure().is_none() { Exit::Success } else { Exit::Failure })
 }
 
 /// Asks the hosts of these connections to evaluate or to trace them.
@@ -239,6 +247,9 @@ impl Verdict {
 
         // A packet that one host has dropped does not arrive at the other.
         if self.status == Status::Allowed {
+            // No trace could vouch for the path to another network.
+            let is_within_cluster = self.case.from.subnet.is_some() && self.case.to.subnet.is_some();
+            self.untraced = is_within_cluster && !untested.is_empty();
             self.reasons.extend(untested);
         }
     }
@@ -303,7 +314,7 @@ fn evaluate(case: Connection, index: usize, replies: &Replies) -> Verdict {
     let complaint = listeners.map(|listeners| missing_listener(&case, listeners));
     let listening = complaint.as_ref().map(Option::is_none);
     reasons.extend(complaint.flatten());
-    Verdict { case, status, listening, reasons, fixes }
+    Verdict { case, status, listening, untraced: false, reasons, fixes }
 }
 
 /// Explains why no socket accepts the connection, given the addresses at which the server listens on the
