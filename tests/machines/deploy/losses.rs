@@ -23,6 +23,9 @@ const SPARES: [Ipv4Addr; 2] = [Ipv4Addr::new(192, 168, 31, 70), Ipv4Addr::new(19
 const COMPOSE_FILE: &str = "shop/compose.yaml";
 const CONSENT: &str = "--yes --restart-docker";
 
+/// The last line of a command that has failed for no other reason.
+const KEPT_SECRETS: &str = "so the command fails without --accept kept-secrets";
+
 /// `web` has no `x-hosts`, and responds with the values that the other two services keep.
 const PROJECT: &str = r#"
 x-common: &common
@@ -185,7 +188,11 @@ fn database_host(operator: &mut Operator<'_>) -> Result<()> {
     operator.site.cut_power(1)?;
     let replace = block("docs/guides/lost-host.md#replacing-a-host", 0)?.with("web3", "web2")?.command()?;
     let contents = "web2 had\n  services of shop: db, web\n  data of shop: shop_data. Its newest backup is";
-    let output = operator.run(&format!("{replace} {CONSENT}"), 0, &[contents, "Install restic on web4"])?;
+    let output = operator.run(
+        &format!("{replace} {CONSENT}"),
+        1,
+        &[contents, "Install restic on web4", KEPT_SECRETS],
+    )?;
     ensure!(output.matches("follow these steps").count() == 2, "the steps are not repeated");
 
     // An operator who deploys too early is sent to the same command.
@@ -200,7 +207,11 @@ fn database_host(operator: &mut Operator<'_>) -> Result<()> {
 
 fn entry_host(operator: &mut Operator<'_>) -> Result<()> {
     operator.site.cut_power(2)?;
-    let output = operator.run("cli cluster remove web3 --yes", 0, &["the role of the only entry host"])?;
+    let output = operator.run(
+        "cli cluster remove web3 --yes --accept kept-secrets",
+        0,
+        &["the role of the only entry host"],
+    )?;
 
     operator
         .wait_for_health("no longer has web3: correct your DNS records, and run `cli ingress up HOST --ca")?;
@@ -218,7 +229,11 @@ fn host_with_both(operator: &mut Operator<'_>) -> Result<()> {
     operator.successor = 4;
     operator.site.on(4, "sed -i s/web5/web4/ /etc/hostname /etc/hosts; hostname web4")?;
 
-    let output = operator.run(&format!("cli cluster replace web4 root@{} {CONSENT}", address(4)), 0, &[])?;
+    let output = operator.run(
+        &format!("cli cluster replace web4 root@{} {CONSENT}", address(4)),
+        1,
+        &[KEPT_SECRETS],
+    )?;
     operator.follow(&output)?;
     operator.expect_page(4, "db-1 files-2")
 }

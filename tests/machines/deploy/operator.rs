@@ -195,7 +195,7 @@ fn a_lost_host_is_one_finding(site: &mut Site<'_>) -> Result<()> {
         serde_json::from_str(site.run("cli health --strict -o json --total-timeout 5s")?.exits(1)?)?;
     ensure!(json["findings"].as_array().is_some_and(|all| all.len() >= 4), "{json}");
 
-    site.ok("cli cluster remove web3 --yes")?;
+    site.expect("cli cluster remove web3 --yes", 1, "fails without --accept kept-secrets")?;
     let reports = site.run("cli health; cli containers; cli service list")?;
 
     // The host remains only as the cause of what the project has lost.

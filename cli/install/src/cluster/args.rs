@@ -7,6 +7,7 @@ use clap::{Args, Subcommand, builder::PossibleValuesParser};
 use cli_common::{
     hosts::{self, Host},
     output::{OutputFormat, TextOrJson},
+    shortfall::AcceptArgs,
 };
 use cli_protocol::cluster::files;
 use cli_ssh::{finding, finding::Finding};
@@ -90,12 +91,14 @@ Example:
 
 The dead host's certificates are revoked, so it can never rejoin as a member.
 
-Exit codes: 0 done; 1 incomplete, or a member may still accept those certificates; 2 usage; 3 nothing was \
-    changed")]
+Exit codes: 0 done; 1 incomplete, a member may still accept those certificates, or the host keeps secrets \
+    and --accept kept-secrets is not given; 2 usage; 3 nothing was changed")]
     Replace {
         /// The dead host's name
         #[arg(value_name = "NAME")]
         old: String,
+        #[command(flatten)]
+        accepted: AcceptArgs,
         #[command(flatten)]
         change: ChangeArgs,
     },
@@ -117,12 +120,14 @@ Example:
 If the host is still reachable, its services are stopped, and Docker reverts to its own network. Its files \
 are moved aside, not deleted. Removing the last host tears down the cluster.
 
-Exit codes: 0 done; 1 incomplete, or a member may still accept its certificates; 2 usage; 3 nothing was \
-    changed")]
+Exit codes: 0 done; 1 incomplete, a member may still accept its certificates, or an unreachable host keeps \
+    secrets and --accept kept-secrets is not given; 2 usage; 3 nothing was changed")]
     Remove {
         /// The host's name
         #[arg(value_name = "NAME")]
         name: String,
+        #[command(flatten)]
+        accepted: AcceptArgs,
         #[command(flatten)]
         change: ChangeArgs,
     },

@@ -88,18 +88,20 @@ async fn run_async(args: &ClusterArgs) -> Result<Exit> {
         screen.print(&format!("Note: the cluster could not be remembered: {error:#}"));
     }
 
-    let has_failed = screen.has_failed();
+    let result = result.map(|exit| screen.conclude(exit));
     screen.finish()?;
-    result.map(|exit| if has_failed && exit == Exit::Success { Exit::Failure } else { exit })
+    result
 }
 
 async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>) -> Result<Exit> {
     match command {
         ClusterCommand::Up(args) => up::run(session, &args.change, Some(args), None).await,
-        ClusterCommand::Replace { change, old } => {
+        ClusterCommand::Replace { change, old, accepted } => {
+            session.screen.shortfalls.accept(accepted);
             up::run(session, change, None, Some(Departure { name: old, is_replaced: true })).await
         }
-        ClusterCommand::Remove { change, name } => {
+        ClusterCommand::Remove { change, name, accepted } => {
+            session.screen.shortfalls.accept(accepted);
             up::run(session, change, None, Some(Departure { name, is_replaced: false })).await
         }
         ClusterCommand::Adopt(_) => {

@@ -51,6 +51,13 @@ pub(super) async fn explain_lost_store<R: Remote>(session: &Session<'_, R>, layo
     true
 }
 
+/// Prints that a departing host keeps secrets, which makes the command fail.
+pub(super) fn note_secrets<R>(session: &Session<'_, R>, loss: Option<&Loss>) {
+    if let Some(shortfall) = loss.and_then(Loss::kept_secrets) {
+        session.screen.print(&format!("Note: {}.", session.screen.shortfalls.note(shortfall)));
+    }
+}
+
 /// Prints one of the texts of a [`Loss`], unless it is empty.
 pub(super) fn print<R>(session: &Session<'_, R>, text: Option<String>) {
     if let Some(text) = text.filter(|text| !text.is_empty()) {

@@ -331,6 +331,7 @@ fn confirm<R: Remote>(
 
     session.print_plan(&plan::describe(layout, &plan.network.to_string()));
     loss::print(session, plan.loss.as_ref().map(Loss::describe));
+    loss::note_secrets(session, plan.loss.as_ref());
     if layout.status == Status::Missing
         && let Some(current) = &session.bypassed_inventory
     {

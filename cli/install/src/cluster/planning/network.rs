@@ -198,13 +198,15 @@ fn blockers(layout: &Layout, change: &Change, options: &NetworkOptions) -> Vec<F
         }
         let host_datapath =
             files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), "FLANNELD_DATAPATH");
-        if options.datapath.is_some() && host_datapath.is_some_and(|host_datapath| !host_datapath.is_empty())
+        if let Some((wanted, own)) = options.datapath.as_ref().zip(host_datapath)
+            && !own.is_empty()
+            && own != *wanted
         {
-            findings.push(Finding::warning(
-                "network",
-                &host.name,
-                format!("it keeps the FLANNELD_DATAPATH of its {}", files::OVERLAYD_ENV),
-            ));
+            let text = format!(
+                "the FLANNELD_DATAPATH in its {} overrides --datapath: remove it, or add --ignore network",
+                files::OVERLAYD_ENV
+            );
+            findings.push(Finding::problem("network", &host.name, text));
         }
         if let Some(docker) = machine.facts.docker.as_ref().filter(|_| change.added_ipv6.is_some())
             && let (Setup::DropIns(_), Setup::Impossible(why)) =

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use cli_common::section::english_list;
+use cli_common::{section::english_list, shortfall::Shortfall};
 use overlay_api::{containers::Name, services::domains::domains_of};
 
 use super::{Backups, Kind, Loss};
@@ -62,6 +62,15 @@ impl Loss {
             let _ = writeln!(text, "  {secret}");
         }
         text
+    }
+
+    /// Returns the shortfall of removing a host whose secrets cannot be deleted.
+    pub(crate) fn kept_secrets(&self) -> Option<Shortfall> {
+        if self.kind != Kind::Dead || self.describe_secrets().is_empty() {
+            return None;
+        }
+        let text = format!("{} keeps the secrets that are listed above, and they stay valid", self.host);
+        Some(Shortfall::new("kept-secrets", text))
     }
 
     fn entry_host_secrets(&self) -> Vec<String> {

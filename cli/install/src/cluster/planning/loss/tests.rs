@@ -117,10 +117,13 @@ fn store_host_has_the_credentials_of_all_backups_and_a_running_host_deletes_them
         assert!(loss.describe_remaining_work().contains(secret));
     }
 
+    assert!(loss.kept_secrets().is_some());
+
     loss.kind = Kind::Running { ssh: "web9".to_owned() };
     assert_eq!(loss.describe_secrets(), "");
     loss.host = "web2".to_owned();
     assert_says(&loss, "The containers of shop stay on web2, with their variables");
+    assert_eq!(loss.kept_secrets(), None);
 }
 
 #[test]
