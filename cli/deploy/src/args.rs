@@ -10,7 +10,7 @@ use std::{
 };
 
 use clap::{Args, Subcommand, ValueHint};
-use cli_common::{connect::duration, output::TextOrJson};
+use cli_common::{connect::duration, output::TextOrJson, shortfall::AcceptArgs};
 use cli_protocol::projects::MAX_LOG_LINES;
 use overlay_api::containers::Name;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
@@ -152,9 +152,11 @@ pub struct DeployArgs {
     /// A path lets services move away from that system directory. Repeatable
     #[arg(long, value_name = "SERVICE|PATH", value_delimiter = ',')]
     pub(crate) accept_data: Vec<String>,
-    /// Keep the release even if a domain that has worked responds with errors, as a maintenance page does
+    /// Succeed even if a domain responds with errors or has lost its page, as with a maintenance page
     #[arg(long)]
     pub(crate) accept_errors: bool,
+    #[command(flatten)]
+    pub(crate) accepted: AcceptArgs,
     /// Make no backup before a job runs, or before a service with data gets another image
     #[arg(long, conflicts_with = "rollback")]
     pub(crate) no_backup: bool,
@@ -210,7 +212,7 @@ pub struct StartArgs {
 
 #[derive(Debug, Args)]
 pub struct RestartArgs {
-    /// Keep the new replicas even if a domain that has worked responds with errors
+    /// Succeed even if a domain responds with errors
     #[arg(long)]
     pub(crate) accept_errors: bool,
     #[command(flatten)]

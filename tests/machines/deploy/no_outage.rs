@@ -219,5 +219,10 @@ fn restore_before_the_deployment(site: &Site<'_>) -> Result<()> {
     site.ok(restore)?;
     site.expect("cli deploy shop --yes", 0, "shop-db-1 has loaded its dump")?;
     expect_restored(site)?;
+
+    // The restore does not start a stopped project, so it cannot load the dump.
+    site.ok("cli stop shop --yes")?;
+    site.expect(restore, 1, "fails without --accept unloaded-dump")?;
+    site.expect("cli deploy shop --yes", 0, "shop-db-1 has loaded its dump")?;
     site.on(0, "test -z \"$(ls -A /srv/weft/shop/dumps)\"").map(drop)
 }

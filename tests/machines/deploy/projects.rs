@@ -78,10 +78,30 @@ fn files_and_secrets(site: &Site<'_>) -> Result<()> {
     site.on(1, "! runuser -u ops -- ls /srv/weft").map(drop)
 }
 
-fn changes(site: &Site<'_>) -> Result<()> {
+fn writable_directory(site: &Site<'_>) -> Result<()> {
+    let show = "cli exec app.odd busybox cat /uploads/seed";
+    let replicas = site.containers("odd")?;
+    site.ok("cli exec app.odd sh -c 'echo upload >/uploads/photo'")?;
+    site.write("my odd/uploads/seed", "edited")?;
+    site.expect(DEPLOY, 0, "./uploads is updated")?;
+    site.expect(show, 0, "edited")?;
+    ensure!(site.containers("odd")? == replicas, "the edit has replaced a container");
+
+    site.ok("cli deploy --rollback odd --yes")?;
+    site.expect(show, 0, "seed")?;
+
     site.ok("cli exec app.odd sh -c 'echo written >/uploads/seed'")?;
-    site.write("my odd/uploads/seed", "changed")?;
-    site.expect(DEPLOY, 0, "odd is up to date")?;
+    site.write("my odd/uploads/seed", "development")?;
+    site.expect(DEPLOY, 1, "./uploads has also changed on web2")?;
+    site.expect(&format!("{DEPLOY} --accept ./uploads"), 0, "such as seed")?;
+    site.on(1, "! grep -r development /srv/weft")?;
+
+    site.write("my odd/uploads/seed", "seed")?;
+    site.expect(DEPLOY, 0, "odd is up to date").map(drop)
+}
+
+fn changes(site: &Site<'_>) -> Result<()> {
+    writable_directory(site).context("a writable directory")?;
 
     site.write("my odd/it's $conf/a b.txt", "two")?;
     let follow = "cli logs -f --tail 0 app.odd >followed &";

@@ -224,7 +224,12 @@ async fn firewall_notes(domains: &[&Domain], port: u16) -> Vec<String> {
 }
 
 /// Prints each URL that works on all entry hosts, and the reasons for the others.
-pub(crate) async fn announce(session: &Session<'_>, hosts: &BTreeSet<String>, routes: &Routes) -> Exit {
+pub(crate) async fn announce(
+    session: &Session<'_>,
+    hosts: &BTreeSet<String>,
+    routes: &Routes,
+    accepts_errors: bool,
+) -> Exit {
     let is_stopped =
         |target: &Target| target.port().is_some() && session.is_meant_to_be_down(&target.service);
     let mut served = routes.clone();
@@ -246,7 +251,7 @@ pub(crate) async fn announce(session: &Session<'_>, hosts: &BTreeSet<String>, ro
     let mut working = Vec::new();
     for location in locations {
         let pairs = hosts.iter().zip(&answers).map(|(host, answers)| (answers.get(location), host.name()));
-        if report_answers(session, location, grouped(pairs)).await {
+        if report_answers(session, location, grouped(pairs), accepts_errors).await {
             working.push(&location.domain);
         }
     }
@@ -282,17 +287,24 @@ async fn probe(host: &Host, domains: &[&Location]) -> BTreeMap<Location, Answer>
     answers
 }
 
-/// Prints what each entry host has got for a domain. Returns `false` if that makes the command fail.
-///
-/// An error of the application gets only a warning here, because the rollout has already failed if the domain
-/// worked before it.
+/// Prints what each entry host has got for a domain. Returns `false` if a proxy does not reach the
+/// application. An error of the application itself fails the command here, unless it is accepted.
 async fn report_answers(
     session: &Session<'_>,
     domain: &Location,
     hosts_by_answer: BTreeMap<Option<&Answer>, Vec<&str>>,
+    accepts_errors: bool,
 ) -> bool {
     // Silence on a new domain is most often a port that does not speak HTTP.
     let is_known = || session.registry.routes().contains_key(domain);
+    let report_error = |error: String| {
+        if accepts_errors {
+            session.screen.step(&format!("Warning: {error}"));
+        } else {
+            session.screen.fail(&format!("{error}. If that is intended, pass --accept-errors"));
+        }
+    };
+
     let mut passes = true;
     for (answer, hosts) in hosts_by_answer {
         let (url, hosts) = (format!("https://{domain}"), english_list(hosts));
@@ -300,12 +312,21 @@ async fn report_answers(
             None => {
                 format!("{url} reaches a replica through {hosts}, whose release cannot report its status")
             }
+            Some(answer) if answer.is_client_error() => format!(
+                "{url} responds with {} on {hosts}, which is normal for an API. For a site, check the port \
+                 in x-domains, the document root, and the host names that the application accepts",
+                answer.shown()
+            ),
             Some(answer) if answer.works() => format!("{url} is served by {hosts} ({})", answer.shown()),
             Some(answer @ (Answer::Status(..) | Answer::Loop)) => {
-                format!("Warning: {url} responds with {} on {hosts}: see `cli logs`", answer.shown())
+                report_error(format!("{url} responds with {} on {hosts}: see `cli logs`", answer.shown()));
+                continue;
             }
             Some(Answer::Silent(_)) if is_known() && responses::is_silent(session, domain).await => {
-                format!("Warning: the replicas of {url} accept connections, but do not respond to `GET /`")
+                report_error(format!(
+                    "the replicas of {url} accept connections, but do not respond to `GET /`"
+                ));
+                continue;
             }
             Some(Answer::Silent(why) | Answer::Unreachable(why)) => {
                 let status = Status::unreachable(why);

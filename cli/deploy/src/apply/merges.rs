@@ -7,18 +7,28 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use cli_common::section::{count, english_list};
+use cli_common::{
+    output,
+    section::{count, english_list},
+    shortfall::{Shortfall, Shortfalls},
+};
 use cli_protocol::projects::{
-    LivePath, Merge, MergeInput,
+    LivePath, Merge, MergeInput, format_size,
     listing::{Conflict, Listing, Summary},
     release::Release,
     requests,
+    tree::{MAX_FOLLOWED_BYTES, MAX_OUTLINE},
 };
+use overlay_api::services::deployment::is_within;
 
 use super::uploads::upload_missing;
 use crate::{
-    planning::{Problems, World, describe::kept_attributes, ledger},
-    project::{Project, Uploads},
+    planning::{
+        Problems, World,
+        describe::{kept_attributes, kept_files},
+        item, ledger,
+    },
+    project::{Files, Obstacle, Project, Uploads},
     session::Session,
 };
 
@@ -36,6 +46,20 @@ struct Item {
     former_host: Option<String>,
     /// The base that a backup has saved, if the data has just been restored from it.
     restored_base: Option<Listing>,
+    kind: Kind,
+}
+
+enum Kind {
+    /// A writable directory that follows the operator's. The current release may have a copy to return to.
+    Writable {
+        has_earlier_copy: bool,
+    },
+    /// A writable directory that does not. A new one still gets the operator's files.
+    Unfollowed {
+        obstacle: Obstacle,
+        is_new: bool,
+    },
+    Other,
 }
 
 /// The parts of a plan that describe the merges.
@@ -71,13 +95,16 @@ impl Merges {
                             input: input.clone(),
                             uploads: uploads.clone(),
                             restored_base: None,
+                            kind: Kind::of(&target.path, files, host, world),
                             former_host: ledger::former_host(&target.path, host, world).cloned(),
                         });
                     item.services.insert(name.clone());
                 }
             };
 
-            for (target, upload) in files.iter().flat_map(|files| files.host_owned.values()) {
+            let is_followed = |path: &String| files.is_some_and(|files| files.followed.contains_key(path));
+            let owned = files.iter().flat_map(|files| files.host_owned.values());
+            for (target, upload) in owned.filter(|(target, _)| !is_followed(&target.path)) {
                 add(
                     &upload.shown,
                     target,
@@ -96,12 +123,51 @@ impl Merges {
         Ok(merges)
     }
 
-    /// Keeps only the merges for whose host and path `base` returns the one of a backup.
-    pub(crate) fn restrict_to_restored(&mut self, base: impl Fn(&str, &str) -> Option<Listing>) {
-        self.0.retain(|(host, path), item| {
-            item.restored_base = base(host, path);
-            item.restored_base.is_some()
-        });
+    /// Keeps only the merges into restored data, which start from the bases that the backup has saved. A base
+    /// without a merge is recorded too, so that the next deployment knows which side has changed a file.
+    pub(crate) fn restrict_to_restored(&mut self, restored: &[item::Item]) {
+        for data in restored {
+            for (path, base) in data.received.iter().filter(|(path, _)| is_within(path, &data.name)) {
+                let item = self.0.entry((data.host.clone(), path.clone())).or_insert_with(|| Item {
+                    shown: path.clone(),
+                    services: BTreeSet::new(),
+                    target: LivePath { path: path.clone(), root: data.name.clone(), holes: BTreeSet::new() },
+                    input: MergeInput::Attributes(Listing::new()),
+                    uploads: Uploads::new(),
+                    former_host: None,
+                    restored_base: None,
+                    kind: Kind::Other,
+                });
+                item.restored_base = Some(base.clone());
+            }
+        }
+        self.0.retain(|_, item| item.restored_base.is_some());
+    }
+
+    /// Returns the writable directories in which a host cannot take the operator's changes, with the reasons.
+    pub(crate) async fn find_rejected(
+        &self,
+        session: &Session<'_>,
+        world: &World,
+    ) -> Result<BTreeMap<String, String>> {
+        let mut rejected = BTreeMap::new();
+        for ((host, path), item) in
+            self.0.iter().filter(|(_, item)| matches!(item.kind, Kind::Writable { .. }))
+        {
+            let summary =
+                item.request(session, host, true, world.hosts[host].links.get(&item.target.root)).await?;
+            if summary.conflict.is_some() {
+                rejected.insert(path.clone(), item.describe_conflict(host, &summary));
+            } else if summary.changes_contents() && !session.cluster.host(host)?.facts.knows_journals {
+                let why = format!(
+                    "the changes in {} are not deployed, because the release of Weft on {host} could damage \
+                     a database there: run `cli cluster upgrade`",
+                    item.shown
+                );
+                rejected.insert(path.clone(), why);
+            }
+        }
+        Ok(rejected)
     }
 
     pub(crate) async fn preview(
@@ -114,7 +180,7 @@ impl Merges {
         for ((host, path), item) in &self.0 {
             let state = &world.hosts[host];
             let summary = item.request(session, host, true, state.links.get(&item.target.root)).await?;
-            preview.notes.extend(item.notes(host, &summary));
+            preview.notes.extend(item.notes(host, &summary, &session.screen.shortfalls));
             if summary.has_changes() {
                 let _ = writeln!(preview.lines, "  {} on {host}: {}", item.shown, describe(&summary));
             }
@@ -149,16 +215,37 @@ impl Merges {
         let mut applied = Applied::default();
         for ((host, _), item) in &self.0 {
             let summary = item.request(session, host, false, None).await?;
-            session.print_notes(&item.notes(host, &summary));
+            session.print_notes(&item.notes(host, &summary, &session.screen.shortfalls));
             if summary.has_changes() {
                 applied.has_changes = true;
                 session.screen.step(&format!("{host}: {} is updated", item.shown));
             }
-            if summary.has_changes() && matches!(item.input, MergeInput::Attributes(_)) {
+
+            let is_first_copy = matches!(item.kind, Kind::Writable { has_earlier_copy: false });
+            if summary.has_changes() && (is_first_copy || matches!(item.input, MergeInput::Attributes(_))) {
                 applied.lasting.push(kept_attributes(&item.shown, host));
+            }
+            if summary.changes_contents() && is_first_copy {
+                applied.lasting.push(kept_files(&item.shown));
             }
         }
         Ok(applied)
+    }
+}
+
+impl Kind {
+    fn of(path: &String, files: Option<&Files>, host: &str, world: &World) -> Self {
+        let Some(files) = files else { return Self::Other };
+        if let Some(obstacle) = files.obstacles.get(path) {
+            let is_new = !world.hosts[host].survey.data.contains(path);
+            return Self::Unfollowed { obstacle: obstacle.clone(), is_new };
+        }
+        if !files.host_owned.contains_key(path) || !files.followed.contains_key(path) {
+            return Self::Other;
+        }
+
+        let mut earlier = world.current.iter().flat_map(Release::followed);
+        Self::Writable { has_earlier_copy: earlier.any(|followed| followed.target.path == *path) }
     }
 }
 
@@ -187,20 +274,48 @@ impl Item {
         summary.with_context(|| format!("cannot update {}", self.shown))
     }
 
-    fn notes(&self, host: &str, summary: &Summary) -> Vec<String> {
-        let (shown, path) = (&self.shown, &self.target.path);
-        let mut notes = Vec::new();
-        if summary.has_contents && matches!(self.input, MergeInput::Attributes(_)) {
-            notes.push(format!(
-                "{shown} belongs to its host, and is copied only once. To deploy changes of its files, \
-                 mount it with :ro in all services, or mount those files separately"
-            ));
+    fn describe_conflict(&self, host: &str, summary: &Summary) -> String {
+        let entry =
+            summary.conflict_path.iter().filter_map(|entry| entry.to_str()).find(|entry| !entry.is_empty());
+        let example = entry.map(|entry| format!(", such as {},", output::name(entry))).unwrap_or_default();
+        format!(
+            "{} has also changed on {host}, so this machine's version is not deployed. Copy the files that \
+             differ{example} to or from {} there",
+            self.shown, self.target.path
+        )
+    }
+
+    /// Returns the note about a writable directory that does not follow the operator's.
+    fn obstacle_note(&self, summary: &Summary, shortfalls: &Shortfalls) -> Option<String> {
+        let Kind::Unfollowed { obstacle, is_new } = &self.kind else { return None };
+        let shown = &self.shown;
+        let shortfall = |text: String| shortfalls.note(Shortfall::new(shown, text));
+        let unchecked = |why: &str| {
+            format!(
+                "{shown} belongs to its host, and no change in it is deployed, because {why}. To deploy \
+                 changes, mount it with :ro, or mount only the parts that you edit"
+            )
+        };
+
+        match obstacle {
+            Obstacle::Rejected(why) => Some(shortfall(why.clone())),
+            Obstacle::TooLarge => {
+                let size = format_size(MAX_FOLLOWED_BYTES);
+                let text = unchecked(&format!("it has more than {MAX_OUTLINE} entries or {size}"));
+                Some(if *is_new { text } else { shortfall(text) })
+            }
+            // A directory that has never had the operator's files is only data, on both machines.
+            Obstacle::Empty | Obstacle::Unreadable(_) if !summary.has_contents => None,
+            Obstacle::Empty => Some(format!("{shown} belongs to its host, because this machine's is empty")),
+            Obstacle::Unreadable(why) => Some(shortfall(unchecked(&format!("this machine {why}")))),
         }
+    }
+
+    fn notes(&self, host: &str, summary: &Summary, shortfalls: &Shortfalls) -> Vec<String> {
+        let (shown, path) = (&self.shown, &self.target.path);
+        let mut notes = Vec::from_iter(self.obstacle_note(summary, shortfalls));
         if summary.conflict.is_some() {
-            notes.push(format!(
-                "{shown} has also changed on {host}, so this machine's version is not deployed. To deploy \
-                 it, copy the files that differ to {path} there"
-            ));
+            notes.push(shortfalls.note(Shortfall::new(shown, self.describe_conflict(host, summary))));
         }
         if summary.kept > 0 {
             notes.push(format!(

@@ -123,22 +123,21 @@ pub(super) fn judge_for_dump(container: &Container, expected: &Expectation, wait
     Verdict::Ready
 }
 
-/// Judges a replica by its answers for the domains that have worked before the deployment.
+/// Judges a replica by those of its answers that are faults.
 pub(super) fn judge_answers(
     answers: &BTreeMap<Location, Answer>,
     waited: Duration,
     port_timeout: Duration,
 ) -> Verdict {
     let mut verdict = Verdict::Ready;
-    for (domain, answer) in answers.iter().filter(|(_, answer)| !answer.works()) {
+    for (domain, answer) in answers {
         // An error such as 500 may only mean that a database is still starting. But a replica that has
         // stopped its predecessor is sending this error to visitors, so it gets less time.
         let limit = if answer.may_be_starting() { port_timeout } else { port_timeout / 4 };
         if waited >= limit {
             return Verdict::Failed(format!(
-                "answers {} with {} after {} s, although that page has worked before this \
-                 command. If it needs more time or another service first, raise --port-timeout or add \
-                 depends_on. If that is intended, pass --accept-errors",
+                "answers {} with {} after {} s, instead of a page. If it needs more time or another service \
+                 first, raise --port-timeout or add depends_on. If that is intended, pass --accept-errors",
                 domain.url(),
                 answer.shown(),
                 limit.as_secs()
@@ -199,8 +198,8 @@ mod tests {
     fn server_error_fails_a_replica_sooner_than_a_sign_of_a_slow_start() -> anyhow::Result<()> {
         let status = |code| Answer::Status(code, String::new());
         for (answer, waited_s, verdict) in [
-            (status(200), 0, "ready"),
-            (status(404), 999, "ready"),
+            (status(404), 29, "pending"),
+            (status(404), 30, "failed"),
             (status(400), 30, "failed"),
             (Answer::Loop, 30, "failed"),
             (status(500), 29, "pending"),
@@ -210,10 +209,11 @@ mod tests {
             (Answer::Silent(String::new()), 119, "pending"),
             (Answer::Silent(String::new()), 120, "failed"),
         ] {
-            let answers = [("a.test".parse()?, status(200)), ("b.test".parse()?, answer.clone())].into();
+            let answers = [("b.test".parse()?, answer.clone())].into();
             let found = judge_answers(&answers, Duration::from_secs(waited_s), Duration::from_secs(120));
             assert_eq!(name(&found), verdict, "{answer:?} after {waited_s} s");
         }
+        assert_eq!(judge_answers(&BTreeMap::new(), Duration::MAX, Duration::ZERO), Verdict::Ready);
         Ok(())
     }
 

@@ -1,10 +1,13 @@
-//! Compares the responses of a release with those of its predecessor, for each domain.
+//! Checks the responses of a release for each domain, and compares them with those of its predecessor.
 //!
 //! | When | Which replicas get `GET /` |
 //! |---|---|
 //! | Before the first change | The old ones. Their answers are the [`Baseline`] |
 //! | Before a new replica without a health check gets traffic | That replica |
 //! | After the last stage | All of them, because a change of another service can break an unchanged one |
+//!
+//! Every fault fails the command. Only a *regression*, which is a fault of a domain that has worked just
+//! before, is a reason to return to the predecessor.
 
 #![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
@@ -17,8 +20,8 @@ use std::{
 use anyhow::Result;
 use cli_protocol::projects::{
     Container,
-    probes::{Answer, Baseline},
-    release::{Release, Service},
+    probes::{Answer, Baseline, Pages},
+    release::{History, Release, Service},
     requests,
 };
 use overlay_api::services::domains::Location;
@@ -37,15 +40,38 @@ const OLD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between two requests to a replica that does not work yet.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A replica that no longer serves a domain.
-pub(crate) struct Regression<'a> {
+/// The domains that a check requests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// The domains that have worked before the command.
+    Worked,
+    All,
+}
+
+/// A replica that does not serve a domain.
+pub(crate) struct Fault<'a> {
     pub(super) host: &'a Host,
     pub(super) container: Container,
     /// Completes a sentence about the replica.
     pub(super) why: String,
+    pub(super) is_regression: bool,
 }
 
-impl fmt::Display for Regression<'_> {
+/// The result of checking a release.
+pub(crate) struct Checked {
+    /// The faults that are no reason to undo the release.
+    pub(crate) faults: Vec<String>,
+    pub(crate) pages: Pages,
+}
+
+/// The result of requesting the domains of one replica once.
+struct Judged {
+    verdict: Verdict,
+    is_regression: bool,
+    pages: Pages,
+}
+
+impl fmt::Display for Fault<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {} {}", self.host.name(), self.container.name, self.why)
     }
@@ -55,6 +81,7 @@ impl fmt::Display for Regression<'_> {
 pub(crate) async fn record_baseline(session: &mut Session<'_>, accepts_errors: bool) -> Result<()> {
     if accepts_errors {
         session.history.baseline = Baseline::default();
+        session.history.pages.clear();
         return Ok(());
     }
     // The old replicas may be gone by now, so the baseline of the first attempt still counts.
@@ -62,19 +89,21 @@ pub(crate) async fn record_baseline(session: &mut Session<'_>, accepts_errors: b
         return Ok(());
     }
 
-    let mut baseline = Baseline::default();
+    let (mut baseline, mut pages) = (Baseline::default(), session.history.pages.clone());
     if let Some(current) = &session.history.current {
         let replicas = serving_replicas(session, current).await?;
         let requests = replicas.iter().map(|(host, container)| {
             request(host, container, current.services[&container.service].domains.clone(), OLD_TIMEOUT)
         });
         for ((host, _), answers) in replicas.iter().zip(all(requests).await?) {
+            pages.extend(pages_in(&answers));
             for (domain, answer) in answers {
-                baseline.record(domain, host.name(), &answer);
+                baseline.record(domain, host.name(), &answer, &pages);
             }
         }
     }
     session.history.baseline = baseline;
+    session.history.pages = pages;
     Ok(())
 }
 
@@ -87,32 +116,45 @@ pub(super) async fn judge(
     waited: Duration,
     port_timeout: Duration,
 ) -> Result<Verdict> {
-    let mut ports = service.domains.clone();
-    ports.retain(|domain, _| session.history.baseline.requires(domain, host.name()));
-
-    let answers = request(host, container, ports, NEW_TIMEOUT).await?;
-    for (domain, answer) in &answers {
-        if session.history.baseline.has_lost_page(domain, answer) {
-            session.print_notes(&[format!(
-                "{} had a page, and now responds with {}. If that is a mistake, run `cli deploy --rollback \
-                 {}` afterwards",
-                domain.url(),
-                answer.shown(),
-                session.project
-            )]);
-        }
-    }
-    Ok(judge_answers(&answers, waited, port_timeout))
+    let judged = judge_in(Scope::Worked, session, (host, container), service, waited, port_timeout).await?;
+    Ok(judged.verdict)
 }
 
-/// Returns the replicas of a release that fail to serve a domain which has worked before.
-pub(crate) async fn find_regressions<'a>(
+async fn judge_in(
+    scope: Scope,
+    session: &Session<'_>,
+    (host, container): (&Host, &Container),
+    service: &Service,
+    waited: Duration,
+    port_timeout: Duration,
+) -> Result<Judged> {
+    let History { baseline, pages, .. } = &session.history;
+    let mut ports = service.domains.clone();
+    ports.retain(|domain, _| scope == Scope::All || baseline.requires(domain, host.name()));
+
+    let mut answers = request(host, container, ports, NEW_TIMEOUT).await?;
+    let found = pages_in(&answers);
+    answers.retain(|domain, answer| baseline.is_fault(domain, host.name(), answer, pages));
+
+    // The regressions decide whether the release is undone, so no other fault may end their wait.
+    let is_regression = answers.keys().any(|domain| baseline.requires(domain, host.name()));
+    answers.retain(|domain, _| baseline.requires(domain, host.name()) == is_regression);
+    Ok(Judged { verdict: judge_answers(&answers, waited, port_timeout), is_regression, pages: found })
+}
+
+fn pages_in(answers: &BTreeMap<Location, Answer>) -> Pages {
+    answers.iter().filter(|(_, answer)| answer.is_page()).map(|(domain, _)| domain.clone()).collect()
+}
+
+/// Returns the replicas of a release that fail to serve a domain, and the domains that have a page.
+pub(crate) async fn find_faults<'a>(
     session: &'a Session<'_>,
     release: &Release,
+    scope: Scope,
     port_timeout: Duration,
-) -> Result<Vec<Regression<'a>>> {
-    if session.history.baseline == Baseline::default() {
-        return Ok(Vec::new());
+) -> Result<(Vec<Fault<'a>>, Pages)> {
+    if scope == Scope::Worked && session.history.baseline == Baseline::default() {
+        return Ok(Default::default());
     }
 
     let began = Instant::now();
@@ -120,9 +162,13 @@ pub(crate) async fn find_regressions<'a>(
         let service = &release.services[&container.service];
         loop {
             // An unchanged replica may need some time to reconnect to a replaced one.
-            match judge(session, host, &container, service, began.elapsed(), port_timeout).await? {
-                Verdict::Ready | Verdict::Completed => return Ok(None),
-                Verdict::Failed(why) => return Ok(Some(Regression { host, container, why })),
+            let Judged { verdict, is_regression, pages } =
+                judge_in(scope, session, (host, &container), service, began.elapsed(), port_timeout).await?;
+            match verdict {
+                Verdict::Ready | Verdict::Completed => return Ok((None, pages)),
+                Verdict::Failed(why) => {
+                    return Ok((Some(Fault { host, container, why, is_regression }), pages));
+                }
                 Verdict::Pending(what) => {
                     let subject = format!("{}: {}", host.name(), container.name);
                     session.screen.progress(&format!("{subject}: waiting for {what}"));
@@ -133,7 +179,8 @@ pub(crate) async fn find_regressions<'a>(
     };
 
     let replicas = serving_replicas(session, release).await?;
-    Ok(all(replicas.into_iter().map(check)).await?.into_iter().flatten().collect())
+    let (faults, pages): (Vec<_>, Vec<_>) = all(replicas.into_iter().map(check)).await?.into_iter().unzip();
+    Ok((faults.into_iter().flatten().collect(), pages.into_iter().flatten().collect()))
 }
 
 /// Returns whether the replicas accept the connections for a domain, but all stay silent. The

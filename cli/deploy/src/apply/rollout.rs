@@ -21,7 +21,7 @@ use tokio::time::sleep;
 use super::{
     drain::drain,
     readiness::{Expectation, Verdict, judge, judge_for_dump},
-    responses,
+    responses::{self, Checked, Scope},
 };
 use crate::{
     args::Timing,
@@ -391,19 +391,20 @@ impl<'a> Rollout<'a> {
         Ok(verdict)
     }
 
-    /// Fails if a replica without a health check no longer serves a domain. Returns the same problems of the
-    /// other replicas, whose health checks decide whether a release is undone.
-    pub(crate) async fn check_domains(&self) -> Result<Vec<String>> {
-        let found = responses::find_regressions(self.session, self.release, self.timing.port_timeout).await?;
+    /// Fails if a replica without a health check no longer serves a domain. For the other replicas, the
+    /// health checks decide whether a release is undone.
+    pub(crate) async fn check_domains(&self, scope: Scope) -> Result<Checked> {
+        let (found, pages) =
+            responses::find_faults(self.session, self.release, scope, self.timing.port_timeout).await?;
 
-        let mut problems = Vec::new();
-        for regression in found {
-            if regression.container.health == Health::Unchecked {
-                return Err(failure(regression.host, &regression.container, &regression.why).await);
+        let mut faults = Vec::new();
+        for fault in found {
+            if fault.is_regression && fault.container.health == Health::Unchecked {
+                return Err(failure(fault.host, &fault.container, &fault.why).await);
             }
-            problems.push(regression.to_string());
+            faults.push(fault.to_string());
         }
-        Ok(problems)
+        Ok(Checked { faults, pages })
     }
 
     /// Fails if a replica has crashed after it was found ready, so that the release reaches no further host.

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use cli_common::output::TextOrJson;
+use cli_common::{output::TextOrJson, shortfall::AcceptArgs};
 use cli_protocol::projects::backups::{RUN_COMMAND, TimeOfDay};
 use overlay_api::containers::Name;
 
@@ -69,7 +69,8 @@ Examples:
 The present data stays until all of the backup is unpacked and verified, and is then kept as an old copy. \
 If the images have changed since the backup, the project returns to its release. See `cli help volumes`.
 
-Exit codes: 0 success; 1 incomplete, or a restart has failed; 2 usage; 3 nothing was changed")]
+Exit codes: 0 success; 1 incomplete, a dump is not loaded, or a restart has failed; 2 usage; 3 nothing was \
+changed")]
     Restore(RestoreArgs),
     /// Delete a project's old copies, and the data that none of its services uses
     #[command(after_help = "\
@@ -91,6 +92,8 @@ pub struct BackupArgs {
     /// Leave out this data, as `cli volume list` names it. Repeatable
     #[arg(long, value_name = "DATA")]
     pub(crate) exclude: Vec<String>,
+    #[command(flatten)]
+    pub(crate) accepted: AcceptArgs,
     #[command(flatten)]
     pub(crate) change: ChangeArgs,
 }
@@ -115,7 +118,7 @@ pub(crate) struct SourceArgs {
 pub struct RestoreArgs {
     #[command(flatten)]
     pub(crate) source: SourceArgs,
-    /// Restore only the data that the project has lost
+    /// Restore only the data that the project has lost, for the next `cli deploy`
     #[arg(long)]
     pub(crate) missing: bool,
     /// Keep the present release, even if the backup is from another one
@@ -127,6 +130,8 @@ pub struct RestoreArgs {
     /// Leave out this data, as `cli volume list` names it. Repeatable
     #[arg(long, value_name = "DATA")]
     pub(crate) exclude: Vec<String>,
+    #[command(flatten)]
+    pub(crate) accepted: AcceptArgs,
     #[command(flatten)]
     pub(crate) timing: Timing,
     #[command(flatten)]
@@ -166,6 +171,8 @@ pub struct ScheduleArgs {
         ]
     )]
     pub(crate) off: bool,
+    #[command(flatten)]
+    pub(crate) accepted: AcceptArgs,
     #[command(flatten)]
     pub(crate) change: ChangeArgs,
 }

@@ -30,7 +30,7 @@ use crate::{
     args::DeployArgs,
     cluster::{Cluster, Host},
     planning,
-    planning::{Options, Plan, World, adoption, describe, records, rollback, steps},
+    planning::{Options, Plan, World, adoption, describe, hooks, records, rollback, steps},
     project,
     project::{Compose, Project, Source},
     session::{Refusal, Session, require_whole_cluster},
@@ -44,6 +44,7 @@ impl Compose for Host {
 
 pub(super) async fn run(ssh: &Ssh, screen: &Screen, args: &DeployArgs) -> Result<Exit, Refusal> {
     let location = args.directory.as_deref().or(args.file.first().map(AsRef::as_ref));
+    screen.shortfalls.accept(&args.accepted);
     screen.progress("connecting to the hosts");
     let cluster = Cluster::connect(ssh, &args.change.cluster, location, &args.change.skip).await?;
     require_whole_cluster(&cluster)?;
@@ -52,7 +53,7 @@ pub(super) async fn run(ssh: &Ssh, screen: &Screen, args: &DeployArgs) -> Result
         let name = rollback_project(&cluster, args).await?;
         let mut session = lock(cluster, screen, name, args).await?;
         let exit = roll_back(&mut session, args).await?;
-        return Ok(conclude(&session, exit).await);
+        return Ok(conclude(&session, exit, args).await);
     }
 
     screen.progress("reading the project");
@@ -61,19 +62,19 @@ pub(super) async fn run(ssh: &Ssh, screen: &Screen, args: &DeployArgs) -> Result
     let source = Source::read(resolver(&cluster)?, args, &special_networks.collect()).await?;
     let mut session = lock(cluster, screen, source.name.clone(), args).await?;
     let exit = deploy(&mut session, &source, args).await?;
-    Ok(conclude(&session, exit).await)
+    Ok(conclude(&session, exit, args).await)
 }
 
 /// Lets the backups follow a release that runs, and prints its URLs. One that does not work makes the command
 /// fail.
-async fn conclude(session: &Session<'_>, exit: Exit) -> Exit {
+async fn conclude(session: &Session<'_>, exit: Exit, args: &DeployArgs) -> Exit {
     if exit != Exit::Success {
         return exit;
     }
     schedules::follow(session, None).await;
 
     let hosts = session.registry.entry_hosts().cloned().collect();
-    domains::announce(session, &hosts, &session.routes()).await
+    domains::announce(session, &hosts, &session.routes(), args.accept_errors).await
 }
 
 async fn lock<'a>(
@@ -173,10 +174,9 @@ pub(super) async fn deploy(
             world.containers().map(|(_, container)| &container.service).chain(world.record.services.keys());
         project.select(short_names(session, &args.service), !args.no_deps, &deployed.cloned().collect())?;
     }
-    let project = &project;
-    data.extend(adoption::old_paths(project, &world));
+    data.extend(adoption::old_paths(&project, &world));
 
-    let (world, own_images) = tokio::join!(survey(session, project, &data), images::find_own(project));
+    let (world, own_images) = tokio::join!(survey(session, &project, &data), images::find_own(&project));
     let world = World { own_images, ..world? };
     if let Some(host) = options.hosts.iter().find(|host| !world.has_host(host)) {
         return Err(anyhow!("{host} has no Docker: install it, and run `cli cluster up`").into());
@@ -187,7 +187,14 @@ pub(super) async fn deploy(
         session.save_ledger().await?;
     }
 
-    let mut planned = Planned::new(project, world, &options)?;
+    let mut planned = Planned::new(&project, world, &options)?;
+    let rejected = planned.merges.find_rejected(session, &planned.world).await?;
+    if !rejected.is_empty() {
+        project.leave_to_hosts(&rejected);
+        planned = Planned::new(&project, planned.world, &options)?;
+    }
+
+    let project = &project;
     if !confirm(session, &planned.plan, &planned.merges, &planned.world, Some(project), args).await? {
         return Ok(Exit::Unchanged);
     }
@@ -216,7 +223,8 @@ pub(super) async fn deploy(
             // A repeated build may have left an image that no replica needs.
             session.clean(None).await;
         }
-        return Ok(finish_without_steps(session, plan.release, &merges, &world).await);
+        let settings = settings(session, args);
+        return Ok(finish_without_steps(session, plan.release, &merges, &world, &settings).await);
     }
 
     if !args.no_backup && Safeguard::plan(session, &planned.plan, &planned.world).await?.run(session).await? {
@@ -263,7 +271,14 @@ fn short_names(session: &Session<'_>, names: &[String]) -> BTreeSet<String> {
 
 fn settings(session: &Session<'_>, args: &DeployArgs) -> Settings {
     let accepted = short_names(session, &args.accept_data);
-    Settings { timing: args.timing, is_rollback: args.rollback, accepted, ..Settings::default() }
+    let accepts_errors = Some(args.accept_errors);
+    Settings {
+        timing: args.timing,
+        is_rollback: args.rollback,
+        accepts_errors,
+        accepted,
+        ..Settings::default()
+    }
 }
 
 /// Inspects the project, and looks for its images, for its data, and for these further paths.
@@ -298,6 +313,11 @@ async fn confirm(
         Some(project) => describe::notes(project, plan, world),
         None => describe::rollback_notes(plan, world),
     };
+    if let Some(project) = project {
+        notes.extend(session.screen.shortfalls.require_accepted(hooks::skipped(project, plan, world))?);
+    } else if let Some(current) = &world.current {
+        notes.extend(rollback::job_note(session.project.as_str(), &plan.release, current));
+    }
     notes.extend(preview.notes);
     let mut ports = ports::preview(session, &plan.release).await?;
     ports += &domains::preview(session, &plan.release, world, &mut notes).await?;
@@ -333,7 +353,8 @@ async fn roll_back(session: &mut Session<'_>, args: &DeployArgs) -> Result<Exit,
         return Ok(Exit::Unchanged);
     }
     if plan.stages.is_empty() {
-        return Ok(finish_without_steps(session, plan.release, &merges, &world).await);
+        let settings = settings(session, args);
+        return Ok(finish_without_steps(session, plan.release, &merges, &world, &settings).await);
     }
     responses::record_baseline(session, args.accept_errors).await?;
     let settings = settings(session, args);

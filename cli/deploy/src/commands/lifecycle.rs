@@ -241,7 +241,8 @@ pub(super) async fn restart(ssh: &Ssh, screen: &Screen, args: &RestartArgs) -> R
     let plan = lifecycle::plan(&names, true, &world).map_err(Refusal)?;
     if plan.stages.is_empty() {
         session.print_notes(&notes);
-        return Ok(finish_without_steps(&mut session, plan.release, &Merges::default(), &world).await);
+        let (merges, settings) = (Merges::default(), Settings::default());
+        return Ok(finish_without_steps(&mut session, plan.release, &merges, &world, &settings).await);
     }
 
     session.check_hosts(steps::starts(&plan.stages).into_iter().map(|(_, host)| host))?;
@@ -252,6 +253,7 @@ pub(super) async fn restart(ssh: &Ssh, screen: &Screen, args: &RestartArgs) -> R
 
     // A replica may read settings that have changed since its predecessor started.
     responses::record_baseline(&mut session, *accept_errors).await?;
-    let settings = Settings { timing: args.timing, ..Settings::default() };
+    let settings =
+        Settings { timing: args.timing, accepts_errors: Some(*accept_errors), ..Settings::default() };
     roll_out(&mut session, plan, &Merges::default(), &world, &settings).await
 }

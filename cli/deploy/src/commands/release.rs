@@ -8,19 +8,32 @@ use cli_common::{
     output::with_causes,
     section::{count, english_list},
 };
-use cli_protocol::projects::{State, release::Release};
+use cli_protocol::projects::{
+    State,
+    probes::{Baseline, Pages},
+    release::Release,
+};
 use overlay_api::{containers::Health, services::domains::Routes};
 use time::OffsetDateTime;
 
 use super::restore::restore;
 use crate::{
-    apply::{dumps, merges::Merges, ports, rollout::Rollout, schedules, suspension::Users},
+    apply::{
+        dumps,
+        merges::Merges,
+        ports,
+        responses::{self, Checked, Scope},
+        rollout::Rollout,
+        schedules,
+        suspension::Users,
+    },
     args::Timing,
     planning::{
         Plan, World,
         domains::{self, Handover},
         records,
         restore::Failed,
+        rollback,
     },
     session::{Refusal, Session},
 };
@@ -29,10 +42,19 @@ use crate::{
 pub(super) struct Settings {
     pub(super) timing: Timing,
     pub(super) is_rollback: bool,
+    /// Whether the command has `--accept-errors`, or `None` if it does not have that option.
+    pub(super) accepts_errors: Option<bool>,
     /// The services of `--accept-data`.
     pub(super) accepted: BTreeSet<String>,
     /// The suspended containers whose data has been copied to other hosts.
     pub(super) moved: Users,
+}
+
+impl Settings {
+    /// Returns the domains that must work afterwards. After `--accept-errors`, none counts as having worked.
+    fn scope(&self) -> Scope {
+        if self.accepts_errors == Some(false) { Scope::All } else { Scope::Worked }
+    }
 }
 
 pub(super) async fn roll_out(
@@ -64,7 +86,7 @@ pub(super) async fn roll_out(
         let applied = merges.apply(session).await?;
         let checked = async {
             run_stages(session, &mut rollout, &plan, &routes).await?;
-            rollout.check_domains().await
+            rollout.check_domains(settings.scope()).await
         };
         checked.await.inspect_err(|_| session.print_notes(&applied.lasting))
     };
@@ -72,20 +94,26 @@ pub(super) async fn roll_out(
     let Rollout { mut touched, completed, .. } = rollout;
     touched.extend(settings.moved.active().services());
 
-    let regressions = match result {
-        Ok(regressions) => regressions,
+    let mut release = plan.release.clone();
+    for (name, service) in &mut release.services {
+        service.is_job |= completed.contains(name);
+    }
+
+    let Checked { faults, pages } = match result {
+        Ok(checked) => checked,
         Err(error) => {
             session.screen.fail(&with_causes(&error));
+            if !settings.is_rollback {
+                release.services.retain(|name, _| touched.contains(name));
+                print_job_note(session, session.history.current.as_ref(), &release);
+            }
             let failed = Failed { release: &plan.release, touched: &touched, accepted: &settings.accepted };
             restore(session, failed, world, timing).await;
             return Ok(Exit::Failure);
         }
     };
 
-    let mut release = plan.release;
-    for (name, service) in &mut release.services {
-        service.is_job |= completed.contains(name);
-    }
+    session.history.pages.extend(pages);
     let finished = async {
         session.end_drains().await?;
         let world = World {
@@ -97,8 +125,8 @@ pub(super) async fn roll_out(
         anyhow::Ok(world)
     };
     Ok(match finished.await {
-        Ok(world) if regressions.is_empty() => report(session, &world, "is deployed"),
-        Ok(_) => report_regressions(session, &regressions),
+        Ok(world) if faults.is_empty() => report(session, &world, "is deployed"),
+        Ok(_) => report_faults(session, &faults, settings),
         Err(error) => not_recorded(session, &error),
     })
 }
@@ -145,6 +173,7 @@ pub(super) async fn finish_without_steps(
     release: Release,
     merges: &Merges,
     world: &World,
+    settings: &Settings,
 ) -> Exit {
     let changes_ports =
         ports::changes(session, &release).is_ok_and(|changes| changes.iter().any(|ports| !ports.is_empty()));
@@ -152,16 +181,35 @@ pub(super) async fn finish_without_steps(
         domains::of_release(&session.project, &release, world).is_ok_and(|routes| routes != session.routes());
     let changes_backups =
         world.current.as_ref().is_some_and(|current| !current.backup_methods().eq(release.backup_methods()));
-    let outcome = match merges.apply(session).await {
-        Ok(applied) if applied.has_changes || changes_ports || changes_routes || changes_backups => {
-            "is deployed"
-        }
-        Ok(_) => "is up to date",
+    if settings.accepts_errors == Some(true) {
+        session.history.baseline = Baseline::default();
+    }
+    let checked = async {
+        let applied = merges.apply(session).await?;
+        let (faults, pages) =
+            responses::find_faults(session, &release, settings.scope(), settings.timing.port_timeout).await?;
+        let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
+        anyhow::Ok((applied, faults, pages))
+    };
+    let (applied, faults, pages) = match checked.await {
+        Ok(checked) => checked,
         Err(error) => {
             session.screen.fail(&with_causes(&error));
             return Exit::Failure;
         }
     };
+    let outcome = if applied.has_changes || changes_ports || changes_routes || changes_backups {
+        "is deployed"
+    } else if session.screen.shortfalls.failure().is_some() {
+        "is unchanged"
+    } else {
+        "is up to date"
+    };
+
+    let pages =
+        if settings.accepts_errors == Some(true) { Pages::new() } else { &pages | &session.history.pages };
+    let changes_pages = pages != session.history.pages;
+    session.history.pages = pages;
 
     let is_current = session
         .history
@@ -173,6 +221,7 @@ pub(super) async fn finish_without_steps(
         if !is_current
             || changes_ports
             || changes_routes
+            || changes_pages
             || session.history.is_unfinished
             || session.is_store_outdated(&release, world)
         {
@@ -182,7 +231,8 @@ pub(super) async fn finish_without_steps(
         session.set_routes(session.routes()).await
     };
     match recorded.await {
-        Ok(()) => report(session, world, outcome),
+        Ok(()) if faults.is_empty() => report(session, world, outcome),
+        Ok(()) => report_faults(session, &faults, settings),
         Err(error) => not_recorded(session, &error),
     }
 }
@@ -227,16 +277,28 @@ async fn record(session: &mut Session<'_>, mut release: Release, world: &World) 
     Ok(())
 }
 
-/// Fails the command for replicas that pass their health checks, but no longer serve their domains.
-fn report_regressions(session: &Session<'_>, regressions: &[String]) -> Exit {
-    for regression in regressions {
-        session.screen.fail(regression);
+/// Fails the command for the replicas of a recorded release that do not serve their domains.
+fn report_faults(session: &Session<'_>, faults: &[String], settings: &Settings) -> Exit {
+    for fault in faults {
+        session.screen.fail(fault);
     }
-    session.screen.print(&format!(
-        "The release is kept, because its health checks pass. To undo it, run `cli deploy --rollback {}`.",
-        session.project
-    ));
+
+    let (project, history) = (&session.project, &session.history);
+    let mut advice = format!("The release is kept. To find the cause, run `cli logs {project}`.");
+    if let Some(current) = &history.current
+        && history.previous.is_some()
+        && !settings.is_rollback
+    {
+        print_job_note(session, history.previous.as_ref(), current);
+        advice = format!("{advice} To return to the previous one, run `cli deploy --rollback {project}`.");
+    }
+    session.screen.print(&advice);
     Exit::Failure
+}
+
+fn print_job_note(session: &Session<'_>, earlier: Option<&Release>, later: &Release) {
+    let note = earlier.and_then(|earlier| rollback::job_note(session.project.as_str(), earlier, later));
+    session.print_notes(note.as_slice());
 }
 
 fn not_recorded(session: &Session<'_>, error: &anyhow::Error) -> Exit {

@@ -6,7 +6,12 @@ use anyhow::{Result, anyhow};
 use cli_common::{output::with_causes, section::english_list};
 
 use crate::{
-    apply::{merges::Merges, ports, responses, rollout::Rollout},
+    apply::{
+        merges::Merges,
+        ports,
+        responses::{self, Scope},
+        rollout::Rollout,
+    },
     args::Timing,
     planning::{
         World,
@@ -103,7 +108,8 @@ async fn check_domains(session: &Session<'_>, plan: &Restore, timing: Timing) ->
         return Ok(());
     }
 
-    let found = responses::find_regressions(session, &plan.release, timing.port_timeout).await?;
+    let (found, _) =
+        responses::find_faults(session, &plan.release, Scope::Worked, timing.port_timeout).await?;
     found.first().map_or(Ok(()), |regression| Err(anyhow!("{regression}")))
 }
 

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, fmt::Write as _};
 use cli_common::section::{count, english_list};
 use cli_protocol::projects::{
     Launch,
-    release::{Revision, Service},
+    release::{Release, Revision, Service},
 };
 use overlay_api::services::deployment::{DataKey, is_within};
 
@@ -238,15 +238,27 @@ pub(crate) fn rollback_notes(plan: &Plan, world: &World) -> Vec<String> {
         }
     }
 
-    for (key, record) in &world.ledger.data {
+    let follows = |release: &Release, key: &DataKey| {
+        release.followed().any(|followed| key.local_name() == Some(&followed.target.path))
+    };
+    for (key, record) in world.ledger.data.iter().filter(|(key, _)| !follows(&plan.release, key)) {
         let path = volumes::operators_path(key, &world.project_dir);
         if let Some(shown) = path.map(|path| paths::display(&path)).or(record.source.clone())
             && !record.is_replaced
         {
+            if world.current.as_ref().is_some_and(|current| follows(current, key)) {
+                notes.push(kept_files(&shown));
+            }
             notes.extend(record.current.keys().map(|host| kept_attributes(&shown, host)));
         }
     }
     notes
+}
+
+pub(crate) fn kept_files(shown: &str) -> String {
+    format!(
+        "{shown} belongs to its host, and keeps its files, because the earlier release has no copy of them"
+    )
 }
 
 pub(crate) fn kept_attributes(shown: &str, host: &str) -> String {

@@ -36,6 +36,7 @@ pub(crate) mod dumps;
 mod existing;
 mod groups;
 mod homes;
+pub(crate) mod hooks;
 pub(crate) mod images;
 pub(crate) mod item;
 mod layer;

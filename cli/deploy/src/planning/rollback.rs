@@ -1,10 +1,11 @@
-//! Names the release to which a rollback returns.
+//! Names the release to which a rollback returns, and the jobs that it does not undo.
 
 use std::fmt::Write as _;
 
+use cli_common::section::english_list;
 use cli_protocol::projects::{
     image::is_pinned_tag,
-    release::{PinnedImage, Release},
+    release::{PinnedImage, Release, Service},
 };
 use time::{OffsetDateTime, macros::format_description};
 
@@ -31,6 +32,23 @@ pub(crate) fn summary(project: &str, release: &Release, current: Option<&Release
 
     let name = deployed_at(release).map_or("a release".to_owned(), |time| format!("the release of {time}"));
     if images.is_empty() { name } else { format!("{name}, in which {}", images.join(", and ")) }
+}
+
+/// Names the jobs that the `later` release has run, and that the `earlier` one does not have in that form.
+pub(crate) fn job_note(project: &str, earlier: &Release, later: &Release) -> Option<String> {
+    let is_new = |(name, job): &(&String, &Service)| {
+        job.is_job && earlier.services.get(*name).is_none_or(|old| old.revision != job.revision)
+    };
+    let jobs = english_list(later.services.iter().filter(is_new).map(|(name, _)| name));
+    if jobs.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "a rollback does not undo what {jobs} has done, so the earlier release may fail on the present \
+         data. To return to the earlier data too, restore a backup from before that job, as with `cli volume \
+         restore {project} --snapshot ID`"
+    ))
 }
 
 fn deployed_at(release: &Release) -> Option<String> {
@@ -87,6 +105,19 @@ mod tests {
              db has the image postgres:16 (0a0a)\n    \
              web has the image shop-web (1111) instead of shop-web (2222)\n"
         );
+    }
+
+    #[test]
+    fn only_a_changed_job_is_named_with_the_restore() {
+        let with_job = |job: &str, web: &str| -> Release {
+            let services = json!({"migrate": {"revision": job, "is_job": true}, "web": {"revision": web}});
+            from_value(json!({"services": services})).unwrap()
+        };
+        assert_eq!(job_note("shop", &with_job("1", "1"), &with_job("1", "2")), None);
+
+        let note = job_note("shop", &with_job("1", "1"), &with_job("2", "2")).unwrap();
+        assert!(note.starts_with("a rollback does not undo what migrate has done"), "{note}");
+        assert!(note.contains("`cli volume restore shop"), "{note}");
     }
 
     #[test]

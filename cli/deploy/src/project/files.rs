@@ -4,8 +4,10 @@
 //! |---|---|
 //! | A path that has nothing to do with [data](super::layout) | A copy whose path contains its hash |
 //! | A directory that contains data | Such a copy, with the data mounted into it |
-//! | A writable directory | The data, which is *seeded* once with the operator's files |
-//! | Another path inside data | The data, which *follows* the operator's files through a [merge](cli_protocol::projects::listing) |
+//! | A writable directory | The data, which is *seeded* with the operator's files, and then *follows* them |
+//! | Another path inside data | The data, which follows them too. Their changes also update the service |
+//!
+//! A path follows the operator's files through a [merge](cli_protocol::projects::listing).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,13 +41,28 @@ pub(crate) struct Files {
     pub(crate) seeds: Uploads,
     /// The read-only paths among those that the operator does not have.
     pub(crate) missing: BTreeSet<String>,
-    /// The data that belongs to its host, and gets only the operator's `chown` and `chmod`, by its paths.
+    /// The data that containers write to, by its paths. Unless it is also followed, it gets only the
+    /// operator's `chown` and `chmod`.
     pub(crate) host_owned: BTreeMap<String, (LivePath, Upload)>,
     pub(crate) followed: BTreeMap<String, Followed>,
+    /// The writable directories that are not followed, by their paths.
+    pub(crate) obstacles: BTreeMap<String, Obstacle>,
     /// The hashes of the files that the service mounts as copies in place of an adopted container's, by
     /// target.
     pub(crate) adopted_hashes: BTreeMap<String, String>,
     pub(crate) notes: BTreeSet<String>,
+}
+
+/// The reason why a writable directory does not follow the operator's files.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    /// The operator has no contents, as in a fresh clone. That must not empty the host's directory.
+    Empty,
+    TooLarge,
+    /// The text is the error. Containers on this machine may have left such files.
+    Unreadable(String),
+    /// The text says why a host cannot take the operator's changes.
+    Rejected(String),
 }
 
 /// The paths of a host that together show one of the operator's paths.
@@ -267,10 +284,19 @@ impl<'a> Rewriter<'a> {
         }
 
         let mut holes: BTreeSet<PathBuf> = nested.keys().cloned().collect();
-        for owned in layout.all().filter(|path| path.is_copied_once && path.real.starts_with(real)) {
-            let (target, upload) = describe(&owned.real, BTreeSet::new());
+        let owned = || layout.all().filter(|path| path.is_host_owned && path.real.starts_with(real));
+        holes.extend(owned().map(|owned| relative(real, &owned.real)));
+        for owned in owned() {
+            let place = relative(real, &owned.real);
+            let inner =
+                holes.iter().filter(|hole| **hole != place).flat_map(|hole| hole.strip_prefix(&place));
+            let (target, upload) = describe(&owned.real, inner.map(Path::to_owned).collect());
+            if let Err(obstacle) = self.follow_writable(target.clone(), upload.clone()) {
+                self.files.obstacles.insert(target.path.clone(), obstacle);
+            }
+
+            let target = LivePath { holes: BTreeSet::new(), ..target };
             self.files.host_owned.insert(target.path.clone(), (target, upload));
-            holes.insert(relative(real, &owned.real));
         }
 
         let (target, upload) = describe(real, holes);
@@ -285,6 +311,24 @@ impl<'a> Rewriter<'a> {
             self.files.missing.insert(path.clone());
         }
         Ok(View { path, nested })
+    }
+
+    /// As with Compose, a change in a writable directory reaches the running containers, and replaces none.
+    fn follow_writable(&mut self, target: LivePath, Upload { tree, shown }: Upload) -> Result<(), Obstacle> {
+        let tree = tree.without(target.holes.clone());
+        if tree.has_only_placeholders() {
+            return Err(Obstacle::Empty);
+        }
+        if tree.is_too_large_to_follow() {
+            return Err(Obstacle::TooLarge);
+        }
+
+        // Only a listing notices a name that a merge cannot handle.
+        let copy = tree.list().and_then(|_| self.copy(tree));
+        let copy = copy.map_err(|error| Obstacle::Unreadable(with_causes(&error)))?;
+        let followed = Followed { target, shown, copy, is_file: false, is_hashed: false };
+        self.files.followed.insert(followed.target.path.clone(), followed);
+        Ok(())
     }
 
     fn follow(&mut self, target: LivePath, Upload { tree, shown }: Upload) {

@@ -34,9 +34,8 @@ pub(super) struct Writable {
     pub(super) is_file: bool,
     /// Whether it is a file outside the tree of data.
     pub(super) is_copy: bool,
-    /// Whether it is a directory that belongs to its host, and gets no later changes of the operator's
-    /// contents.
-    pub(super) is_copied_once: bool,
+    /// Whether it is a directory that a service mounts writable, so that no revision covers its contents.
+    pub(super) is_host_owned: bool,
 }
 
 pub(super) struct Layout {
@@ -136,7 +135,7 @@ impl Layout {
                 writers: writers.cloned().unwrap_or_default(),
                 is_file,
                 is_copy: is_file && !is_live,
-                is_copied_once: !is_file && has_writer,
+                is_host_owned: !is_file && has_writer,
             });
         }
         Ok(layout)

@@ -56,17 +56,11 @@ use cli_protocol::projects::{
 use overlay_api::{containers::Name, dns::ZONE};
 use serde_json::json;
 
-use self::{
-    build::Build,
-    copies::Copies,
-    files::{Files, Rewriter},
-    layout::Layout,
-    view::PullPolicy,
-};
+use self::{build::Build, copies::Copies, files::Rewriter, layout::Layout, view::PullPolicy};
 pub(crate) use self::{
     copies::{Upload, Uploads},
     existing::Existing,
-    files::missing_note,
+    files::{Files, Obstacle, missing_note},
     resolve::Compose,
     settings::{Hosts, Wishes},
     source::{Source, name},
@@ -133,6 +127,20 @@ impl Project {
             .extend(self.services.keys().chain(deployed).filter(|name| !names.contains(*name)).cloned());
         self.services.retain(|name, _| names.contains(name));
         Ok(())
+    }
+
+    /// Stops following these writable directories, so that no host gets or records a copy of them. Each
+    /// path has its reason.
+    pub(crate) fn leave_to_hosts(&mut self, rejected: &BTreeMap<String, String>) {
+        for Draft { service, files, .. } in self.services.values_mut() {
+            service.followed.retain(|followed| !rejected.contains_key(&followed.target.path));
+            for (path, why) in rejected {
+                if let Some(followed) = files.followed.remove(path) {
+                    files.copies.remove(&followed.copy);
+                    files.obstacles.insert(path.clone(), Obstacle::Rejected(why.clone()));
+                }
+            }
+        }
     }
 
     /// Returns the paths of all files and directories that are copied, as the Compose file has them.
@@ -264,7 +272,7 @@ fn draft(copies: Copies<'_>, layout: &Layout, name: &str) -> Result<Draft> {
 
     let mut notes = keys::check_service(&document::everything_of(document, name, settings), name)?;
     notes.extend(access::note(project.as_str(), view, name));
-    if settings.build.is_some() && matches!(settings.pull_policy, PullPolicy::Always | PullPolicy::Periodic) {
+    if settings.build.is_some() && settings.pull_policy == PullPolicy::Always {
         notes.insert(format!("{name} is built whatever its pull_policy says: to pull it, remove `build`"));
     }
 

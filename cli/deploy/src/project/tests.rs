@@ -6,12 +6,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use cli_protocol::projects::{Container, CopyState, is_copy, paths::join, release::History, tree::Tree};
+use cli_protocol::projects::{
+    Container, CopyState, is_copy,
+    paths::join,
+    release::History,
+    tree::{MAX_FOLLOWED_BYTES, Tree},
+};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{Existing, Project, Source, load, paths::Mirror};
+use super::{Existing, Obstacle, Project, Source, load, paths::Mirror};
 use crate::planning::{HostState, World, ledger};
 
 struct Checkout(TempDir);
@@ -131,6 +136,45 @@ fn adopted_read_only_directory_is_data_unless_the_operator_has_its_contents() {
 
         let project = checkout.load(document, &json!({}), &existing);
         assert_eq!(is_copy(resolve(&project, "web", Path::new(""))), is_copied);
+    }
+}
+
+#[test]
+fn edit_in_a_writable_directory_is_followed_and_replaces_no_container() {
+    let checkout = Checkout::new(&[("html/index.html", "old"), ("html/uploads/photo", "one")]);
+    let services =
+        json!({"web": checkout.service("html", true), "db": checkout.service("html/uploads", true)});
+    let load = || checkout.load(json!({"services": services}), &json!({}), &Existing::default());
+    let copies = |project: &Project| {
+        let followed = project.services["web"].service.followed.iter();
+        followed.map(|followed| followed.copy.clone()).collect::<Vec<_>>()
+    };
+
+    let old = load();
+    fs::write(checkout.path("html/uploads/photo"), "two").unwrap();
+    assert_eq!(copies(&load())[0], copies(&old)[0], "the inner directory is merged by itself");
+    assert_ne!(copies(&load())[1], copies(&old)[1]);
+
+    fs::write(checkout.path("html/index.html"), "new").unwrap();
+    let mut new = load();
+    assert_ne!(copies(&new)[0], copies(&old)[0]);
+    assert_eq!(new.services["web"].define("web", "app").0, old.services["web"].define("web", "app").0);
+
+    new.leave_to_hosts(&[("/srv/weft/shop/data/html/uploads".to_owned(), "a conflict".to_owned())].into());
+    assert_eq!(copies(&new).len(), 1);
+    assert!(new.services["db"].files.copies.is_empty(), "a development database is not uploaded");
+}
+
+#[test]
+fn writable_directory_that_is_empty_or_large_is_not_followed() {
+    for (bytes, obstacle) in [(0, Obstacle::Empty), (MAX_FOLLOWED_BYTES + 1, Obstacle::TooLarge)] {
+        let checkout = Checkout::new(&[("data/file", "")]);
+        fs::File::create(checkout.path("data/file")).unwrap().set_len(bytes).unwrap();
+        let document = json!({"services": {"db": checkout.service("data", true)}});
+
+        let project = checkout.load(document, &json!({}), &Existing::default());
+        assert_eq!(project.services["db"].files.obstacles.values().collect::<Vec<_>>(), [&obstacle]);
+        assert_eq!(project.services["db"].service.followed, []);
     }
 }
 

@@ -44,6 +44,7 @@ pub(crate) struct Service {
     restart: Option<String>,
     scale: Option<u64>,
     pub(crate) deploy: Deploy,
+    pub(crate) pre_start: Vec<Value>,
 
     pub(crate) network_mode: Option<String>,
     ipc: Option<String>,
@@ -93,12 +94,12 @@ pub(crate) enum PullPolicy {
     #[default]
     #[serde(alias = "if_not_present")]
     Missing,
-    Always,
     Never,
     Build,
-    /// Any other policy, such as `daily` or `every_12h`.
+    /// A periodic policy such as `daily` counts as this one, because the hosts do not know when an image was
+    /// last pulled.
     #[serde(other)]
-    Periodic,
+    Always,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

@@ -74,6 +74,9 @@ pub struct Summary {
     pub new_attributes: usize,
     /// The reason why the operator's contents are not applied.
     pub conflict: Option<Conflict>,
+    /// The first entry that has the conflict. Release 0.7.0 does not say.
+    #[serde(default)]
+    pub conflict_path: Option<PathBuf>,
     /// Whether the host keeps an owner or a mode although the operator's has changed.
     pub keeps_attributes: bool,
     /// The number of entries that the operator lacks, but that stay because they did not come from this
@@ -93,7 +96,11 @@ pub enum Conflict {
 
 impl Summary {
     pub fn has_changes(&self) -> bool {
-        self.written + self.removed + self.new_attributes > 0
+        self.changes_contents() || self.new_attributes > 0
+    }
+
+    pub fn changes_contents(&self) -> bool {
+        self.written + self.removed > 0
     }
 }
 
@@ -195,7 +202,9 @@ impl Sides<'_> {
 
         let has_operators_files =
             merged.base.values().any(|entry| matches!(entry.content, Content::File { size: 1.., .. }));
-        merged.summary.conflict = pending.iter().find_map(|path| self.conflict(path, has_operators_files));
+        let first =
+            pending.iter().find_map(|&path| Some((self.conflict(path, has_operators_files)?, path.clone())));
+        (merged.summary.conflict, merged.summary.conflict_path) = first.unzip();
         if merged.summary.conflict.is_some() {
             // The entries that happen to be equal must not pass for a complete base in the next merge.
             if !self.has_base() {

@@ -98,6 +98,9 @@ pub struct Facts {
     /// Whether the agent knows the requests about schedules, snapshots and old copies, unlike release 0.6.0.
     #[serde(default)]
     pub can_schedule: bool,
+    /// Whether a merge leaves a database with a journal alone, unlike in release 0.7.0.
+    #[serde(default)]
+    pub knows_journals: bool,
     /// The agent's [`backups::REVISION`].
     #[serde(default)]
     pub backup_revision: u32,

@@ -1,7 +1,7 @@
 //! The results of requesting a domain's front page, and what they mean for a new release. This module
 //! performs no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_api::services::domains::Location;
 use serde::{Deserialize, Serialize};
@@ -36,6 +36,17 @@ impl Answer {
         }
     }
 
+    /// Returns whether a visitor gets a page, or a redirect to another domain.
+    pub fn is_page(&self) -> bool {
+        matches!(self, Self::Status(..400, _))
+    }
+
+    /// Returns whether this is an error that is normal for an API, but a fault of a site. A request to log in
+    /// is neither.
+    pub fn is_client_error(&self) -> bool {
+        matches!(self, Self::Status(400 | 402..500, _))
+    }
+
     /// Returns whether this is the typical answer of an application that is still starting.
     pub fn may_be_starting(&self) -> bool {
         match self {
@@ -55,15 +66,19 @@ impl Answer {
     }
 }
 
+/// The domains that have had a page, since the operator has last accepted errors.
+pub type Pages = BTreeSet<Location>;
+
 /// The best status of each domain on each host before a deployment, or `None` where it has not worked.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Baseline(BTreeMap<Location, BTreeMap<String, Option<u16>>>);
 
 impl Baseline {
-    /// Adds the answer of one old replica.
-    pub fn record(&mut self, domain: Location, host: &str, answer: &Answer) {
+    /// Adds the answer of one old replica. A domain that has lost one of the `pages` does not work.
+    pub fn record(&mut self, domain: Location, host: &str, answer: &Answer, pages: &Pages) {
+        let status = if self.is_fault(&domain, host, answer, pages) { None } else { answer.proper_status() };
         let best = self.0.entry(domain).or_default().entry(host.to_owned()).or_default();
-        *best = best.iter().copied().chain(answer.proper_status()).min();
+        *best = best.iter().copied().chain(status).min();
     }
 
     /// Returns whether a new replica on this host must serve the domain. It is compared with its own
@@ -76,11 +91,12 @@ impl Baseline {
         }
     }
 
-    /// Returns whether the front page has turned into a client error, such as 403 or 404. That can be a
-    /// broken release as well as a new login.
-    pub fn has_lost_page(&self, domain: &Location, answer: &Answer) -> bool {
-        let mut earlier = self.0.get(domain).into_iter().flat_map(BTreeMap::values).flatten();
-        answer.proper_status().is_some_and(|code| code >= 400) && earlier.any(|code| *code < 400)
+    /// Returns whether the answer of a replica on this host fails a release.
+    pub fn is_fault(&self, domain: &Location, host: &str, answer: &Answer, pages: &Pages) -> bool {
+        if !answer.is_client_error() {
+            return !answer.works();
+        }
+        pages.contains(domain) || !answer.works() && self.requires(domain, host)
     }
 }
 
@@ -98,10 +114,11 @@ mod tests {
         let [shop, api, new]: [Location; 3] =
             ["shop.test", "api.test", "new.test"].map(|name| name.parse().unwrap());
         let mut baseline = Baseline::default();
-        baseline.record(shop.clone(), "web1", &status(404));
-        baseline.record(shop.clone(), "web1", &status(500));
-        baseline.record(shop.clone(), "web2", &status(503));
-        baseline.record(api.clone(), "web1", &Answer::Silent(String::new()));
+        let pages = &Pages::new();
+        baseline.record(shop.clone(), "web1", &status(404), pages);
+        baseline.record(shop.clone(), "web1", &status(500), pages);
+        baseline.record(shop.clone(), "web2", &status(503), pages);
+        baseline.record(api.clone(), "web1", &Answer::Silent(String::new()), pages);
 
         assert!(baseline.requires(&shop, "web1"), "one of its predecessors has worked");
         assert!(!baseline.requires(&shop, "web2"), "its predecessor has failed too");
@@ -112,12 +129,37 @@ mod tests {
     }
 
     #[test]
-    fn client_error_is_a_lost_page_only_where_there_was_one() {
+    fn server_error_is_always_a_fault_and_a_client_error_only_where_there_was_a_page() {
         let domain: Location = "shop.test".parse().unwrap();
-        for (before, after, is_lost) in [(200, 404, true), (401, 404, false), (200, 302, false)] {
-            let mut baseline = Baseline::default();
-            baseline.record(domain.clone(), "web1", &status(before));
-            assert_eq!(baseline.has_lost_page(&domain, &status(after)), is_lost, "{before} {after}");
+        for (before, after, is_fault) in [
+            (None, 500, true),
+            (Some(503), 500, true),
+            (None, 404, false),
+            (None, 400, false),
+            (Some(404), 400, true),
+            (Some(401), 404, false),
+            (Some(200), 404, true),
+            (Some(200), 403, true),
+            (Some(200), 401, false),
+            (Some(200), 302, false),
+        ] {
+            let (mut baseline, mut pages) = (Baseline::default(), Pages::new());
+            if let Some(answer) = before.map(status) {
+                pages.extend(answer.is_page().then(|| domain.clone()));
+                baseline.record(domain.clone(), "web1", &answer, &pages);
+            }
+            let found = baseline.is_fault(&domain, "web1", &status(after), &pages);
+            assert_eq!(found, is_fault, "{before:?} {after}");
         }
+    }
+
+    #[test]
+    fn page_that_the_predecessor_has_lost_is_a_fault_but_no_reason_to_return_to_it() {
+        let domain: Location = "shop.test".parse().unwrap();
+        let (mut baseline, pages) = (Baseline::default(), Pages::from([domain.clone()]));
+        baseline.record(domain.clone(), "web1", &status(404), &pages);
+
+        assert!(baseline.is_fault(&domain, "web1", &status(404), &pages));
+        assert!(!baseline.requires(&domain, "web1"));
     }
 }

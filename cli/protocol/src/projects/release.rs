@@ -17,7 +17,10 @@ use overlay_api::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::projects::{LivePath, probes::Baseline};
+use crate::projects::{
+    LivePath,
+    probes::{Baseline, Pages},
+};
 
 /// The stored form of [`Revision::Adopted`].
 const ADOPTED: &str = "adopted";
@@ -49,6 +52,9 @@ pub struct History {
     pub published: Ports,
     /// The domains that have worked before the unfinished deployment.
     pub baseline: Baseline,
+    /// Unlike the baseline, these outlast `cli stop`, and a release that has lost a page.
+    #[serde(skip_serializing_if = "Pages::is_empty")]
+    pub pages: Pages,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -167,8 +173,8 @@ pub struct Followed {
     /// The copy with the operator's version.
     pub copy: String,
     pub is_file: bool,
-    /// Whether the revision covers the copy. Release 0.5.0 has left it out, which holds until the copy
-    /// changes.
+    /// Whether the revision covers the copy, which it does not for a writable directory. Release 0.5.0 has
+    /// left out all copies, which holds until a copy changes.
     pub is_hashed: bool,
 }
 
@@ -296,10 +302,14 @@ impl Service {
 }
 
 impl Release {
-    /// Returns whether both releases run the same revisions on the same hosts, with the same ports and
-    /// domains.
+    /// Returns whether both releases run the same revisions on the same hosts, with the same ports, domains
+    /// and files.
     pub fn is_equivalent(&self, other: &Self) -> bool {
-        self.summary().eq(other.summary())
+        // No revision covers the files of a writable directory.
+        let has_other_files = |own: &Followed| {
+            other.followed().any(|theirs| theirs.target.path == own.target.path && theirs.copy != own.copy)
+        };
+        self.summary().eq(other.summary()) && !self.followed().any(has_other_files)
     }
 
     /// Returns whether equivalent releases also agree in the facts that later plans depend on.
@@ -363,6 +373,7 @@ impl History {
             replaced.services.values_mut().for_each(|service| service.is_due = false);
             self.previous = Some(replaced);
         }
+        self.pages.retain(|page| release.services.values().any(|service| service.domains.contains_key(page)));
         self.current = Some(release);
         self.is_unfinished = false;
         self.baseline = Baseline::default();
@@ -436,6 +447,26 @@ mod tests {
             history.require_protocol(2)?;
         }
         Ok(())
+    }
+
+    #[test]
+    fn edit_in_a_writable_directory_is_a_release_but_its_first_copy_is_not() {
+        let with_copy = |copy: &str| {
+            let (target, shown, copy) = (LivePath::default(), String::new(), copy.to_owned());
+            let followed = Followed { target, shown, copy, is_file: false, is_hashed: false };
+            let mut release = release("b");
+            release.services.values_mut().for_each(|service| service.followed.push(followed.clone()));
+            release
+        };
+
+        let mut history = History::default();
+        for release in [release("a"), release("b"), with_copy("old")] {
+            history.complete(release);
+        }
+        assert_eq!(history.rollback_target(), Some(&release("a")));
+
+        history.complete(with_copy("new"));
+        assert_eq!(history.rollback_target(), Some(&with_copy("old")));
     }
 
     #[test]

@@ -20,8 +20,10 @@ use crate::projects::{
 
 /// The permission bits in the hash of the contents, which must stay as release 0.5.0 has computed it.
 const HASHED_MODE: u32 = 0o104;
-/// The number of entries up to which the owners and modes inside a writable directory follow the operator's.
-const MAX_OUTLINE: usize = 10_000;
+/// The number of entries up to which a writable directory follows the operator's.
+pub const MAX_OUTLINE: usize = 10_000;
+/// The size up to which it does, because each deployment reads it, and each release keeps a copy.
+pub const MAX_FOLLOWED_BYTES: u64 = 512 << 20;
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// A file, or a directory with its contents. A missing one stands for an empty directory, as it does in
@@ -127,6 +129,19 @@ impl Tree {
             if metadata.is_dir() || metadata.len() == 0 { Ok(()) } else { Err(io::ErrorKind::Other.into()) }
         };
         self.visit(&mut stop_at_contents).is_ok()
+    }
+
+    /// Returns whether the tree exceeds [`MAX_OUTLINE`] or [`MAX_FOLLOWED_BYTES`].
+    pub fn is_too_large_to_follow(&self) -> bool {
+        let (mut entries, mut bytes, mut is_too_large) = (0, 0, false);
+        // An unreadable tree fails when it is copied.
+        let _ = self.visit(&mut |_, _, metadata| {
+            entries += 1;
+            bytes += metadata.len();
+            is_too_large = entries > MAX_OUTLINE || bytes > MAX_FOLLOWED_BYTES;
+            if is_too_large { Err(io::ErrorKind::Other.into()) } else { Ok(()) }
+        });
+        is_too_large
     }
 
     pub fn is_empty(&self) -> bool {

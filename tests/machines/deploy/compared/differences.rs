@@ -8,7 +8,7 @@ use super::tree::{Tree, changed_paths, contains};
 use super::view::{Container, Entry};
 
 const BELONGS_TO_HOST: &str = "belongs to its host";
-const ALSO_CHANGED: &str = "has also changed on";
+pub(super) const ALSO_CHANGED: &str = "has also changed on";
 const KEEPS_OWNERS: &str = "keeps its owners and modes on";
 const MISSING: &str = "does not exist on this machine";
 pub(super) const SEPARATE_COPY: &str = "is a separate copy for";

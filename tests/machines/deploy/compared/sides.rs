@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context as _, Result, ensure};
 
 use super::counts::Counts;
-use super::differences::{Comparison, Edits, SEPARATE_COPY, VOLUME_IS_EMPTY, VOLUME_RETURNS, named};
+use super::differences::{
+    ALSO_CHANGED, Comparison, Edits, SEPARATE_COPY, VOLUME_IS_EMPTY, VOLUME_RETURNS, named,
+};
 use super::generate::Generator;
 use super::hosts::{self, CLUSTER, REFERENCE};
 use super::project::Project;
@@ -123,8 +125,19 @@ impl<'s> Sides<'s> {
 
         let before = self.observe_cluster()?;
         let output = self.site.run(&format!("cd {}\n{script}", self.name))?;
-        let code = output.code.with_context(|| output.to_string())?;
+        let mut code = output.code.with_context(|| output.to_string())?;
         self.log.push(format!("$ {command}\n{}(exit code {code})", output.stdout));
+
+        // A conflict must fail a command that is otherwise complete. The history goes on without the edit.
+        let conflicts = named(&output.stdout, ALSO_CHANGED);
+        ensure!(code != 0 || conflicts.is_empty(), "the command has succeeded despite a conflict");
+        if let Some((_, accepted)) = output.stdout.split_once("so the command fails without ") {
+            let mut paths = accepted.split_whitespace().filter(|word| *word != "--accept");
+            ensure!(paths.all(|path| conflicts.contains(&path)), "only a conflict may need --accept");
+            if code == FAILED {
+                code = 0;
+            }
+        }
 
         if code == REFUSED {
             self.counts.add_refusal(&output.stdout);

@@ -41,8 +41,17 @@ pub(super) fn release_is_compared_with_its_predecessor(site: &Site<'_>) -> Resul
     let works = || client(site)?.connect(0, WIKI)?.post("200 OK");
 
     write_wiki(site, front, "environment: {STATUS: 500}")?;
-    let first = site.expect(DEPLOY_WIKI, 0, "https://wiki.example.org responds with 500")?;
-    ensure!(!first.stdout.contains("is served"), "{first}");
+    // A repeated command changes nothing, and must not pass for that reason.
+    for _ in 0..2 {
+        let first = site.expect(DEPLOY_WIKI, 1, ERROR)?;
+        ensure!(first.stdout.contains("The release is kept"), "{first}");
+    }
+    let accepting = format!("{DEPLOY_WIKI} --accept-errors");
+    let accepted = site.expect(&accepting, 0, "https://wiki.example.org responds with 500")?;
+    ensure!(!accepted.stdout.contains("is served"), "{accepted}");
+
+    write_wiki(site, front, "environment: {STATUS: 404}")?;
+    site.expect(DEPLOY_WIKI, 0, "404 Not Found on web1 and web2, which is normal for an API")?;
     write_wiki(site, front, "")?;
     site.expect(DEPLOY_WIKI, 0, "https://wiki.example.org is served by web1 and web2 (200 OK)")?;
 
@@ -52,8 +61,16 @@ pub(super) fn release_is_compared_with_its_predecessor(site: &Site<'_>) -> Resul
     ensure!(failed.stdout.contains(ERROR), "{failed}");
     works()?;
 
+    let lost_page = "answers https://wiki.example.org/ with 404 Not Found";
+    write_wiki(site, front, "environment: {STATUS: 404}")?;
+    site.expect(DEPLOY_WIKI, 1, lost_page)?;
+    works()?;
+    site.ok("cli stop wiki --yes")?;
+    site.expect(DEPLOY_WIKI, 1, lost_page)?;
+
     // A restart finds a broken back end too.
     let restart = "cli restart back.wiki --yes --port-timeout 8s";
+    site.ok("cli deploy --rollback wiki --yes")?;
     site.expect(restart, 0, "keeps only the files in volumes and mounts")?;
     site.on(2, "mkdir -p /opt/status")?;
     let reading = "environment: {STATUS_FILE: /status/code}, volumes: ['/opt/status:/status:ro']";
@@ -72,8 +89,8 @@ pub(super) fn release_is_compared_with_its_predecessor(site: &Site<'_>) -> Resul
     works()?;
 
     let silent = "accept connections, but do not respond";
-    site.expect(&format!("{DEPLOY_WIKI} --accept-errors"), 0, silent)?;
-    site.expect(&format!("{DEPLOY_WIKI} --recreate front"), 0, silent)?;
+    site.expect(&accepting, 0, silent)?;
+    site.expect(&format!("{DEPLOY_WIKI} --recreate front"), 1, "The release is kept")?;
 
     let rollback = site.expect("cli deploy --rollback wiki --yes", 0, "return to the release of 20")?;
     ensure!(rollback.stdout.contains("front has the image traefik/whoami ("), "{rollback}");

@@ -35,6 +35,7 @@ pub(super) async fn describe(docker: &Result<Docker<'_>>, compose: &Result<Compo
         protocol: PROTOCOL,
         can_probe: true,
         can_schedule: true,
+        knows_journals: true,
         backup_revision: backups::REVISION,
         restic_problem: cli_restic::require_installed().err().as_ref().map(with_causes),
         ingress_revision: ingress::REVISION,

@@ -147,6 +147,18 @@ fn operators_database_is_not_mixed_into_the_hosts() {
 }
 
 #[test]
+fn database_whose_changes_are_in_its_journal_is_not_replaced() {
+    let host = Fixture::new(&["app.db", "index.html"]);
+    write(&host.live.join("app.db-wal"), "production");
+    write(&host.operator.join("index.html"), "new page");
+    assert_eq!(host.merge(false).written, 1);
+
+    write(&host.operator.join("app.db"), "development");
+    assert_eq!(host.merge(false).conflict_path, Some("app.db".into()));
+    assert_eq!(fs::read_to_string(host.live.join("app.db")).unwrap(), "seed");
+}
+
+#[test]
 fn file_that_a_merge_has_left_incomplete_is_written_again() {
     let host = Fixture::new(&["a"]);
     write(&host.operator.join("a"), "new settings");

@@ -18,6 +18,9 @@ use cli_protocol::projects::{
 
 use super::{beneath::Place, directory::Directory, received::Received};
 
+/// The endings that `SQLite` and `DuckDB` add to the name of a database for its journal.
+const JOURNAL_SUFFIXES: [&str; 3] = ["-wal", "-journal", ".wal"];
+
 /// The tree on this host that a merge changes.
 struct Target<'a> {
     root: &'a Path,
@@ -97,6 +100,16 @@ fn list_copy(copy: &str, model: &Listing) -> Result<Listing> {
     Ok(listing)
 }
 
+/// Returns whether a file is a database whose latest changes may be in another file, so that it counts as
+/// changed.
+fn has_journal(file: &Path) -> bool {
+    JOURNAL_SUFFIXES.iter().any(|suffix| {
+        let mut journal = file.as_os_str().to_owned();
+        journal.push(suffix);
+        Path::new(&journal).symlink_metadata().is_ok()
+    })
+}
+
 impl Target<'_> {
     fn place(&self, path: &Path) -> io::Result<Place> {
         Place::find(self.root, &join(self.inner, path))
@@ -142,7 +155,7 @@ impl Target<'_> {
         let mut entry = tree::entry(&place.path, &metadata)?;
         let has_size =
             |other: &&Entry| matches!(other.content, Content::File { size, .. } if size == metadata.len());
-        if metadata.is_file() && candidates.iter().any(has_size) {
+        if metadata.is_file() && candidates.iter().any(has_size) && !has_journal(&place.path) {
             entry.content = Content::File { size: metadata.len(), hash: tree::hash_reader(place.open()?)? };
         }
         Ok(Some(entry))

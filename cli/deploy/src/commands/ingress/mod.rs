@@ -99,7 +99,8 @@ pub(super) async fn up(ssh: &Ssh, screen: &Screen, args: &UpArgs) -> Result<Exit
 
     match result? {
         Exit::Success => {
-            Ok(domains::announce(&session, &plan.hosts, &absent::routes_to_check(&session).await).await)
+            // The errors of an application are no fault of the proxies.
+            Ok(domains::announce(&session, &plan.hosts, &absent::routes_to_check(&session).await, true).await)
         }
         failure => Ok(failure),
     }

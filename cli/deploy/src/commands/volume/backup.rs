@@ -21,6 +21,7 @@ use cli_common::{
     exit::Exit,
     output::{shell_word, with_causes},
     section::english_list,
+    shortfall::Shortfall,
 };
 use cli_protocol::projects::{
     CopyMode, Secret, format_size,
@@ -92,6 +93,7 @@ impl Output {
 }
 
 pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &BackupArgs) -> Result<Exit, Refusal> {
+    screen.shortfalls.accept(&args.accepted);
     let output = Output::open(args.file.as_deref())?;
     let cluster = access::connect_for_reading(ssh, &args.change.cluster, &args.change.skip).await?;
     let needed = |_: &Session<'_>, world: &World| Ok(needs::of_data(world));
@@ -115,7 +117,7 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &BackupArgs) -> Result
             format_size(item.measurement.bytes)
         )?;
     }
-    let mut notes = omissions(&world);
+    let mut notes = screen.shortfalls.require_accepted(omissions(&world))?;
     if !writers.services().is_empty() {
         writeln!(text, "  stop {} while the hosts copy that data", english_list(writers.services()))?;
         notes.extend(backups::outage_note(&manifest.items, &world));
@@ -215,14 +217,18 @@ pub(super) fn require_complete(excluded: &[String], world: &World) -> Result<()>
     Ok(())
 }
 
-pub(super) fn omissions(world: &World) -> Vec<String> {
-    let mut notes = Vec::new();
+/// Names the volumes on a file server that containers write to.
+pub(super) fn omissions(world: &World) -> Vec<Shortfall> {
+    let mut names = BTreeSet::new();
     for mount in world.containers().flat_map(|(_, container)| &container.mounts) {
-        if let Data::Remote(name) = &mount.data {
-            notes.push(format!("{name} is not saved, because it is on a file server"));
+        if let (Data::Remote(name), true) = (&mount.data, mount.is_writable) {
+            names.insert(name);
         }
     }
-    notes
+
+    let omission =
+        |name| Shortfall::new(name, format!("{name} is not saved, because it is on a file server"));
+    names.into_iter().map(omission).collect()
 }
 
 async fn save(

@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use cli_common::{exit::Exit, output::with_causes, section::english_list};
+use cli_common::{exit::Exit, output::with_causes, section::english_list, shortfall::Shortfall};
 use cli_protocol::projects::{CopyMode, format_size, release::Release, requests};
 use cli_ssh::{screen::Screen, ssh::Ssh};
 
@@ -61,6 +61,7 @@ struct Restore {
 }
 
 pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Result<Exit, Refusal> {
+    screen.shortfalls.accept(&args.accepted);
     let open = |path: &std::path::PathBuf| {
         Source::from_archive(path, &args.source.project).with_context(|| path.display().to_string())
     };
@@ -205,7 +206,16 @@ impl Restore {
             ));
         }
 
-        notes.extend(source.notes.iter().chain(&source.gaps).cloned());
+        let shortfalls = &session.screen.shortfalls;
+        let gaps = source.gaps.iter().map(|gap| Shortfall::new("missing-data", gap));
+        notes.extend(shortfalls.require_accepted(gaps)?);
+        // `--missing` is the step before the deployment that gives the services their new host.
+        if sequel == Sequel::AwaitDeployment && !args.missing {
+            let text = "the dumps are not loaded, and all services stay stopped, until you run `cli deploy`";
+            notes.push(shortfalls.note(Shortfall::new("unloaded-dump", text)));
+        }
+
+        notes.extend(source.notes.iter().cloned());
         notes.extend(data_notes(&source.manifest, &items, world));
         notes.extend(remainder::notes(&source.manifest, &find_present(session).await?));
         Ok(Self { source, saved, items, sequel, users, early, notes })
@@ -268,10 +278,7 @@ impl Restore {
 
             // The deployed files inside the data belong to the release, and not to the time of the backup.
             let mut merges = Merges::new(&release.cloned().unwrap_or_default(), None, world)?;
-            merges.restrict_to_restored(|host, path| {
-                let mut on_host = self.items.iter().filter(|item| item.host == host);
-                on_host.find_map(|item| item.received.get(path).cloned())
-            });
+            merges.restrict_to_restored(&self.items);
             merges.apply(session).await
         };
         with_heartbeats(session, swapped).await?;

@@ -67,6 +67,8 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &ScheduleArgs) -> Resu
     let mut schedule = if let Some(schedule) = present.schedule.clone() {
         Schedule { repository, ..schedule }
     } else {
+        screen.shortfalls.accept(&args.accepted);
+        notes.extend(screen.shortfalls.require_accepted(backup::omissions(&world))?);
         let reader = Reader::through(first, &args.project, repository);
         first_schedule(&reader, &snapshots.unwrap_or_default(), args, now_s, &mut notes).await?
     };
@@ -268,7 +270,7 @@ fn describe(schedule: &Schedule, items: &[Item], backs_up_now: bool, world: &Wor
 }
 
 fn notes(hosts: &[&Host], data_hosts: &BTreeSet<String>, world: &World) -> Vec<String> {
-    let mut notes = backup::omissions(world);
+    let mut notes = Vec::new();
     if hosts.len() > 1 {
         notes.push(
             "each host saves its own part, so the parts are some seconds apart, or more after a failure. \

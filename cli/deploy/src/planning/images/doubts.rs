@@ -4,7 +4,6 @@ use cli_common::section::english_list;
 use cli_protocol::projects::image::Image;
 
 use super::{Candidates, Choice};
-use crate::project::view::PullPolicy;
 
 const FIX: &str = "To deploy it, give it a new tag, and put that in the Compose file";
 
@@ -19,7 +18,6 @@ impl Candidates<'_> {
             && !choice.was_copied
         {
             notes.extend(self.tie(chosen));
-            notes.extend(self.periodic_pull());
         }
         notes
     }
@@ -49,17 +47,6 @@ impl Candidates<'_> {
         Some(format!(
             "the image {} on {host} is not used, because another host has a different one with the same \
              date. {FIX}",
-            self.draft.shown_image
-        ))
-    }
-
-    fn periodic_pull(&self) -> Option<String> {
-        if self.draft.settings.pull_policy != PullPolicy::Periodic || self.draft.build.is_some() {
-            return None;
-        }
-        Some(format!(
-            "Weft has not looked for a newer {}, because it does not pull periodically: pass --pull, or set \
-             `pull_policy: always`",
             self.draft.shown_image
         ))
     }

@@ -186,13 +186,14 @@ fn build_is_repeated_if_its_host_has_another_base_image() {
 }
 
 #[test]
-fn periodic_pull_policy_is_named_unless_the_command_pulls() {
+fn periodic_pull_policy_pulls() {
     let model = running(plain());
-    for (policy, pulls, notes) in [("daily", false, 1), ("every_2h", true, 0), ("missing", false, 0)] {
+    for (policy, fetch) in [("daily", Some(Fetch::Pull)), ("every_2h", Some(Fetch::Pull)), ("missing", None)]
+    {
         let mut source = services();
         source["web"]["pull_policy"] = policy.into();
-        let options = Options { pulls, ..Options::default() };
-        assert_eq!(plan(&resolved_project(source), &model.world, &options).unwrap().notes.len(), notes);
+        let planned = plan(&resolved_project(source), &model.world, &Options::default()).unwrap();
+        assert_eq!(planned.images["web"].fetch, fetch, "{policy}");
     }
 }
 
