@@ -1100,8 +1100,7 @@ impl<'f> Cluster<'f> {
         for (args, code, text) in [
             ("shop/web shop/db:81", 0, "from-web"),
             ("shop/web shop/db:81/udp", 1, "from-web"),
-            ("shop/web 10.244.0.11:82/sctp", 1, "were not tested"),
-            ("shop/web 10.244.0.11:82/sctp --accept untraced", 0, "from-web"),
+            ("shop/web 10.244.0.11:82/sctp", 0, "from-web"),
             ("shop/web db:5432", 0, "from-web"),
             ("lab/job db.shop:5432", 1, "from-web"),
             ("lab/job 198.51.100.1:80", 0, ""),

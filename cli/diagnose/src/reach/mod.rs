@@ -51,7 +51,7 @@ the connection, they also trace a few TCP SYNs or empty UDP datagrams through th
 `cli ping-mesh` tests the paths, and `cli help isolation` explains the rules.
 
 Exit codes: 0 allowed to all addresses of TO, even if nothing listens; 1 refused, not known, or not traced \
-within the cluster and --accept untraced is not given; 2 usage")]
+between two hosts and --accept untraced is not given; 2 usage")]
 pub struct ReachArgs {
     /// A container, a Compose service or an address; in Kubernetes NAMESPACE/POD
     #[arg(required_unless_present = "if_isolated")]
@@ -95,7 +95,7 @@ struct Verdict {
     status: Status,
     /// Whether a socket of the server accepts the connection, if its host can tell.
     listening: Option<bool>,
-    /// Whether a host has not tested its firewall for an allowed connection within the cluster.
+    /// Whether a host has not tested its firewall for an allowed connection between two hosts.
     untraced: bool,
     reasons: Vec<String>,
     #[serde(rename = "cures")]
@@ -247,9 +247,9 @@ impl Verdict {
 
         // A packet that one host has dropped does not arrive at the other.
         if self.status == Status::Allowed {
-            // No trace could vouch for the path to another network.
-            let is_within_cluster = self.case.from.subnet.is_some() && self.case.to.subnet.is_some();
-            self.untraced = is_within_cluster && !untested.is_empty();
+            // No trace can vouch for another network, and a bridge usually bypasses its host's firewall.
+            let is_between_hosts = self.case.hosts().len() == 2;
+            self.untraced = is_between_hosts && !untested.is_empty();
             self.reasons.extend(untested);
         }
     }
