@@ -9,6 +9,7 @@
 
 pub mod cni_list;
 pub mod docker_opts;
+mod early_checks;
 pub mod env_file;
 pub mod flannel_plugin;
 pub mod give_keys;

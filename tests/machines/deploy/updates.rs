@@ -194,3 +194,27 @@ fn a_host_is_down(site: &mut Site<'_>) -> Result<()> {
     ensure!(revisions.lines().count() == 2, "{revisions}");
     Ok(())
 }
+
+#[test]
+fn replica_gets_traffic_before_dockers_first_health_check() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS)?;
+    let site = &Site::with_cluster(&fabric)?;
+    site.import_nginx(0)?;
+    site.write(FILE, PROJECT)?;
+    site.write("app/nginx.conf", NGINX)?;
+    site.edit(FILE, "init: true", HEALTH_CHECK)?;
+    site.edit(FILE, "interval: 1s, retries: 3, start_period: 15s", "interval: 1h, retries: 1")?;
+    site.ok(&good(1))?;
+
+    // The early checks fail for a while, which must neither admit the replica nor count as its only retry.
+    let slow = "echo broken >index.html; busybox httpd -p 8080; sleep 4; echo good 2 >index.html; sleep 999";
+    fails_no_request(site, "a slow start", || site.expect(&deploy(slow), 0, "is healthy").map(drop))?;
+    expect_page(site, "good 2")?;
+    expect_replicas(site, 1)?;
+    site.on(1, "docker ps --filter health=starting | grep app-web")?;
+
+    // A pass is valid for only one start.
+    site.on(1, "docker restart $(docker ps -qf name=app-web)")?;
+    ensure!(site.status("web.app")?["ready"] == 0, "the restarted replica counts as healthy");
+    Ok(())
+}

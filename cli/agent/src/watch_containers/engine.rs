@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use cli_common::output::print_stderr;
@@ -15,7 +16,7 @@ use futures_util::future::OptionFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::StatusCode;
 use overlay_api::containers::{
-    ALLOW, INTERNAL, Name, OWN_DNS, Runtime, crashes,
+    ALLOW, Health, INTERNAL, Name, OWN_DNS, Runtime, crashes,
     engine::{self, ApiVersion, FullId, Running},
 };
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
@@ -23,6 +24,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::RuntimeState;
 use crate::{
+    early_checks,
     network::podman::FILE as PODMAN_NETWORK,
     runtime_api::{Api, ApiError, Lines},
 };
@@ -41,8 +43,8 @@ const MAX_CONCURRENT_INSPECTIONS: usize = 4;
 const FIRST_RESYNC_DELAY: Duration = Duration::from_secs(2);
 /// The interval between later listings, which are needed because busy runtimes drop events.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
-/// How often podman's database is checked for a change.
-const DATABASE_POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// How often [`WatchedFiles`] are checked for a change.
+const FILE_POLL_INTERVAL: Duration = Duration::from_millis(300);
 const RETRY_DELAY: Duration = Duration::from_millis(400);
 
 pub(super) async fn follow(runtime: Runtime, socket: &Path, report: &dyn Fn(RuntimeState)) -> Infallible {
@@ -120,7 +122,8 @@ impl RuntimeWatcher<'_> {
         let subscription = format!("/v{version}/{EVENTS}");
         let mut events = Some(api.lines(&subscription).await?);
         let mut queue = Queue { listed: self.list(api, version).await?, ..Queue::default() };
-        let mut database = PodmanDatabase::locate(self.runtime, api, version).await;
+        let mut database = WatchedFiles::new(podman_database(self.runtime, api, version).await);
+        let mut passes = WatchedFiles::new(vec![early_checks::DIRECTORY.into()]);
         let mut inspections = FuturesUnordered::new();
         let mut listed_at = Instant::now();
         let mut resync_delay = FIRST_RESYNC_DELAY;
@@ -167,6 +170,9 @@ impl RuntimeWatcher<'_> {
                         engine::listed_ids(&api.get(&format!("/v{version}/containers/json")).await?)?;
                     queue.changed.extend(self.known.keys().filter(|id| !running.contains(id)).cloned());
                 }
+                () = passes.changed(), if self.starting().next().is_some() => {
+                    queue.changed.extend(self.starting().cloned());
+                }
                 Some(()) = OptionFuture::from(self.next_probation_end.map(sleep_until)) => {
                     self.next_probation_end = None;
                     has_changed = true;
@@ -183,6 +189,12 @@ impl RuntimeWatcher<'_> {
                 }
             }
         }
+    }
+
+    /// Returns the containers that have yet to pass their health checks.
+    fn starting(&self) -> impl Iterator<Item = &FullId> {
+        let is_starting = |running: &Running| running.container.condition.health == Health::Starting;
+        self.known.iter().filter(move |(_, running)| is_starting(running)).map(|(id, _)| id)
     }
 
     /// Returns the containers to inspect: those running now, and those last known to be running. Also
@@ -307,7 +319,13 @@ enum Inspection {
 
 impl Inspection {
     fn parse(json: &[u8], runtime: Runtime) -> Result<Self, ApiError> {
-        if let Some(running) = engine::parse_inspect(json, runtime)? {
+        if let Some(mut running) = engine::parse_inspect(json, runtime)? {
+            if running.container.condition.health == Health::Starting
+                && serde_json::from_slice(json).is_ok_and(|inspected| early_checks::has_passed(&inspected))
+            {
+                running.container.condition.health = Health::Healthy;
+                Arc::make_mut(&mut running.metadata).health = Health::Healthy;
+            }
             return Ok(Self::Running(Box::new(running)));
         }
         Ok(engine::restarting_service(json).map_or(Self::Stopped, Self::Restarting))
@@ -330,27 +348,31 @@ async fn inspect(
     (id, response.and_then(|json| Inspection::parse(&json, runtime)))
 }
 
-/// Polls the modification time of podman's database. podman emits no event when it begins to stop a
-/// container, and only records that in the database. Reads do not change the modification time.
-struct PodmanDatabase {
+/// Returns the files of podman's database. podman emits no event when it begins to stop a container, and only
+/// records that in the database. Reads do not change the modification time.
+async fn podman_database(runtime: Runtime, api: &Api<'_>, version: ApiVersion) -> Vec<PathBuf> {
+    let info =
+        if runtime == Runtime::Podman { api.get(&format!("/v{version}/info")).await.ok() } else { None };
+    info.map(|info| engine::podman_database(&info)).unwrap_or_default()
+}
+
+/// Polls the modification times of files, for changes that cause no event.
+struct WatchedFiles {
     files: Vec<PathBuf>,
     modified: Option<SystemTime>,
     next_poll: Instant,
 }
 
-impl PodmanDatabase {
-    async fn locate(runtime: Runtime, api: &Api<'_>, version: ApiVersion) -> Self {
-        let info =
-            if runtime == Runtime::Podman { api.get(&format!("/v{version}/info")).await.ok() } else { None };
-        let files = info.map(|info| engine::podman_database(&info)).unwrap_or_default();
+impl WatchedFiles {
+    fn new(files: Vec<PathBuf>) -> Self {
         Self { files, modified: None, next_poll: Instant::now() }
     }
 
-    /// Waits until the database is modified. This method is cancel safe.
+    /// Waits until a file is modified. This method is cancel safe.
     async fn changed(&mut self) {
         while !self.files.is_empty() {
             sleep_until(self.next_poll).await;
-            self.next_poll = Instant::now() + DATABASE_POLL_INTERVAL;
+            self.next_poll = Instant::now() + FILE_POLL_INTERVAL;
             let modified =
                 self.files.iter().filter_map(|file| fs::metadata(file).ok()?.modified().ok()).max();
             if std::mem::replace(&mut self.modified, modified) != modified {

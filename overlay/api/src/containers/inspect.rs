@@ -84,19 +84,26 @@ pub struct HealthCheck {
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct CheckResult {
+    pub start: String,
     pub output: String,
 }
 
+/// The durations are in nanoseconds. Zero stands for Docker's default.
 #[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct HealthCheckConfig {
-    pub(super) test: Option<Vec<String>>,
+#[serde(rename_all = "PascalCase", default)]
+pub struct HealthCheckConfig {
+    pub test: Option<Vec<String>>,
+    pub interval: i64,
+    pub timeout: i64,
+    pub start_period: i64,
+    pub retries: i64,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Config {
-    pub(super) healthcheck: Option<HealthCheckConfig>,
+    pub healthcheck: Option<HealthCheckConfig>,
+    pub shell: Option<Vec<String>>,
     /// The environment may contain secrets, and must not be passed on.
     pub(super) env: Option<Vec<String>>,
     pub(super) hostname: Option<String>,

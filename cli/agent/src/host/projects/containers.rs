@@ -22,7 +22,10 @@ use overlay_api::containers::{
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use super::sockets::{Processes, Sockets};
-use crate::runtime_api::docker::{Docker, filter};
+use crate::{
+    early_checks,
+    runtime_api::docker::{Docker, filter},
+};
 
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const ONE_OFF_FILTER: &str = "com.docker.compose.oneoff=True";
@@ -86,7 +89,6 @@ fn describe(inspected: &InspectedContainer, processes: &Processes) -> Option<Con
 
     let started = state.started_at.as_ref().and_then(|time| OffsetDateTime::parse(time, &Rfc3339).ok());
     let uptime = started.and_then(|started| SystemTime::now().duration_since(started.into()).ok());
-    let health = state.health.as_ref().and_then(|health| health.status.as_deref());
     let last_check = state.health.as_ref().and_then(|health| health.log.as_ref()?.last());
     let modes =
         [&host_config.network_mode, &host_config.ipc_mode, &host_config.pid_mode].into_iter().flatten();
@@ -112,7 +114,7 @@ fn describe(inspected: &InspectedContainer, processes: &Processes) -> Option<Con
         image_id: inspected.image_id.clone()?,
         state: serde_json::from_value(state.status.as_str().into()).unwrap_or(State::Exited),
         exit_code: state.exit_code,
-        health: serde_json::from_value::<Health>(health.into()).unwrap_or_default(),
+        health: health(inspected),
         health_output: last_check.map(|check| check.output.clone()).unwrap_or_default(),
         restarts: inspected.restart_count,
         uptime_ms: uptime.map_or(0, |uptime| uptime.as_millis().try_into().unwrap_or(u64::MAX)),
@@ -130,6 +132,14 @@ fn describe(inspected: &InspectedContainer, processes: &Processes) -> Option<Con
         has_dynamic_address: inspected.has_dynamic_address(NETWORK),
         is_disconnected: is_disconnected(inspected, host_config),
     })
+}
+
+fn health(inspected: &InspectedContainer) -> Health {
+    let status = inspected.state.health.as_ref().and_then(|health| health.status.as_deref());
+    match serde_json::from_value(status.into()).unwrap_or_default() {
+        Health::Starting if early_checks::has_passed(inspected) => Health::Healthy,
+        health => health,
+    }
 }
 
 fn traffic(inspected: &InspectedContainer, config: &Config, sockets: &Sockets) -> Traffic {

@@ -73,7 +73,7 @@ use cli_protocol::{
     cluster::wire::Response,
     decode,
     projects::{
-        backups,
+        Container, backups,
         image::export,
         requests::{Define, Request},
         stream::Chunks,
@@ -98,6 +98,7 @@ use self::{
 pub(super) use self::{one_off::exec_compose, schedules::remove_backup_timers};
 use super::{Input, greet, respond, send};
 use crate::{
+    early_checks::EarlyChecks,
     ingress,
     runtime_api::docker::{Docker, SOCKET},
 };
@@ -115,6 +116,7 @@ struct Agent {
     log_settings: Option<Value>,
     spool: Spool,
     guard: Option<Guard>,
+    early_checks: EarlyChecks,
     /// The container of `cli run`.
     one_off: Option<Name>,
     /// The command line of `cli exec` or `cli run`.
@@ -231,9 +233,7 @@ impl Agent {
             Request::OneOffs(call) => {
                 call.respond(containers::one_offs(self.docker()?, call.project.as_ref()).await?)
             }
-            Request::Inspect(call) => {
-                call.respond(containers::inspect(self.docker()?, &call.container).await?)
-            }
+            Request::Inspect(call) => call.respond(self.inspect(&call.container).await?),
             Request::Logs(call) => {
                 call.respond(logs::read(self.docker()?, &call.container, call.since_ns, call.tail).await?)
             }
@@ -428,6 +428,17 @@ impl Agent {
             Request::SaveImage(call) => call.respond(self.transfers.save_image(&call.image).await?),
             Request::LoadImage(call) => call.respond(images::load(self.transfers.take_file()?).await?),
         }
+    }
+
+    /// A command that waits for a replica keeps inspecting it, so this also drives the early health checks.
+    async fn inspect(&mut self, id: &str) -> Result<Option<Container>> {
+        let container = containers::inspect(self.docker()?, id).await?;
+        if let Some(container) = &container
+            && self.project.is_some()
+        {
+            self.early_checks.poll(container);
+        }
+        Ok(container)
     }
 
     async fn define(&mut self, call: &Define) -> Result<()> {

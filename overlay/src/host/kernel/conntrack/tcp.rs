@@ -7,8 +7,8 @@ use netlink_sys::Socket;
 use overlay_types::{Family, Subnet};
 
 use super::{
-    CHANGE, CLOSE, ESTABLISHED, HAS_SEEN_REPLY, LIST, ORIGINAL, REPLY, STATUS, TIMEOUT, message, parse_tuple, send,
-    tcp_state, tuple,
+    CHANGE, CLOSE, ESTABLISHED, HAS_SEEN_REPLY, LIST, ORIGINAL, REPLY, STATUS, TIMEOUT, message, parse_tuple,
+    send, tcp_state, tuple,
 };
 use crate::host::kernel::bulk::{REQUEST_ACK, query};
 use crate::host::kernel::nftables::PROTOCOL;
