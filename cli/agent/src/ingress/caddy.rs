@@ -7,6 +7,7 @@
 mod forward;
 mod handshakes;
 pub(super) mod prefixes;
+mod trusted_proxies;
 
 use std::collections::BTreeSet;
 
@@ -92,7 +93,8 @@ pub(super) fn relay(settings: &Settings) -> Value {
     serving(settings, "tcp6/[::]", &forward::to_socket(RELAY_SOCKET))
 }
 
-/// Returns a configuration that listens on ports 80 and 443 of `host`, and gives HTTPS requests to `handler`.
+/// Returns a configuration that listens on ports 80 and 443 of `host`, and gives visitors' HTTPS requests to
+/// `handler`.
 fn serving(settings: &Settings, host: &str, handler: &Value) -> Value {
     let authority = &settings.authority;
     let mut config = common(authority);
@@ -106,18 +108,22 @@ fn serving(settings: &Settings, host: &str, handler: &Value) -> Value {
     // A request for a stopped service would otherwise log each of its lookups, besides its own error.
     config["logging"]["logs"]["default"]["exclude"] = json!(["http.reverse_proxy.upstreams"]);
 
-    let redirect = redirect_to("{http.request.host}");
-    let mut https = server(&format!("{host}:443"), &[if_routed(handler)]);
+    let trusted = &settings.options.trusted_proxies;
+    let serve = in_order(&[trusted_proxies::find_visitor(trusted), always(handler)]);
+    let serve_or_redirect = in_order(&[
+        route(&trusted_proxies::has_ended_tls(trusted), &serve),
+        always(&redirect_to("{http.request.host}")),
+    ]);
+
+    // A load balancer may pass the CA's request on with HTTPS, or redirect it there.
+    let mut https = server(&format!("{host}:443"), &[answer_challenge(), if_routed(&serve)]);
     https["tls_connection_policies"] = json!([{}]);
     https["protocols"] = json!(["h1", "h2"]);
-    https["trusted_proxies"] = json!({"source": "static", "ranges": settings.options.trusted_proxies});
-    // A client can put anything before the address that its proxy appends, so the list is read from its end.
-    https["trusted_proxies_strict"] = 1.into();
 
     config["apps"]["http"] = json!({
         "grace_period": "8s",
         "servers": {
-            "http": server(&format!("{host}:80"), &[answer_challenge(), if_routed(&redirect)]),
+            "http": server(&format!("{host}:80"), &[answer_challenge(), if_routed(&serve_or_redirect)]),
             "https": https,
             "local": server(LOCAL_ADDRESS, &[handshakes::send_certificate(authority)]),
         },

@@ -218,6 +218,43 @@ fn application_gets_the_address_of_the_visitor() -> Result<()> {
         ensure!(echo.contains(&format!("X-Real-Ip: {visitor}\r")), "{echo}");
         ensure!(!echo.contains("forged"), "{echo}");
     }
+
+    let second_proxy = CDN[1];
+    for (appended, visitor) in [
+        ("unknown".to_owned(), CDN[0]),
+        (String::new(), CDN[0]),
+        ("[2001:db8::7]".to_owned(), "2001:db8::7"),
+        ("[2001:db8::7]:4711".to_owned(), "2001:db8::7"),
+        ("2001:db8::7".to_owned(), "2001:db8::7"),
+        ("192.0.2.7:4711".to_owned(), "192.0.2.7"),
+        (format!("unknown,192.0.2.7,[{second_proxy}]"), "192.0.2.7"),
+        (format!("unknown,{second_proxy}"), second_proxy),
+    ] {
+        let request = format!("--interface {} -H X-Forwarded-For:192.0.2.1,{appended} {SHOP}", CDN[0]);
+        lab.expect(&request, &format!("X-Forwarded-For: {visitor}\r"))?;
+    }
+    let two_lines = "-H X-Forwarded-For:192.0.2.1 -H X-Forwarded-For:192.0.2.7";
+    lab.expect(&format!("--interface {} {two_lines} {SHOP}", CDN[0]), "X-Forwarded-For: 192.0.2.7\r")?;
+
+    // Only a trusted proxy can say that the visitor has used HTTPS.
+    let request = "-H X-Forwarded-For:192.0.2.7 http://shop.test -H X-Forwarded-Proto";
+    for cdn in [CDN[0].to_owned(), format!("{} {relay}", CDN[1])] {
+        lab.expect(&format!("--interface {cdn} {request}:https"), "X-Forwarded-For: 192.0.2.7\r")?;
+        lab.expect(&format!("--interface {cdn} {request}:http"), "Location: https://shop.test/")?;
+    }
+    lab.expect(&format!("--interface {ROUTER} {request}:https"), "Location: https://shop.test/")?;
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
+fn challenge_is_answered_on_both_ports() -> Result<()> {
+    let lab = Lab::start(json!({"shop.test": target("one", 80)}))?;
+    fs::write(lab.path("config/thumbprint"), "account")?;
+
+    for scheme in ["http", "https"] {
+        lab.expect(&format!("{scheme}://shop.test/.well-known/acme-challenge/token"), "\ntoken.account")?;
+    }
     Ok(())
 }
 

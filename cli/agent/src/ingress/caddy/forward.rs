@@ -87,7 +87,7 @@ fn reverse_proxy() -> Value {
             },
         },
         "headers": {"request": {
-            // Caddy would pass on the values of a proxy that it trusts, which may have them from its client.
+            // Caddy's own values would describe the connection from a trusted proxy, or from the relay.
             "set": {
                 "X-Forwarded-For": ["{http.vars.client_ip}"],
                 "X-Forwarded-Host": ["{http.request.hostport}"],
