@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use clap::Args;
 use nix::time::ClockId;
-use overlay::testing::balancer::{self, Plan, Range, Service, Settings};
+use overlay::testing::balancer::{self, Plan, Proxy, Range, Service, Settings};
 use overlay_types::Vni;
 use serde_json::json;
 use tokio::sync::watch;
@@ -90,7 +90,8 @@ fn install<'t>(testbed: &'t Testbed<'_>, host: usize, count: u16) -> Result<Path
     let direct = testbed.path(host, SERVER);
     let node = &testbed.nodes[host];
     let (network, own) = ("172.17.0.0/16".parse()?, node.env.bip.parse()?);
-    let mut plan = Plan { vni: Vni::DEFAULT, ranges: Vec::new(), services: [].into() };
+    let mut plan =
+        Plan { vni: Vni::DEFAULT, ranges: Vec::new(), services: [].into(), proxy: Proxy::default() };
     let mut path = direct;
     for n in 0..count {
         // The testbed's hosts lease no subnet above 172.17.190.0.

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use overlay::testing::balancer::{self, Plan, PublishedPort, Range, Service, Settings};
+use overlay::testing::balancer::{self, Plan, Proxy, PublishedPort, Range, Service, Settings};
 use overlay_api::wire::mesh::reach::Protocol;
 use overlay_types::{Family, Subnet, Vni, number};
 use tokio::sync::watch;
@@ -39,7 +39,11 @@ fn plan(count: u128) -> Plan {
         ..Service::default()
     };
     let services = (1..=count).map(|n| (format!("web.project-{n}"), service(n))).collect();
-    Plan { vni: Vni::DEFAULT, ranges: ranges.into(), services }
+    let proxy = Proxy {
+        addresses: ranges.map(|range| add(range.own.base(), 3)).into(),
+        lost: ranges.map(|range| add(range.own.last(), 4)).into(),
+    };
+    Plan { vni: Vni::DEFAULT, ranges: ranges.into(), services, proxy }
 }
 
 async fn wait_until(command: &str, is_expected: impl Fn(&[String]) -> bool) {

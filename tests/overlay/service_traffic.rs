@@ -2,7 +2,7 @@
 //! The tests write overlayd's container lists themselves.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{ErrorKind, Read as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
@@ -38,6 +38,8 @@ struct Fixture<'f> {
     lists: Vec<Writer>,
     /// Whether the lists prove that a container which they omit has stopped.
     has_docker_answered: bool,
+    /// Whether [`OTHER_PROJECT`] is listed as the proxy of `cli ingress`.
+    has_proxy: bool,
     pids: BTreeMap<Text, u32>,
     containers: Vec<Container>,
     /// The sockets of each replica.
@@ -79,6 +81,7 @@ impl<'f> Fixture<'f> {
             nodes,
             lists,
             has_docker_answered: false,
+            has_proxy: false,
             pids: BTreeMap::new(),
             containers,
             servers,
@@ -110,7 +113,8 @@ impl<'f> Fixture<'f> {
     fn list(&mut self, replica: usize, fields: Option<Value>) -> Result<()> {
         let mut listed = Vec::from_iter(fields.map(|fields| (replica, "web", "shop", fields)));
         if replica == NEAR {
-            listed.extend([(CLIENT, "app", "shop", json!({})), (OTHER_PROJECT, "app", "blog", json!({}))]);
+            let (service, project) = if self.has_proxy { ("proxy", "weft-ingress") } else { ("app", "blog") };
+            listed.extend([(CLIENT, "app", "shop", json!({})), (OTHER_PROJECT, service, project, json!({}))]);
         }
         let entries = listed.into_iter().map(|(index, service, project, mut entry)| {
             let Container { address, ipv6, .. } = &self.containers[index];
@@ -524,6 +528,43 @@ fn waiting_clients_are_reset_when_their_replica_leaves_but_not_by_a_short_partit
         connections.iter().try_for_each(|connection| wait_for_reset(&connection.client))?;
     }
     Ok(())
+}
+
+#[test]
+fn only_the_proxy_loses_its_direct_connections_to_a_host_that_stays_unreachable() -> Result<()> {
+    const CUT: &str =
+        "table bridge cut { chain c { type filter hook forward priority 0; udp dport 8472 drop; }; }";
+
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut fixture = Fixture::new(&fabric, VXLAN, "")?;
+    (fixture.has_proxy, fixture.has_docker_answered) = (true, true);
+    fixture.list(NEAR, None)?;
+    fixture.start(FAR)?;
+    fixture.wait_for_rules(&[FAR])?;
+
+    let connect = |client| -> Result<Vec<Connection>> {
+        let targets = fixture.service.iter().map(|service| (fixture.address(FAR, *service), PORT).into());
+        targets.map(|target| fixture.connect_to(fixture.ns(client), target, FAR)).collect()
+    };
+    let (idle, busy, others) = (connect(OTHER_PROJECT)?, connect(OTHER_PROJECT)?, connect(CLIENT)?);
+
+    fabric.outside.nft(CUT)?;
+    fixture.wait_for_rules(&[])?;
+    fabric.outside.nft("delete table bridge cut")?;
+    fixture.wait_for_rules(&[FAR])?;
+    idle.iter().chain(&busy).try_for_each(|connection| connection.exchange(64))?;
+
+    fabric.outside.nft(CUT)?;
+    busy.iter().try_for_each(|connection| (&connection.client).write_all(b"request"))?;
+    idle.iter().chain(&busy).try_for_each(|connection| wait_for_reset(&connection.client))?;
+    fabric.outside.nft("delete table bridge cut")?;
+    fixture.wait_for_rules(&[FAR])?;
+    others.iter().try_for_each(|connection| connection.exchange(64))?;
+
+    // A host that reboots quickly comes back without its replica, and never closes the connections.
+    let later = connect(OTHER_PROJECT)?;
+    fixture.list(FAR, None)?;
+    later.iter().try_for_each(|connection| wait_for_reset(&connection.client))
 }
 
 #[test]

@@ -92,7 +92,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::services::balancer::Service;
+    use crate::services::balancer::{Proxy, Service};
 
     fn published(list: Value) -> Records {
         let list: Option<List> = serde_json::from_value(list).unwrap();
@@ -144,7 +144,8 @@ mod tests {
             let mut departures = Departures::default();
             let mut count_gone = |table: &Table| {
                 let services = [("web.shop".to_owned(), Service::default())].into();
-                let mut plan = Plan { vni: Vni::DEFAULT, ranges: Vec::new(), services };
+                let mut plan =
+                    Plan { vni: Vni::DEFAULT, ranges: Vec::new(), services, proxy: Proxy::default() };
                 departures.add_to(&mut plan, table);
                 plan.services["web.shop"].gone.len()
             };

@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | `planner` | turns the catalog into the load balancer's plan | |
 //! | `departures` | finds the replicas that have stopped | yes |
+//! | `outages` | finds the replicas that the proxy of `cli ingress` has lost | yes |
 //! | [`balancer`] | programs the kernel | |
 //! | `registrar` | writes new addresses and active instances to the store | |
 //! | `failover` | decides which instance of a single-instance service becomes active | yes |
@@ -15,6 +16,7 @@ mod failover;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod model;
+mod outages;
 mod planner;
 mod registrar;
 

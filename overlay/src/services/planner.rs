@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use overlay_api::config::network::NetworkConfig;
 use overlay_api::services::hosts::Host;
 use overlay_api::services::pool::families;
@@ -12,8 +13,9 @@ use overlay_types::Subnet;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::balancer::{Plan, PublishedPort, Range, Service};
+use super::balancer::{Plan, Proxy, PublishedPort, Range, Service};
 use super::departures::Departures;
+use super::outages::Outages;
 use crate::catalog::table::{Backends, Origin, Table};
 use crate::catalog::{LivenessChecks, Scope};
 
@@ -34,6 +36,7 @@ pub(super) async fn run(
     let deadline = Instant::now() + STARTUP_TIMEOUT;
     let mut checked = Arc::default();
     let mut departures = Departures::default();
+    let mut outages = Outages::default();
     loop {
         let started = Instant::now();
         let registry = Arc::clone(table.borrow_and_update().registry());
@@ -47,6 +50,7 @@ pub(super) async fn run(
             if is_known(&table) && (!may_wait || is_settled(&table)) {
                 let mut plan = plan(&table, network);
                 departures.add_to(&mut plan, &table);
+                outages.add_to(&mut plan, &table, started);
                 if plans.borrow().as_ref() != Some(&plan) {
                     plans.send_replace(Some(plan));
                 }
@@ -57,6 +61,7 @@ pub(super) async fn run(
             Ok(()) = table.changed() => {}
             Ok(()) = network.changed() => {}
             () = sleep_until(deadline), if may_wait => {}
+            Some(()) = OptionFuture::from(outages.next_deadline(started).map(sleep_until)) => {}
             else => return,
         }
     }
@@ -124,7 +129,7 @@ pub(super) fn plan(table: &Table, network: &NetworkConfig) -> Plan {
             services.insert(name.to_string(), service);
         }
     }
-    Plan { vni: network.backend.vni(), ranges, services }
+    Plan { vni: network.backend.vni(), ranges, services, proxy: Proxy::default() }
 }
 
 /// Returns the host-sized subnets that contain service addresses, unless this host reaches something else

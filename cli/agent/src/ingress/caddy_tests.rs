@@ -6,10 +6,10 @@
 //! | Host 0 | The proxy and the issuer |
 //! | Hosts 1 and 2 | The replicas, which listen only on IPv4. Host 1 also runs the relay |
 
-use std::{fs, path::PathBuf, process::Command, thread};
+use std::{fs, path::PathBuf, process::Command, thread, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use cli_protocol::projects::ingress::{Options, RETRANSMISSIONS, Settings, parse_proxies, relay_file};
+use cli_protocol::projects::ingress::{Options, Settings, parse_proxies, relay_file};
 use overlay_api::services::domains::Routes;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -45,7 +45,6 @@ impl Lab {
     fn start(routes: Value) -> Result<Self> {
         let (fabric, root) = (Fabric::new(&HOSTS)?, tempfile::tempdir()?);
         fabric.add_ipv6()?;
-        fabric.hosts[0].ns.sysctl(&RETRANSMISSIONS.0.replace('.', "/"), RETRANSMISSIONS.1)?;
 
         let image = fs::File::open(prepared::directory("caddy")?.join("image.tar"))?;
         tar::Archive::new(image).unpack(root.path())?;
@@ -160,6 +159,14 @@ fn dead_host_ends_its_requests_but_a_silent_replica_does_not() -> Result<()> {
         })?;
         lab.fabric.set_cable(2, false)?;
         lab.apply(json!({"shop.test": target("one", 80), "two.test": target("two", 80)}))?;
+
+        // overlayd resets the connections to a dead host after this time.
+        thread::sleep(Duration::from_secs(10));
+        lab.fabric.hosts[0].ns.nft(&format!(
+            "table ip lost {{ chain out {{ type filter hook output priority 0; \
+             ip daddr {} tcp flags ack reject with tcp reset; }}; }}",
+            HOSTS[2]
+        ))?;
 
         let join = |client: thread::ScopedJoinHandle<'_, Result<String>>| {
             client.join().expect("a client has panicked")
@@ -304,7 +311,7 @@ fn prefixes_come_and_go_without_failing_a_request() -> Result<()> {
             for routes in [json!({"shop.test": one, "shop.test/api": two}), json!({"shop.test": one})] {
                 lab.apply(routes)?;
                 // Deployments never follow each other within the time of one lookup.
-                thread::sleep(std::time::Duration::from_millis(70));
+                thread::sleep(Duration::from_millis(70));
             }
         }
         client.join().expect("the client has panicked")

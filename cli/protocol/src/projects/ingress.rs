@@ -19,16 +19,13 @@ pub const CONFIG: &str = "config";
 pub const DATA: &str = "data";
 /// The ports that the proxy has on its host.
 pub const PORTS: [&str; 2] = ["80/tcp", "443/tcp"];
-/// The sysctl that makes the proxy's kernel give up unacknowledged data after about 13 s, instead of 15
-/// minutes. No timeout of Caddy can tell a dead host from a slow application. It also applies to the
-/// connections of clients, so it must not be lower.
-pub const RETRANSMISSIONS: (&str, &str) = ("net.ipv4.tcp_retries2", "5");
 /// The service that obtains and renews the certificates.
 pub const ISSUER: &str = "issuer";
 /// The service that accepts IPv6 clients in the host's network, and passes their requests to the proxy.
 pub const RELAY: &str = "ipv6";
-/// The revision of the entry hosts' features that this release knows. Release 0.6.0 has 0.
-pub const REVISION: u32 = 1;
+/// The revision of the entry hosts' features that this release knows. Release 0.6.0 has 0. From 2 on,
+/// overlayd resets the proxy's connections to lost replicas.
+pub const REVISION: u32 = 2;
 /// The label of a proxy that has the [`REVISION`] with which it was deployed.
 pub const REVISION_LABEL: &str = "weft-ingress.revision";
 /// The issuer's configuration file, in [`CONFIG`].

@@ -5,7 +5,7 @@
 //! state, and not two states with each other, so a restart of overlayd neither misses an entry nor deletes a
 //! valid one.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use overlay_api::wire::mesh::reach::{Port, Protocol};
 
@@ -15,6 +15,7 @@ use super::translations::{Pool, Translations, is_publishable};
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Flow {
     pub protocol: Protocol,
+    pub client: IpAddr,
     /// The destination before DNAT.
     pub dialled: SocketAddr,
     /// The destination after DNAT.
@@ -28,6 +29,10 @@ impl Flow {
     pub(super) fn is_stale(self, current: &Translations, previous: Option<&Translations>) -> bool {
         let is_connection = self.protocol != Protocol::Udp && self.is_answered;
         let server = self.server.ip();
+        if is_connection && self.is_lost_to_proxy(current) {
+            // A connection that has been established since then proves that the replica is there.
+            return !previous.is_some_and(|previous| self.is_lost_to_proxy(previous));
+        }
         let Some((pool, port)) = self.target(current) else {
             let was_ours = previous
                 .and_then(|previous| self.target(previous))
@@ -53,6 +58,11 @@ impl Flow {
         let is_running =
             |translations| Some(self.target(translations)?.0.running.contains(&self.server.ip()));
         is_running(current) == Some(true) && previous.and_then(is_running) == Some(false)
+    }
+
+    fn is_lost_to_proxy(self, translations: &Translations) -> bool {
+        let proxy = &translations.proxy;
+        proxy.addresses.contains(&self.client) && proxy.lost.contains(&self.dialled.ip())
     }
 
     /// Returns the replicas and the port to which a new flow with this destination would be sent.

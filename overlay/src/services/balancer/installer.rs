@@ -195,6 +195,7 @@ fn delete_stale_flows(
         let protocol = Protocol::ALL.into_iter().find(|protocol| *protocol as u8 == entry.protocol)?;
         let flow = Flow {
             protocol,
+            client: entry.client.ip(),
             dialled: entry.destination()?,
             server: entry.server,
             is_answered: progress.is_answered,

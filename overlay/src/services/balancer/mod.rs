@@ -35,7 +35,7 @@ use tracing::warn;
 
 use self::checks::Checks;
 use self::installer::{Installer, SharedInstaller};
-pub use self::plan::{Plan, PublishedPort, Range, Service};
+pub use self::plan::{Plan, Proxy, PublishedPort, Range, Service};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::nftables::table::{NetlinkTable, is_missing};
 use crate::host::kernel::packet_queue::QueueState;

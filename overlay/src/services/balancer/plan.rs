@@ -16,6 +16,16 @@ pub struct Plan {
     pub ranges: Vec<Range>,
     /// The services by name, such as `web.shop`.
     pub services: BTreeMap<String, Service>,
+    pub proxy: Proxy,
+}
+
+/// The proxy of `cli ingress`, which connects to replicas without a service address. Both sets are empty
+/// unless this is an entry host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Proxy {
+    pub addresses: BTreeSet<IpAddr>,
+    /// The replicas to which the proxy's connections are reset.
+    pub lost: BTreeSet<IpAddr>,
 }
 
 impl Plan {

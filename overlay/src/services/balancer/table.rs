@@ -10,7 +10,7 @@ use overlay_types::{Subnet, Vni, number};
 
 use super::translations::{Pool, Translations, unpublished};
 use crate::host::kernel::nftables::expression::Expression::{
-    self, Accept, Count, DestinationNat, Drop, Goto, GotoBy, In, Is, IsNot, Masquerade, PortUnreachable,
+    self, Accept, Count, DestinationNat, Drop, Goto, GotoBy, Has, In, Is, IsNot, Masquerade, PortUnreachable,
     Reset, SourceNat,
 };
 use crate::host::kernel::nftables::expression::{Field, bytes, has_destination_nat, is_in, is_outside};
@@ -26,6 +26,8 @@ const SNAT_PRIORITY: i32 = 85;
 /// Clients in other networks are masqueraded only if network isolation (90) has not given them their overlay
 /// address.
 const OTHER_NETWORKS_PRIORITY: i32 = 95;
+
+const TCP_ACK: u8 = 0x10;
 
 /// The start of the comment that names the overlay network.
 const NETWORK_COMMENT: &str = "replicas in ";
@@ -47,6 +49,7 @@ pub(super) fn layout(translations: &Translations) -> Layout {
         .rule([is_protocol(Protocol::Tcp), Reset])
         .rule([PortUnreachable(translations.own.family())]);
     add_hooks(&mut layout, translations);
+    add_proxy(&mut layout, translations);
     add_addresses(&mut layout, translations);
     add_ports(&mut layout, translations);
     add_source_nat(&mut layout, translations);
@@ -88,6 +91,22 @@ fn add_hooks(layout: &mut Layout, translations: &Translations) {
             .comment(&network.to_string());
     }
     clients.rule([Goto("refuse")]);
+}
+
+/// Resets the proxy's connections to lost replicas. A NAT chain sees only those whose conntrack entries have
+/// been deleted. New connections pass, in case the replica is there after all.
+fn add_proxy(layout: &mut Layout, translations: &Translations) {
+    let Translations { own, proxy, .. } = translations;
+    let [from, to] = [Field::Source, Field::Destination].map(|field| field(own.family()));
+
+    for address in &proxy.addresses {
+        layout.set("lost", &[to], proxy.lost.iter().copied().map(bytes));
+        let is_to_lost = [Is(from, bytes(*address)), In(vec![to], "lost"), is_protocol(Protocol::Tcp)];
+        layout
+            .base_chain("prerouting", Hook::DestinationNat, DNAT_PRIORITY)
+            .rule(is_to_lost.into_iter().chain([Has(Field::TcpFlags, vec![TCP_ACK]), Goto("refuse")]))
+            .comment(&format!("the proxy {address}"));
+    }
 }
 
 fn add_addresses(layout: &mut Layout, translations: &Translations) {

@@ -7,7 +7,7 @@ use overlay_types::{Family, Vni};
 
 use super::flows::Flow;
 use super::translations::{HostState, Occupied, Translations};
-use super::{Plan, PublishedPort, Range, Service};
+use super::{Plan, Proxy, PublishedPort, Range, Service};
 
 fn addresses<T: FromIterator<IpAddr>>(text: &str) -> T {
     text.split_whitespace().map(|address| address.parse().unwrap()).collect()
@@ -36,13 +36,15 @@ fn translations(is_single: bool, listeners: &str) -> Translations {
         vni: Vni::DEFAULT,
         ranges: vec![Range { services, network, own }],
         services: [("web.shop".to_owned(), service)].into(),
+        proxy: Proxy::default(),
     };
     let host = HostState { addresses: addresses("127.0.0.1 192.0.2.1 192.0.2.2"), ..HostState::default() };
     Translations::new(&plan, Family::V4, host, &occupied).unwrap()
 }
 
 fn flow(protocol: Protocol, dialled: &str, server: &str, is_answered: bool) -> Flow {
-    Flow { protocol, dialled: dialled.parse().unwrap(), server: server.parse().unwrap(), is_answered }
+    let client = [10, 1, 1, 7].into();
+    Flow { protocol, client, dialled: dialled.parse().unwrap(), server: server.parse().unwrap(), is_answered }
 }
 
 #[test]
@@ -111,4 +113,19 @@ fn connection_to_a_single_instance_outlasts_the_loss_of_its_record() {
 
     current.addresses.values_mut().next().unwrap().gone = addresses("10.1.2.2");
     assert!(connection.is_stale(&current, None));
+}
+
+#[test]
+fn direct_connection_is_stale_only_for_the_proxy_and_only_when_its_replica_gets_lost() {
+    let with_proxy = |proxy, lost| Translations {
+        proxy: Proxy { addresses: addresses(proxy), lost: addresses(lost) },
+        ..translations(false, "")
+    };
+    let (before, after) = (with_proxy("10.1.1.7", "10.1.3.2"), with_proxy("10.1.1.7", "10.1.2.2"));
+    let connection = flow(Tcp, "10.1.2.2:80", "10.1.2.2:80", true);
+
+    assert!(connection.is_stale(&after, Some(&before)));
+    assert!(!connection.is_stale(&after, Some(&after)));
+    assert!(!connection.is_stale(&before, None));
+    assert!(!connection.is_stale(&with_proxy("10.1.1.8", "10.1.2.2"), None));
 }

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use overlay_api::wire::mesh::reach::Port;
 use overlay_types::{Family, Subnet};
 
-use super::plan::{Plan, Range};
+use super::plan::{Plan, Proxy, Range};
 
 /// The addresses at which the host's programs listen, for each published port that has such a program.
 pub(super) type Occupied = BTreeMap<Port, BTreeSet<IpAddr>>;
@@ -54,6 +54,7 @@ pub(super) struct Translations {
     pub host: HostState,
     pub addresses: BTreeMap<IpAddr, Pool>,
     pub ports: BTreeMap<Port, PortTarget>,
+    pub proxy: Proxy,
 }
 
 impl Translations {
@@ -61,9 +62,13 @@ impl Translations {
     pub(super) fn new(plan: &Plan, family: Family, host: HostState, occupied: &Occupied) -> Option<Self> {
         let Range { network, own, .. } = *plan.ranges_of(family).next()?;
         let ranges = plan.ranges_of(family).map(|range| range.services).collect();
-        let mut this =
-            Self { network, own, ranges, host, addresses: BTreeMap::new(), ports: BTreeMap::new() };
         let is_in_network = |address: &IpAddr| network.contains(*address);
+        let proxy = Proxy {
+            addresses: plan.proxy.addresses.iter().copied().filter(is_in_network).collect(),
+            lost: plan.proxy.lost.iter().copied().filter(is_in_network).collect(),
+        };
+        let mut this =
+            Self { network, own, ranges, host, addresses: BTreeMap::new(), ports: BTreeMap::new(), proxy };
         for (name, service) in &plan.services {
             let mut pool = Pool {
                 name: name.clone(),

@@ -177,7 +177,8 @@ fn only_the_named_port_is_open_and_the_key_is_private(site: &Site<'_>) -> Result
     };
     site.ok(&connect("proxy", "web.shop 80"))?;
     let sysctl = "docker run --rm --network container:weft-ingress-proxy-1 busybox busybox sysctl";
-    site.expect(&format!("ssh root@web2 {sysctl} net.ipv4.tcp_retries2"), 0, "= 5")?;
+    // A lower value would cut the visitors who lose their network for a while.
+    site.expect(&format!("ssh root@web2 {sysctl} net.ipv4.tcp_retries2"), 0, "= 15")?;
     for (from, to) in [("proxy", "web.shop 9000"), ("issuer", "web.shop 80"), ("proxy", "127.0.0.1 2019")] {
         site.expect(&connect(from, to), 1, "Connection refused")?;
     }
@@ -347,6 +348,30 @@ fn releases_that_respond_with_errors_are_undone() -> Result<()> {
         ])
     })?;
     responses::silent_replicas_do_not_excuse_a_dead_proxy(&site)
+}
+
+#[test]
+fn power_cut_of_a_replica_ends_its_requests() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS)?;
+    let (mut site, _pebble) = start(&fabric)?;
+    write_blog(&site, "blog.example.org:80")?;
+    site.ok("cli deploy blog --yes")?;
+
+    let client = client(&site)?;
+    let mut socket = client.connect(1, "blog.example.org")?;
+    let upgrade = "GET / HTTP/1.1\r\nHost: blog.example.org\r\nConnection: Upgrade\r\nUpgrade: websocket";
+    socket.exchange(&format!("{upgrade}\r\n\r\n"), "\r\n\r\n")?;
+
+    // TCP sends no keepalive probes while this line is unacknowledged.
+    site.cut_power(2)?;
+    let error = socket.exchange("hello\n", "hello\n").err().context("the dead replica has responded")?;
+    ensure!(error.to_string().contains("was closed"), "{error:#}");
+    client.connect(1, SHOP)?.post("I am shop")?;
+
+    // The proxy's lookups must not fail for a service without replicas.
+    site.ok("cli stop shop --yes --skip web3")?;
+    client.connect(1, SHOP)?.post("HTTP/1.1 502")?;
+    site.on(1, "docker logs weft-ingress-proxy-1 2>&1 | grep 255.255.255.255").map(drop)
 }
 
 #[test]

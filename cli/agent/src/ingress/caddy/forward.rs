@@ -65,7 +65,7 @@ fn reverse_proxy() -> Value {
     json!({
         "handler": "reverse_proxy",
         "load_balancing": {
-            // This outlasts a pooled connection to a dead host (see `RETRANSMISSIONS`), and the new
+            // This outlasts a pooled connection to a dead host until overlayd resets it, and the new
             // connection to that host on which Go then repeats a request such as GET.
             "try_duration": "18s",
             "try_interval": "250ms",

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use cli_protocol::projects::ingress::{
-    CONFIG, DATA, DIRECTORY, ISSUER, ISSUER_FILE, RELAY, RETRANSMISSIONS, REVISION, REVISION_LABEL,
-    relay_file,
+    CONFIG, DATA, DIRECTORY, ISSUER, ISSUER_FILE, RELAY, REVISION, REVISION_LABEL, relay_file,
 };
 use overlay_api::services::domains::INGRESS;
 use serde_json::{Value, json};
@@ -38,7 +37,6 @@ pub(super) fn compose_file(
     let mut proxy = caddy(proxy_file);
     proxy["ports"] = json!(["80:80", "443:443"]);
     proxy["labels"] = json!({REVISION_LABEL: REVISION.to_string()});
-    proxy["sysctls"] = json!({RETRANSMISSIONS.0: RETRANSMISSIONS.1});
     let mut issuer = caddy(&format!("/{CONFIG}/{ISSUER_FILE}"));
     issuer["depends_on"] = json!(["proxy"]);
     let mut services = json!({"proxy": proxy, ISSUER: issuer});
