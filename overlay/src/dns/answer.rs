@@ -18,7 +18,7 @@
 //! A name without records of the requested type gets an empty answer (NODATA), because musl would discard the
 //! A records after an NXDOMAIN for AAAA. An empty non-terminal in the zone also gets NODATA (RFC 8020).
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use overlay_api::containers::BootId;
@@ -26,9 +26,15 @@ use overlay_api::containers::health_check::OwnName;
 use overlay_api::dns::message::{Query, code};
 use overlay_api::dns::strip_domain;
 use overlay_api::dns::{SEARCH_DOMAIN, ZONE};
+use overlay_api::services::domains::PROXY;
 use simple_dns::{RCODE, TYPE};
 
-use crate::catalog::table::{Claim, Digest, Table};
+use crate::catalog::table::{Claim, Digest, TASKS, Table};
+
+/// The address that the proxy of `cli ingress` gets for a service without replicas. Caddy caches no failed
+/// lookup, and holds one lock for all lookups, so the requests for that service would stall all domains. The
+/// kernel refuses a TCP connection to this address without sending a packet.
+const NO_REPLICA: IpAddr = IpAddr::V4(Ipv4Addr::BROADCAST);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
@@ -123,6 +129,10 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
         Some(name) => table.lookup(name, client),
         None => short(name),
     };
+    let has_no_address = found.as_ref().map_or(table.is_complete(), |found| found.addresses.is_empty());
+    if has_no_address && in_zone.is_some_and(|name| name.starts_with(TASKS)) && is_proxy(client, table) {
+        return Decision::Reply(query.reply_with_addresses(&[NO_REPLICA]));
+    }
     if let Some(found) = found {
         let reply = query.reply_with_addresses(&found.addresses);
         if in_zone.is_some() || is_single_label || found.shadows_external() {
@@ -149,6 +159,10 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
     let triggers_llmnr = (is_single_label && wants_address) || is_own_reverse_lookup;
     let failure_code = if triggers_llmnr { not_found_code } else { RCODE::ServerFailure };
     Decision::Forward(Fallback { triggers_llmnr, ..fallback(failure_code) })
+}
+
+fn is_proxy(client: IpAddr, table: &Table) -> bool {
+    table.replicas(PROXY).any(|proxy| proxy.container.addresses().any(|address| address == client))
 }
 
 /// Answers a liveness check, in which another host asks for the boot ID, for the digest of the local

@@ -250,3 +250,15 @@ fn service_with_a_dot_in_its_name_makes_only_that_name_ambiguous() {
     assert!(should_wait_for_list(&query("db.x", TYPE::A), ip(UNLISTED), &table));
     expect(&table, UNLISTED, "db.x", "ServerFailure");
 }
+
+#[test]
+fn only_the_proxy_gets_an_unreachable_address_for_a_service_without_replicas() {
+    let (local, proxy) = ([client(), replica("weft-ingress", "proxy", 1, "10.1.1.4")], "10.1.1.4");
+    let name = "tasks.db.shop.weft.internal";
+    expect(&table(&local, vec![(2, vec![db(2)])]), proxy, name, "10.1.2.3");
+
+    let mut stopped = table(&local, vec![]);
+    stopped.set_records(&services_of(2, vec![db(2)]));
+    expect(&stopped, proxy, &format!("{name} tasks.removed.shop.weft.internal"), "255.255.255.255");
+    assert_eq!(resolve_a(&stopped, CLIENT, name), resolve_a(&stopped, proxy, "db.shop.weft.internal"));
+}

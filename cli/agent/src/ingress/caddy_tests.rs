@@ -94,6 +94,8 @@ impl Lab {
             let ipv6 = format!("fd99::{}", host.octets()[3]);
             dns.arg(format!("--host-record=tasks.{service}.shop.weft.internal,{host},{ipv6}"));
         }
+        // This is overlayd's answer for a service without replicas.
+        dns.args(["--host-record=tasks.stopped.shop.weft.internal,255.255.255.255", "--log-queries"]);
         self.spawn("dnsmasq", dns)
     }
 
@@ -194,6 +196,22 @@ fn ipv6_is_used_only_for_a_replica_that_refuses_ipv4() -> Result<()> {
     httpd.arg(lab.path("etc"));
     lab.spawn("httpd", httpd)?;
     lab.wait_for("https://six.test/resolv.conf", "nameserver")
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
+fn requests_for_a_stopped_service_share_their_lookups() -> Result<()> {
+    let lab = Lab::start(json!({"shop.test": target("one", 80), "stopped.test": target("stopped", 80)}))?;
+    lab.wait_for("http://stopped.test", "Location")?;
+    wait_for("the certificate", SOON, || lab.expect("--max-time 1 https://stopped.test", "curl: (28)"))?;
+
+    let responses = lab.curl(&format!("--parallel {}", ["https://stopped.test"; 20].join(" ")))?;
+    assert_eq!(responses.matches("HTTP/2 502").count(), 20, "{responses}");
+
+    // Each request makes 72 attempts, whereas each of the two lookups is repeated once a second.
+    let queries = fs::read_to_string(lab.path("dnsmasq.log"))?.matches("] tasks.stopped.").count();
+    assert!((1..200).contains(&queries), "the proxy has sent {queries} queries");
+    Ok(())
 }
 
 #[test]

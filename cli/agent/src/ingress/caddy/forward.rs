@@ -24,13 +24,15 @@ const PROXY_HEADERS: [&str; 9] = [
 pub(super) fn to_replicas() -> Value {
     let mut sources = Vec::new();
     for (service, port) in [(1, 2), (3, 4)] {
-        for (version, zone) in [("ipv4", ZONE), ("ipv6", "{ipv6_zone}")] {
+        // Caddy would repeat a lookup without a result for every attempt, under the lock of all domains. Each
+        // lookup therefore includes IPv4, for which overlayd always gives the proxy an address.
+        for (has_ipv6, zone) in [(false, ZONE), (true, "{ipv6_zone}")] {
             // Behind a service address, a busy connection would stay with a drained replica.
             sources.push(json!({
                 "source": "a",
                 "name": format!("tasks.{{http.regexp.target.{service}}}.{zone}."),
                 "port": format!("{{http.regexp.target.{port}}}"),
-                "versions": {version: true},
+                "versions": {"ipv4": true, "ipv6": has_ipv6},
                 "refresh": "1s",
             }));
         }
