@@ -15,6 +15,12 @@ pub(super) fn leaf(chain: &[u8], now: OffsetDateTime) -> Option<Box<Certificate>
     Some(leaf)
 }
 
+/// Returns whether a PEM file has the issuer of its first certificate, which may be that certificate itself.
+pub(super) fn has_issuer(chain: &[u8], leaf: &Certificate, now: OffsetDateTime) -> bool {
+    let items = inspect::parse("", chain, now).unwrap_or_default();
+    items.iter().any(|item| matches!(item, Item::Certificate(other) if other.subject == leaf.issuer))
+}
+
 pub(super) fn validity(chain: &[u8], now: OffsetDateTime) -> Option<[OffsetDateTime; 2]> {
     let leaf = leaf(chain, now)?;
     let parse = |text| OffsetDateTime::parse(text, &Rfc3339).ok();

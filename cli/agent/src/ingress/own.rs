@@ -13,7 +13,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 use time::{Duration, OffsetDateTime};
 
 use super::{
-    chain::{OVERDUE_SHARE, leaf, validity},
+    chain::{OVERDUE_SHARE, has_issuer, leaf, validity},
     stored::is_pair,
 };
 
@@ -41,6 +41,13 @@ pub(crate) fn read(chain: &str, key: &str, now: OffsetDateTime) -> Result<OwnCer
     );
     ensure!(now < end, "the certificate has expired on {}", end.date());
     ensure!(start <= now, "the certificate is not valid before {}", leaf.not_before);
+    // Nothing shows whether an absent issuer is an intermediate, or a private root that the clients have.
+    ensure!(
+        has_issuer(chain.as_bytes(), &leaf, now),
+        "the file of --cert lacks the certificate of its issuer, {}, without which clients reject the site: pass \
+         the file with the intermediates, often fullchain.pem. If a root has signed it directly, append that root",
+        leaf.issuer
+    );
 
     let is_domain = |name: &&str| name.strip_prefix("*.").unwrap_or(name).parse::<Domain>().is_ok();
     let names = leaf.names.iter().filter_map(|name| name.strip_prefix("DNS:")).filter(is_domain);

@@ -5,7 +5,7 @@ use std::{
 
 use cli_protocol::projects::ingress::{Options, Settings, Status};
 use overlay_api::services::domains::{Destination, Domain, Routes, Target, checksum};
-use rcgen::{CertificateParams, KeyPair};
+use rcgen::{CertificateParams, DnType, Issuer, KeyPair};
 use serde_json::json;
 use tempfile::TempDir;
 use time::{Duration, OffsetDateTime};
@@ -244,6 +244,24 @@ fn unusable_certificate_of_the_operator_is_refused() {
 
     let glued = format!("{}{nameless}", chain.trim_end());
     assert_eq!(own::read(&glued, &key, now).unwrap().chain.matches("BEGIN CERTIFICATE").count(), 2);
+}
+
+#[test]
+fn certificate_without_its_intermediate_is_refused() {
+    let key = KeyPair::generate().unwrap();
+    let named = |name: &str| {
+        let mut params = CertificateParams::new(["shop.example.com".to_owned()]).unwrap();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params
+    };
+    let issue = |name, issuer| named(name).signed_by(&key, &Issuer::new(named(issuer), &key)).unwrap().pem();
+    let read = |chain: &[String]| own::read(&chain.concat(), &key.serialize_pem(), OffsetDateTime::now_utc());
+
+    for chain in [vec![issue("leaf", "R11")], vec![issue("leaf", "R11"), issue("R10", "root")]] {
+        let error = read(&chain).unwrap_err().to_string();
+        assert!(error.contains("lacks the certificate of its issuer, CN=R11"), "{error}");
+    }
+    read(&[issue("leaf", "R11"), issue("R11", "root")]).unwrap();
 }
 
 #[test]
