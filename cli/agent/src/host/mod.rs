@@ -17,7 +17,7 @@ mod purge;
 mod secrets;
 mod services;
 mod store;
-mod system;
+pub(crate) mod system;
 mod unit;
 mod unpack;
 

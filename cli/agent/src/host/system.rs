@@ -2,8 +2,9 @@
 //! sockets, and read and remove files.
 
 use std::{
+    collections::BTreeSet,
     fs, io,
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
 };
 
@@ -13,6 +14,7 @@ use cli_protocol::cluster::{
     packages::{DockerSource, PackageManager},
     wire::Port,
 };
+use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
 use overlay_datapath::kernel::socket_holder::{SocketHolder, of_inode};
 use overlay_types::sockets;
 
@@ -137,6 +139,16 @@ pub(super) fn is_deleted(target: &Path) -> bool {
 pub(super) fn environ_value(variables: &[u8], name: &str) -> Option<String> {
     let mut variables = variables.split(|byte| *byte == 0).map(String::from_utf8_lossy);
     variables.find_map(|variable| Some(variable.strip_prefix(name)?.strip_prefix('=')?.to_owned()))
+}
+
+/// Returns the host's addresses that other machines may be able to reach.
+pub(crate) fn addresses() -> BTreeSet<IpAddr> {
+    let ip_address = |address: SockaddrStorage| {
+        let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
+        v4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))
+    };
+    let all = getifaddrs().into_iter().flatten().filter_map(|interface| ip_address(interface.address?));
+    all.filter(|address| !address.is_loopback()).collect()
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use cli_protocol::projects::ingress::Status;
-use overlay_api::services::domains::{Domain, Report, checksum, domains_of};
+use overlay_api::services::domains::{Domain, Report, checksum, domains_of, needs_relay};
 use serde::Deserialize;
 use time::OffsetDateTime;
 
@@ -20,6 +20,7 @@ use super::{
     own,
     stored::Stored,
 };
+use crate::host::system;
 
 /// The errors of an order that a restart has cancelled, or that another host has completed. The next attempt
 /// decides.
@@ -86,6 +87,7 @@ impl Files {
         Some(Report {
             routes: if is_complete { Some(checksum(&routes)) } else { None },
             problems: problems.take(Report::MAX_PROBLEMS).collect(),
+            has_ipv6: system::addresses().iter().any(needs_relay),
         })
     }
 }

@@ -38,6 +38,13 @@ pub(super) fn check(inventory: &Inventory, problems: &mut Problems) {
             let text = format!("the proxy's routes or settings are outdated: run {}", up_command(inventory));
             found.push((host.name.clone(), Code::DomainRoute, text));
         }
+        if report.has_ipv6 && lacks_relay(inventory, &host.name) {
+            let text = format!(
+                "the host has got an IPv6 address, whose visitors are refused or lose their addresses: run {}",
+                up_command(inventory)
+            );
+            found.push((host.name.clone(), Code::DomainRoute, text));
+        }
         for (domain, problem) in report.problems.iter().take(Report::MAX_PROBLEMS) {
             found.push((
                 host.name.clone(),
@@ -47,6 +54,18 @@ pub(super) fn check(inventory: &Inventory, problems: &mut Problems) {
         }
     }
     problems.add_each(found);
+}
+
+/// Returns whether `cli ingress up` would add the relay for IPv6 clients to a host. It adds none if Docker
+/// binds the ports of any proxy to one address.
+fn lacks_relay(inventory: &Inventory, host: &String) -> bool {
+    let containers = inventory.hosts.iter().filter_map(Host::list).flat_map(|list| &list.containers);
+    let mut proxies =
+        containers.filter(|container| container.service_name().is_some_and(|name| name.as_str() == PROXY));
+
+    let relay = inventory.registry.deployed(&format!("ipv6.{INGRESS}"));
+    proxies.all(|proxy| !proxy.host_ports.is_empty())
+        && relay.is_none_or(|relay| !relay.replicas.contains_key(host))
 }
 
 /// Returns the command that repairs the entry hosts. It needs the CA if none of them has the settings.

@@ -183,3 +183,20 @@ fn domain_without_a_proxy_is_reported_even_if_that_was_stopped_on_purpose() {
     registry["deployments"]["weft-ingress"] = json!({"services": {"proxy": proxy}});
     assert_finding(&registry, &[ready], "no host serves example.com: run `cli start weft-ingress`");
 }
+
+#[test]
+fn late_ipv6_address_is_reported_unless_the_ports_are_bound() {
+    let registry =
+        json!({"deployments": {"weft-ingress": {"services": {"proxy": {"replicas": {"web1": 1}}}}}});
+    for (has_ipv6, ports, expected) in [
+        (true, json!(["443"]), "lose their addresses: run `cli ingress up`"),
+        (true, json!([]), ""),
+        (false, json!(["443"]), ""),
+    ] {
+        let mut list = running(json!({"host_ports": ports}));
+        list["containers"][0]["compose"] =
+            json!({"project": "weft-ingress", "service": "proxy", "replica": 1});
+        list["ingress"] = json!({"routes": 0, "has_ipv6": has_ipv6});
+        assert_finding(&registry, &[&list], expected);
+    }
+}

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
+    net::IpAddr,
     str::FromStr,
 };
 
@@ -75,6 +76,11 @@ pub fn extended_domains(routes: &Routes) -> BTreeSet<Domain> {
     extended.map(|(location, _)| location.domain.clone()).collect()
 }
 
+/// Returns whether clients may reach an entry host over IPv6 at this address.
+pub fn needs_relay(address: &IpAddr) -> bool {
+    matches!(address, IpAddr::V6(v6) if !v6.is_unicast_link_local() && !v6.is_loopback())
+}
+
 /// The state of an entry host, which is part of its list of containers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -83,6 +89,9 @@ pub struct Report {
     pub routes: Option<u32>,
     /// The reasons why certificates are missing or overdue, for at most [`Self::MAX_PROBLEMS`] domains.
     pub problems: BTreeMap<Domain, Label>,
+    /// Whether the host has an address that [needs the relay](needs_relay).
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_ipv6: bool,
 }
 
 impl Report {

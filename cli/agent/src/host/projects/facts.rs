@@ -1,6 +1,6 @@
 //! Describes a host to `cli deploy`: its cluster, and whether it can run a project's containers.
 
-use std::{fs, net::IpAddr, path::Path};
+use std::{fs, path::Path};
 
 use anyhow::Result;
 use cli_common::{hosts, output::with_causes};
@@ -8,7 +8,6 @@ use cli_protocol::{
     cluster::files,
     projects::{DockerFacts, Facts, PROTOCOL, backups, ingress},
 };
-use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
 use overlay_api::containers::{NETWORK, UNIT, engine::ApiVersion};
 use weft_common::host::hostname;
 
@@ -40,20 +39,10 @@ pub(super) async fn describe(docker: &Result<Docker<'_>>, compose: &Result<Compo
         ingress_revision: ingress::REVISION,
         program: std::env::current_exe().unwrap_or_default().to_string_lossy().into_owned(),
         hostname: hostname(),
-        addresses: getifaddrs()
-            .into_iter()
-            .flatten()
-            .filter_map(|interface| ip_address(&interface.address?))
-            .collect(),
+        addresses: system::addresses(),
         keys: certificates.iter().flat_map(|pem| hosts::keys_in(pem)).collect(),
         docker,
     }
-}
-
-/// Returns an address that other machines may be able to reach.
-fn ip_address(address: &SockaddrStorage) -> Option<IpAddr> {
-    let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
-    v4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into())).filter(|address| !address.is_loopback())
 }
 
 fn is_docker_installed() -> bool {

@@ -1,7 +1,7 @@
 //! Combines the options of `cli ingress up` with the current settings, and refuses changes that would do
 //! harm.
 
-use std::{collections::BTreeSet, fmt::Write as _, fs, net::IpAddr};
+use std::{collections::BTreeSet, fmt::Write as _, fs};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::section::english_list;
@@ -9,7 +9,7 @@ use cli_protocol::projects::{
     ingress::{AcmeServer, Authority, ISSUER, Options, PORTS, RELAY, REVISION, Settings},
     requests,
 };
-use overlay_api::services::domains::{INGRESS, domains_of};
+use overlay_api::services::domains::{INGRESS, domains_of, needs_relay};
 
 use super::own;
 use crate::{
@@ -209,14 +209,13 @@ fn choose_relay_hosts(session: &Session<'_>, hosts: &Hosts) -> Hosts {
         return Hosts::new();
     }
 
-    let is_routable = |address: &IpAddr| matches!(address, IpAddr::V6(v6) if !v6.is_unicast_link_local());
     let deployed = session.registry.deployed(&format!("{RELAY}.{INGRESS}"));
-    let needs_relay = |name: &&String| match session.cluster.host(name) {
-        Ok(host) => host.facts.addresses.iter().any(is_routable),
+    let has_ipv6 = |name: &&String| match session.cluster.host(name) {
+        Ok(host) => host.facts.addresses.iter().any(needs_relay),
         // A skipped host stays as it is.
         Err(_) => deployed.is_some_and(|relay| relay.replicas.contains_key(*name)),
     };
-    hosts.iter().filter(needs_relay).cloned().collect()
+    hosts.iter().filter(has_ipv6).cloned().collect()
 }
 
 /// Refuses to take the ports from another proxy. Docker itself would take those of `x-publish` silently.
