@@ -40,7 +40,8 @@ pub(super) fn check(inventory: &Inventory, problems: &mut Problems) {
         }
         if report.has_ipv6 && lacks_relay(inventory, &host.name) {
             let text = format!(
-                "the host has got an IPv6 address, whose visitors are refused or lose their addresses: run {}",
+                "the host has a new IPv6 address, whose visitors are refused or lose their addresses: \
+                 run {}",
                 up_command(inventory)
             );
             found.push((host.name.clone(), Code::DomainRoute, text));

@@ -449,7 +449,7 @@ fn departing_hosts_keep_neither_caddy_nor_its_keys(site: &Site<'_>) -> Result<()
 fn ipv6_visitor_keeps_its_address(site: &Site<'_>) -> Result<()> {
     site.fabric().outside.ip("address add fd99::1/64 dev br0 nodad")?;
     site.on(0, "ip address add fd99::63/64 dev eth0 nodad")?;
-    wait_for_health(site, 1, "web1: the host has got an IPv6 address")?;
+    wait_for_health(site, 1, "web1: the host has a new IPv6 address")?;
     let up = block("docs/guides/ingress.md#behind-a-cdn-or-a-load-balancer", 0)?.command()?;
     site.expect(&format!("{up} --yes"), 0, "trust X-Forwarded-For from 203.0.113.0/24")?;
 
