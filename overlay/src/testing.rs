@@ -7,7 +7,7 @@ pub mod backend {
 }
 
 pub mod balancer {
-    pub use crate::services::balancer::{Plan, PublishedPort, Range, Service, Settings, run};
+    pub use crate::services::balancer::{Plan, Proxy, PublishedPort, Range, Service, Settings, run};
 }
 
 pub mod diagnosis {
