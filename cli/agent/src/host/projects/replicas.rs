@@ -30,6 +30,10 @@ use super::{
 };
 use crate::{network::fixed_addresses, runtime_api::docker::Docker};
 
+/// The keys on which Compose acts when it starts a container. Without them, one request to Docker does the
+/// same as another run of Compose.
+const STARTED_BY_COMPOSE: [&str; 4] = ["configs", "secrets", "pre_start", "post_start"];
+
 pub(super) struct Replicas<'a> {
     pub(super) docker: &'a Docker<'static>,
     pub(super) compose: Option<Compose>,
@@ -102,12 +106,15 @@ impl Replicas<'_> {
         self.hold(&ids, hold).await?;
         self.fix_addresses(service, revision, &ids).await?;
 
-        compose
-            .run(
-                &definition,
-                &["up", "--detach", "--no-deps", "--no-build", "--no-recreate", &scale, "--", service],
-            )
-            .await?;
+        let settings = self.directory.settings(service, revision);
+        if STARTED_BY_COMPOSE.iter().any(|key| items(&settings[key]).next().is_some()) {
+            let up = ["up", "--detach", "--no-deps", "--no-build", "--no-recreate", &scale, "--", service];
+            compose.run(&definition, &up).await?;
+        } else {
+            for id in &ids {
+                self.docker.post_and_wait(&format!("containers/{id}/start"), None).await.context("Docker")?;
+            }
+        }
         if matches!(launch, Launch::Recreate(_)) {
             let replaced: Vec<String> = before.into_iter().map(|container| container.id).collect();
             self.drains.end(self.directory, &replaced).await?;
