@@ -208,7 +208,7 @@ fn requests_for_a_stopped_service_share_their_lookups() -> Result<()> {
     let responses = lab.curl(&format!("--parallel {}", ["https://stopped.test"; 20].join(" ")))?;
     assert_eq!(responses.matches("HTTP/2 502").count(), 20, "{responses}");
 
-    // Each request makes 72 attempts, whereas each of the two lookups is repeated once a second.
+    // Each request makes 36 attempts, whereas each of the two lookups is repeated once a second.
     let queries = fs::read_to_string(lab.path("dnsmasq.log"))?.matches("] tasks.stopped.").count();
     assert!((1..200).contains(&queries), "the proxy has sent {queries} queries");
     Ok(())

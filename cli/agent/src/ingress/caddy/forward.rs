@@ -22,15 +22,18 @@ const PROXY_HEADERS: [&str; 9] = [
 
 /// Returns a handler that forwards a request to the targets in the name of its route's file.
 pub(super) fn to_replicas() -> Value {
+    // Behind a service address, a busy connection would stay with a drained replica.
+    let names = [1, 3].map(|group| format!("tasks.{{http.regexp.target.{group}}}.{ZONE}."));
+    let retry_names = ["{first_retry_name}", "{second_retry_name}"];
+
+    // Caddy would repeat a lookup without a result for every attempt, under the lock of all domains. Each
+    // lookup therefore includes IPv4, for which overlayd always gives the proxy an address.
     let mut sources = Vec::new();
-    for (service, port) in [(1, 2), (3, 4)] {
-        // Caddy would repeat a lookup without a result for every attempt, under the lock of all domains. Each
-        // lookup therefore includes IPv4, for which overlayd always gives the proxy an address.
-        for (has_ipv6, zone) in [(false, ZONE), (true, "{ipv6_zone}")] {
-            // Behind a service address, a busy connection would stay with a drained replica.
+    for ((name, retry_name), port) in names.iter().zip(retry_names).zip([2, 4]) {
+        for (name, has_ipv6) in [(name.as_str(), false), (retry_name, true)] {
             sources.push(json!({
                 "source": "a",
-                "name": format!("tasks.{{http.regexp.target.{service}}}.{zone}."),
+                "name": name,
                 "port": format!("{{http.regexp.target.{port}}}"),
                 "versions": {"ipv4": true, "ipv6": has_ipv6},
                 "refresh": "1s",
@@ -39,13 +42,13 @@ pub(super) fn to_replicas() -> Value {
     }
 
     // Most applications listen only on IPv4, so IPv6 is used only once a connection has failed. Until then,
-    // the name is invalid, and its lookup fails without a query.
+    // the name is empty, and its lookup fails without waiting for anything.
     let ipv6_for_retries = json!({
         "handler": "map",
         "source": "{http.reverse_proxy.upstream.host}",
-        "destinations": ["{ipv6_zone}"],
-        "mappings": [{"input_regexp": ".", "outputs": [ZONE]}],
-        "defaults": ["."],
+        "destinations": retry_names,
+        "mappings": [{"input": "", "outputs": ["", ""]}],
+        "defaults": names,
     });
 
     let mut proxy = reverse_proxy();
@@ -70,7 +73,8 @@ fn reverse_proxy() -> Value {
             // This outlasts a pooled connection to a dead host until overlayd resets it, and the new
             // connection to that host on which Go then repeats a request such as GET.
             "try_duration": "18s",
-            "try_interval": "250ms",
+            // The attempts for a stopped service take their CPU time from all domains.
+            "try_interval": "500ms",
             // Only failed connections are retried, because a request that crashes a replica must not reach
             // all others.
             "retry_match": [{"expression": "false"}],
