@@ -6,10 +6,10 @@
 //! | Host 0 | The proxy and the issuer |
 //! | Hosts 1 and 2 | The replicas, which listen only on IPv4. Host 1 also runs the relay |
 
-use std::{fs, path::PathBuf, process::Command, thread};
+use std::{fs, path::PathBuf, process::Command, thread, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use cli_protocol::projects::ingress::{Options, RETRANSMISSIONS, Settings, parse_proxies, relay_file};
+use cli_protocol::projects::ingress::{Options, Settings, parse_proxies, relay_file};
 use overlay_api::services::domains::Routes;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -45,7 +45,6 @@ impl Lab {
     fn start(routes: Value) -> Result<Self> {
         let (fabric, root) = (Fabric::new(&HOSTS)?, tempfile::tempdir()?);
         fabric.add_ipv6()?;
-        fabric.hosts[0].ns.sysctl(&RETRANSMISSIONS.0.replace('.', "/"), RETRANSMISSIONS.1)?;
 
         let image = fs::File::open(prepared::directory("caddy")?.join("image.tar"))?;
         tar::Archive::new(image).unpack(root.path())?;
@@ -95,6 +94,8 @@ impl Lab {
             let ipv6 = format!("fd99::{}", host.octets()[3]);
             dns.arg(format!("--host-record=tasks.{service}.shop.weft.internal,{host},{ipv6}"));
         }
+        // This is overlayd's answer for a service without replicas.
+        dns.args(["--host-record=tasks.stopped.shop.weft.internal,255.255.255.255", "--log-queries"]);
         self.spawn("dnsmasq", dns)
     }
 
@@ -161,6 +162,14 @@ fn dead_host_ends_its_requests_but_a_silent_replica_does_not() -> Result<()> {
         lab.fabric.set_cable(2, false)?;
         lab.apply(json!({"shop.test": target("one", 80), "two.test": target("two", 80)}))?;
 
+        // overlayd resets the connections to a dead host after this time.
+        thread::sleep(Duration::from_secs(10));
+        lab.fabric.hosts[0].ns.nft(&format!(
+            "table ip lost {{ chain out {{ type filter hook output priority 0; \
+             ip daddr {} tcp flags ack reject with tcp reset; }}; }}",
+            HOSTS[2]
+        ))?;
+
         let join = |client: thread::ScopedJoinHandle<'_, Result<String>>| {
             client.join().expect("a client has panicked")
         };
@@ -191,6 +200,22 @@ fn ipv6_is_used_only_for_a_replica_that_refuses_ipv4() -> Result<()> {
 
 #[test]
 #[ignore = "needs root: tests/run"]
+fn requests_for_a_stopped_service_share_their_lookups() -> Result<()> {
+    let lab = Lab::start(json!({"shop.test": target("one", 80), "stopped.test": target("stopped", 80)}))?;
+    lab.wait_for("http://stopped.test", "Location")?;
+    wait_for("the certificate", SOON, || lab.expect("--max-time 1 https://stopped.test", "curl: (28)"))?;
+
+    let responses = lab.curl(&format!("--parallel {}", ["https://stopped.test"; 20].join(" ")))?;
+    assert_eq!(responses.matches("HTTP/2 502").count(), 20, "{responses}");
+
+    // Each request makes 36 attempts, whereas each of the two lookups is repeated once a second.
+    let queries = fs::read_to_string(lab.path("dnsmasq.log"))?.matches("] tasks.stopped.").count();
+    assert!((1..200).contains(&queries), "the proxy has sent {queries} queries");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
 fn application_gets_the_address_of_the_visitor() -> Result<()> {
     let routes = json!({"shop.test": target("two", 80)});
     let mut lab = Lab::start(routes.clone())?;
@@ -217,6 +242,43 @@ fn application_gets_the_address_of_the_visitor() -> Result<()> {
         let echo = lab.expect(&format!("{options} {forged} {SHOP}"), &expected)?;
         ensure!(echo.contains(&format!("X-Real-Ip: {visitor}\r")), "{echo}");
         ensure!(!echo.contains("forged"), "{echo}");
+    }
+
+    let second_proxy = CDN[1];
+    for (appended, visitor) in [
+        ("unknown".to_owned(), CDN[0]),
+        (String::new(), CDN[0]),
+        ("[2001:db8::7]".to_owned(), "2001:db8::7"),
+        ("[2001:db8::7]:4711".to_owned(), "2001:db8::7"),
+        ("2001:db8::7".to_owned(), "2001:db8::7"),
+        ("192.0.2.7:4711".to_owned(), "192.0.2.7"),
+        (format!("unknown,192.0.2.7,[{second_proxy}]"), "192.0.2.7"),
+        (format!("unknown,{second_proxy}"), second_proxy),
+    ] {
+        let request = format!("--interface {} -H X-Forwarded-For:192.0.2.1,{appended} {SHOP}", CDN[0]);
+        lab.expect(&request, &format!("X-Forwarded-For: {visitor}\r"))?;
+    }
+    let two_lines = "-H X-Forwarded-For:192.0.2.1 -H X-Forwarded-For:192.0.2.7";
+    lab.expect(&format!("--interface {} {two_lines} {SHOP}", CDN[0]), "X-Forwarded-For: 192.0.2.7\r")?;
+
+    // Only a trusted proxy can say that the visitor has used HTTPS.
+    let request = "-H X-Forwarded-For:192.0.2.7 http://shop.test -H X-Forwarded-Proto";
+    for cdn in [CDN[0].to_owned(), format!("{} {relay}", CDN[1])] {
+        lab.expect(&format!("--interface {cdn} {request}:https"), "X-Forwarded-For: 192.0.2.7\r")?;
+        lab.expect(&format!("--interface {cdn} {request}:http"), "Location: https://shop.test/")?;
+    }
+    lab.expect(&format!("--interface {ROUTER} {request}:https"), "Location: https://shop.test/")?;
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
+fn challenge_is_answered_on_both_ports() -> Result<()> {
+    let lab = Lab::start(json!({"shop.test": target("one", 80)}))?;
+    fs::write(lab.path("config/thumbprint"), "account")?;
+
+    for scheme in ["http", "https"] {
+        lab.expect(&format!("{scheme}://shop.test/.well-known/acme-challenge/token"), "\ntoken.account")?;
     }
     Ok(())
 }
@@ -267,7 +329,7 @@ fn prefixes_come_and_go_without_failing_a_request() -> Result<()> {
             for routes in [json!({"shop.test": one, "shop.test/api": two}), json!({"shop.test": one})] {
                 lab.apply(routes)?;
                 // Deployments never follow each other within the time of one lookup.
-                thread::sleep(std::time::Duration::from_millis(70));
+                thread::sleep(Duration::from_millis(70));
             }
         }
         client.join().expect("the client has panicked")
