@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 use super::batch::with_batched_writes;
 use super::respond::{SendError, respond};
-use super::tasks::{RequestTasks, spawn_on_connection};
+use super::tasks::{NewRequests, RequestTasks};
 use crate::api::admission::Admission;
 use crate::api::admission::slots::ConnectionState;
 use crate::api::body::ResponseFuture;
@@ -67,7 +67,8 @@ impl Http2Server {
         let mut connection = self.configure(windows).handshake::<_, Bytes>(io).await?;
         let mut unresponsive = pin!(self.until_unresponsive(connection.ping_pong()));
         let mut draining = pin!(self.state.draining().fuse());
-        let mut tasks = RequestTasks::new();
+        let new_requests = NewRequests::default();
+        let mut tasks = RequestTasks::new_requests(new_requests.clone());
         let mut accepting = pin!(poll_fn(|cx| {
             if unresponsive.as_mut().poll(cx).is_ready() {
                 self.admission
@@ -80,7 +81,7 @@ impl Http2Server {
             while let Some(accepted) = ready!(connection.poll_accept(cx)) {
                 let (request, sender) = accepted?;
                 let response = handler(BodySource::from_http2(request));
-                spawn_on_connection(Arc::clone(&self).serve_stream(response, sender));
+                new_requests.spawn(Arc::clone(&self).serve_stream(response, sender));
             }
             Poll::Ready(Ok(()))
         }));

@@ -5,7 +5,6 @@
 //! together. A request must move long work to another thread, because the connection's other requests wait
 //! for it.
 
-use std::cell::RefCell;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU8;
@@ -15,6 +14,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use futures_util::task::AtomicWaker;
+use parking_lot::Mutex;
 
 /// How many times the requests and the connection are polled before the task yields to other connections.
 const MAX_POLL_ROUNDS: usize = 8;
@@ -28,18 +28,13 @@ const CONNECTION: u8 = 4;
 
 type RequestFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-tokio::task_local! {
-    /// The futures that have been spawned during the current poll of a connection.
-    static SPAWNED: RefCell<Vec<RequestFuture>>;
-}
+/// Collects the requests that are accepted while the connection is polled.
+#[derive(Clone, Default)]
+pub(super) struct NewRequests(Arc<Mutex<Vec<RequestFuture>>>);
 
-/// Runs a future beside the requests of the HTTP/2 connection that is being polled, until that connection
-/// ends. Without such a connection, the future gets a task of its own.
-pub(in crate::api) fn spawn_on_connection(future: impl Future<Output = ()> + Send + 'static) {
-    if SPAWNED.try_with(|_| ()).is_ok() {
-        SPAWNED.with(|spawned| spawned.borrow_mut().push(Box::pin(future)));
-    } else {
-        tokio::spawn(future);
+impl NewRequests {
+    pub(super) fn spawn(&self, request: impl Future<Output = ()> + Send + 'static) {
+        self.0.lock().push(Box::pin(request));
     }
 }
 
@@ -69,6 +64,7 @@ impl Wake for BitWaker {
 
 /// The requests in progress on a connection. Dropping this cancels them.
 pub(super) struct RequestTasks {
+    new_requests: NewRequests,
     running: FuturesUnordered<RequestFuture>,
     wakeups: Arc<Wakeups>,
     requests_waker: Waker,
@@ -76,23 +72,22 @@ pub(super) struct RequestTasks {
 }
 
 impl RequestTasks {
-    pub(super) fn new() -> RequestTasks {
+    /// Creates an empty set that runs the futures which are spawned on `new_requests`.
+    pub(super) fn new_requests(new_requests: NewRequests) -> RequestTasks {
         let wakeups = Arc::<Wakeups>::default();
         let [requests_waker, connection_waker] =
             [REQUESTS, CONNECTION].map(|bit| Waker::from(Arc::new(BitWaker(Arc::clone(&wakeups), bit))));
-        RequestTasks { running: FuturesUnordered::new(), wakeups, requests_waker, connection_waker }
+        RequestTasks {
+            new_requests,
+            running: FuturesUnordered::new(),
+            wakeups,
+            requests_waker,
+            connection_waker,
+        }
     }
 
     /// Polls the requests and their connection until the connection ends.
     pub(super) fn poll_with<C: Future>(
-        &mut self,
-        connection: Pin<&mut C>,
-        cx: &mut Context<'_>,
-    ) -> Poll<C::Output> {
-        SPAWNED.sync_scope(RefCell::default(), || self.poll_rounds(connection, cx))
-    }
-
-    fn poll_rounds<C: Future>(
         &mut self,
         mut connection: Pin<&mut C>,
         cx: &mut Context<'_>,
@@ -111,11 +106,11 @@ impl RequestTasks {
                 if polled.is_ready() {
                     return polled;
                 }
-            }
-            let spawned = SPAWNED.with(RefCell::take);
-            if !spawned.is_empty() {
-                self.running.extend(spawned);
-                state.fetch_or(REQUESTS, SeqCst);
+                let new = std::mem::take(&mut *self.new_requests.0.lock());
+                if !new.is_empty() {
+                    self.running.extend(new);
+                    state.fetch_or(REQUESTS, SeqCst);
+                }
             }
             if state.compare_exchange(RUNNING, 0, SeqCst, SeqCst).is_ok() {
                 return Poll::Pending;
@@ -148,15 +143,14 @@ mod tests {
 
     #[test]
     fn only_events_from_outside_wake_the_task() {
+        let new = NewRequests::default();
         let wakes = Arc::<CountingWaker>::default();
-        let mut tasks = RequestTasks::new();
+        let mut tasks = RequestTasks::new_requests(new.clone());
         let (applied, outcome) = oneshot::channel();
         let mut connection = pin!(async {
             let (sender, receiver) = oneshot::channel();
-            spawn_on_connection(std::future::pending());
-            spawn_on_connection(async move {
-                spawn_on_connection(async move { sender.send(outcome.await.unwrap()).unwrap() });
-            });
+            new.spawn(std::future::pending());
+            new.spawn(async move { sender.send(outcome.await.unwrap()).unwrap() });
             receiver.await.unwrap()
         });
         let waker = Waker::from(Arc::clone(&wakes));
@@ -175,7 +169,8 @@ mod tests {
             Poll::<()>::Pending
         }));
         let waker = Waker::from(Arc::clone(&wakes));
-        let polled = RequestTasks::new().poll_with(busy, &mut Context::from_waker(&waker));
+        let polled = RequestTasks::new_requests(NewRequests::default())
+            .poll_with(busy, &mut Context::from_waker(&waker));
         assert_eq!((polled, wakes.0.load(SeqCst)), (Poll::Pending, 1));
     }
 }
