@@ -187,8 +187,8 @@ impl Shell {
                 let mut readable = [PollFd::new(output.as_fd(), PollFlags::POLLIN)];
                 ensure!(
                     poll(&mut readable, PollTimeout::try_from(max_silence)?)? > 0,
-                    "the dump command has written nothing for {} minutes: it may be waiting for a lock in the \
-                     database",
+                    "the dump command has written nothing for {} minutes: it may be waiting for a lock in \
+                     the database",
                     max_silence.as_secs() / 60
                 );
                 let length = output.read(&mut buffer)?;
