@@ -9,6 +9,7 @@ use std::{
     path::Path,
 };
 
+use anyhow::Context as _;
 use cli_protocol::projects::{
     backups::{Contents, Order, Retention, Snapshot},
     section,

@@ -213,7 +213,8 @@ fn restore_before_the_deployment(site: &Site<'_>) -> Result<()> {
 
     // No service may run on a part of the dump.
     site.edit(FILE, "-U $$user postgres", "-U $$user postgres; echo no more room >&2; false")?;
-    site.expect("cli deploy shop --yes", 1, "the restore command has exited with 1 after it printed: ")?;
+    let failed = site.expect("cli deploy shop --yes", 1, "the restore command has exited with 1 after")?;
+    ensure!(failed.stdout.contains("The data of shop is incomplete"), "{failed}");
     ensure!(site.on(1, "docker ps -qf name=shop")?.is_empty(), "the application runs");
     site.edit(FILE, "; echo no more room >&2; false", "")?;
     site.expect("cli deploy shop --yes", 3, "it has read only a part of its restored dump")?;

@@ -69,7 +69,7 @@ pub(super) async fn restore(session: &mut Session<'_>, failed: Failed<'_>, befor
     }
 
     session.clean(Some(failed.release)).await;
-    if let Some(problem) = dumps::check(&plan.release, &world, &BTreeSet::new()).first() {
+    if let Some(problem) = dumps::check(failed.release, &world, &BTreeSet::new()).first() {
         session.screen.print(&format!("The data of {project} is incomplete. {problem}."));
         return;
     }
