@@ -40,7 +40,8 @@ fn planned_events_fail_no_request_and_none_reaches_another_project() -> Result<(
     let fabric = Fabric::new(&HOSTS)?;
     let app = &mut Application::new(&fabric, Variant::Strict, Balancing::VirtualIp)?;
     app.start_on_weft()?;
-    app.run("cli drain web2; cli cluster backup before.db; cli drain --undo web2")?.ok()?;
+    app.run("cli drain web2 --accept last-replica; cli cluster backup before.db; cli drain --undo web2")?
+        .ok()?;
     fails_no_request(app, "a drained redeploy", |app| app.redeploy())?;
     fails_no_request(app, "a restore", |app| app.run("cli cluster restore before.db --yes")?.ok().map(drop))?;
     let keys = app.machine(0)?.run("cli kv get --prefix /coreos.com/network/names")?;

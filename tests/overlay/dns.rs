@@ -390,7 +390,7 @@ fn name_resolves_only_to_reachable_undrained_replicas() -> Result<()> {
     let drain = |args: &[&str]| cli(&fabric, &[&["drain", "--wait=1ms"], args].concat());
     ensure!(!drain(&["shop-web-1"])?.contains("clients still go there"));
     a.wait_for("web.shop", &second)?;
-    let last = drain(&[&HOSTS[K].to_string()])?;
+    let last = drain(&[&HOSTS[K].to_string(), "--accept=last-replica"])?;
     ensure!(last.contains("no other container is ready for web.shop"), "{last}");
     drain(&["--undo", "shop-web-1"])?;
     k.wait_for("web.shop", &first)?;

@@ -184,7 +184,7 @@ fn address_follows_the_replicas_through_drains_outages_and_a_reboot() -> Result<
 
     a.run("web.shop", "web-a")?;
     wait_for_servers(&a.client.ns, web, &[&a, &b])?;
-    cli(&fabric, &format!("cli drain --wait 1ms {}", HOSTS[B]))?;
+    cli(&fabric, &format!("cli drain --wait 1ms --accept last-replica {}", HOSTS[B]))?;
     wait_for_servers(&a.client.ns, web, &[&a])?;
     a.list.write(&List::default())?;
     wait_for_servers(&a.client.ns, web, &[&b])?;

@@ -9,7 +9,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use anyhow::{Result, ensure};
@@ -39,9 +39,9 @@ impl Shortfall {
     }
 }
 
-/// The shortfalls of one command.
-#[derive(Debug, Default)]
-pub struct Shortfalls(Mutex<Names>);
+/// The shortfalls of one command. Clones share them.
+#[derive(Debug, Default, Clone)]
+pub struct Shortfalls(Arc<Mutex<Names>>);
 
 #[derive(Debug, Default)]
 struct Names {

@@ -114,6 +114,8 @@ pub(crate) struct ChangeArgs {
     /// Leave this host as it is, for example because it is down. Repeatable
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     pub(crate) skip: Vec<String>,
+    #[command(flatten)]
+    pub(crate) accepted: AcceptArgs,
     /// Skip the confirmation prompt
     #[arg(long, short)]
     pub(crate) yes: bool,
@@ -155,8 +157,6 @@ pub struct DeployArgs {
     /// Succeed even if a domain responds with errors or has lost its page, as with a maintenance page
     #[arg(long)]
     pub(crate) accept_errors: bool,
-    #[command(flatten)]
-    pub(crate) accepted: AcceptArgs,
     /// Make no backup before a job runs, or before a service with data gets another image
     #[arg(long, conflicts_with = "rollback")]
     pub(crate) no_backup: bool,

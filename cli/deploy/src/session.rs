@@ -15,6 +15,7 @@ use cli_common::{
     exit::Exit,
     hosts::KnownClusters,
     output::{OutputFormat, TextOrJson, with_causes},
+    shortfall::Shortfall,
 };
 use cli_protocol::projects::{
     PROTOCOL, Survey,
@@ -56,6 +57,8 @@ pub(crate) async fn with_screen(
 ) -> Result<ExitCode> {
     let screen =
         Screen::new(if args.output == TextOrJson::Json { OutputFormat::Json } else { OutputFormat::Simple });
+    screen.shortfalls.accept(&args.accepted);
+
     let exit = Box::pin(command(&screen)).await.unwrap_or_else(|Refusal(problems)| {
         for problem in problems {
             screen.print(&format!("  {problem}"));
@@ -127,6 +130,10 @@ pub(crate) struct Session<'a> {
 impl<'a> Session<'a> {
     /// Locks the project on all hosts that respond, and reads its history.
     pub(crate) async fn lock(mut cluster: Cluster, screen: &'a Screen, project: Name) -> Result<Self> {
+        for host in &mut cluster.hosts {
+            host.agent.shortfalls = Some(screen.shortfalls.clone());
+        }
+
         let copies = lock_all(&cluster, &project).await?;
         if copies.iter().any(History::has_extended_domains) {
             cluster.require_extended_domains()?;
@@ -286,6 +293,11 @@ impl<'a> Session<'a> {
 
         self.is_confirmed.set(args.yes || ask_to_continue(self.screen)?);
         Ok(self.is_confirmed.get())
+    }
+
+    /// Prints a note which says that the result differs from the request.
+    pub(crate) fn print_shortfall(&self, name: &str, text: String) {
+        self.print_notes(&[self.screen.shortfalls.note(Shortfall::new(name, text))]);
     }
 
     /// Prints those of the notes that the command has not printed yet.

@@ -21,7 +21,7 @@ services:
     command: [sh, -c, 'sleep 2; exec busybox httpd -f -p 5432 -h /etc']
     healthcheck: {test: 'busybox wget -qO /dev/null localhost:5432/hosts', interval: 1s, start_period: 1m}
     post_start: [{command: [sh, -c, 'echo -n x >>/starts']}]
-    pre_stop: [{command: [sh, -c, 'exit 0']}, {command: [sh, -c, 'exit 7']}]
+    pre_stop: [{command: [sh, -c, 'exit 0']}, {command: [sh, -c, 'busybox rm /fail && exit 7; true']}]
   web:
     <<: *server
     x-hosts: [web1, web2]
@@ -111,8 +111,12 @@ fn stop_and_start(site: &Site<'_>) -> Result<()> {
     ensure!(site.containers("shop-db")? == database, "another service was restarted");
 
     let failed_hook = "Warning: web2: pre_stop hook 2 of shop-db-1 has exited with 7";
-    let stopped = site.expect(&format!("{stop} --yes"), 0, failed_hook)?;
-    ensure!(!stopped.stderr.contains("hook 1"), "{stopped}");
+    site.ok("cli exec db busybox touch /fail")?;
+    let stopped = site.expect(&format!("{stop} --yes"), 1, failed_hook)?;
+    ensure!(
+        !stopped.stderr.contains("hook 1") && stopped.stderr.contains("--accept failed-hooks"),
+        "{stopped}"
+    );
     site.on(1, "systemctl restart docker; test -z \"$(docker ps -q)\"")?;
     site.expect("cli ps web", 0, "stopped")?;
     wait_for("a healthy cluster", TIMEOUT, || site.ok("cli health --strict"))?;

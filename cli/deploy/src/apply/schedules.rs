@@ -92,8 +92,8 @@ pub(crate) fn too_old(host: &Host) -> String {
     format!("{}: its release of Weft is too old for this command: run `cli cluster upgrade`", host.name())
 }
 
-/// Lets the schedule follow the project's data. A failure does not stop the command, and `cli health` reports
-/// its result.
+/// Lets the schedule follow the project's data. A failure does not stop the command, but sets its exit
+/// code.
 pub(crate) async fn follow(session: &Session<'_>, upcoming: Option<&Release>) {
     let followed = async {
         let Copies { newest, .. } = read(&session.cluster, &session.project).await?;
@@ -105,12 +105,12 @@ pub(crate) async fn follow(session: &Session<'_>, upcoming: Option<&Release>) {
 
     let obstacles = followed.await.unwrap_or_else(|error| vec![with_causes(&error)]);
     let project = &session.project;
-    let note = |why: &String| {
-        format!(
+    for why in obstacles {
+        let text = format!(
             "the scheduled backups will fail ({why}). When that is fixed, run `cli volume schedule {project}`"
-        )
-    };
-    session.print_notes(&obstacles.iter().map(note).collect::<Vec<_>>());
+        );
+        session.print_shortfall("failing-schedule", text);
+    }
 }
 
 /// Makes a backup on these hosts as their timers do, and returns the failures. The project must not be

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use cli_common::{output::TextOrJson, shortfall::AcceptArgs};
+use cli_common::output::TextOrJson;
 use cli_protocol::projects::backups::{RUN_COMMAND, TimeOfDay};
 use overlay_api::containers::Name;
 
@@ -93,8 +93,6 @@ pub struct BackupArgs {
     #[arg(long, value_name = "DATA")]
     pub(crate) exclude: Vec<String>,
     #[command(flatten)]
-    pub(crate) accepted: AcceptArgs,
-    #[command(flatten)]
     pub(crate) change: ChangeArgs,
 }
 
@@ -130,8 +128,6 @@ pub struct RestoreArgs {
     /// Leave out this data, as `cli volume list` names it. Repeatable
     #[arg(long, value_name = "DATA")]
     pub(crate) exclude: Vec<String>,
-    #[command(flatten)]
-    pub(crate) accepted: AcceptArgs,
     #[command(flatten)]
     pub(crate) timing: Timing,
     #[command(flatten)]
@@ -171,8 +167,6 @@ pub struct ScheduleArgs {
         ]
     )]
     pub(crate) off: bool,
-    #[command(flatten)]
-    pub(crate) accepted: AcceptArgs,
     #[command(flatten)]
     pub(crate) change: ChangeArgs,
 }

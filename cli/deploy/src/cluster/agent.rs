@@ -3,7 +3,10 @@
 use std::{env, process::Stdio};
 
 use anyhow::{Context as _, Result};
-use cli_common::output::print_stderr;
+use cli_common::{
+    output::print_stderr,
+    shortfall::{Shortfall, Shortfalls},
+};
 use cli_protocol::{
     Call,
     projects::{AGENT, requests, requests::Request},
@@ -19,6 +22,8 @@ pub(crate) struct Agent {
     /// The name that the cluster has for the agent's host.
     host: String,
     connection: Mutex<Connection>,
+    /// Records the hooks that have failed. A scheduled backup has none, because its result is still a backup.
+    pub(crate) shortfalls: Option<Shortfalls>,
 }
 
 /// The agents on which a command has locked a project, and the screen for its progress. This is all that
@@ -35,7 +40,7 @@ pub(crate) trait Agents {
 
 impl Agent {
     pub(super) fn new(host: &str, connection: Connection) -> Self {
-        Self { host: host.to_owned(), connection: Mutex::new(connection) }
+        Self { host: host.to_owned(), connection: Mutex::new(connection), shortfalls: None }
     }
 
     /// Starts an agent on this host, which the cluster calls `host`. It is not killed with this process,
@@ -60,7 +65,11 @@ impl Agent {
         let mut connection = self.connection.lock().await;
         let response = connection.request(call).await;
 
-        for warning in connection.take_warnings() {
+        // An agent warns only of hooks.
+        for mut warning in connection.take_warnings() {
+            if let Some(shortfalls) = &self.shortfalls {
+                warning = shortfalls.note(Shortfall::new("failed-hooks", warning));
+            }
             print_stderr(format_args!("Warning: {}: {warning}", self.host));
         }
         response.with_context(|| self.host.clone())

@@ -44,7 +44,6 @@ impl Compose for Host {
 
 pub(super) async fn run(ssh: &Ssh, screen: &Screen, args: &DeployArgs) -> Result<Exit, Refusal> {
     let location = args.directory.as_deref().or(args.file.first().map(AsRef::as_ref));
-    screen.shortfalls.accept(&args.accepted);
     screen.progress("connecting to the hosts");
     let cluster = Cluster::connect(ssh, &args.change.cluster, location, &args.change.skip).await?;
     require_whole_cluster(&cluster)?;

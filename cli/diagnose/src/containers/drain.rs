@@ -14,6 +14,7 @@ use cli_common::{
     output::{OutputFormat, name, print_json, print_stderr},
     runtime::with_runtime,
     section::{count, english_list},
+    shortfall::{AcceptArgs, Shortfall, Shortfalls},
 };
 use overlay_api::{
     containers::{Name, Text},
@@ -46,8 +47,8 @@ Examples:
 The containers keep running and keep their connections. A DNS name still resolves to them if it has no other \
     ready container.
 
-Exit codes: 0 the host has confirmed, and the wait is over; 1 the host did not confirm, or there is no such \
-    host or container; 2 usage")]
+Exit codes: 0 the host has confirmed, and the wait is over; 1 the host did not confirm, clients have no \
+    other container, or there is no such host or container; 2 usage")]
 pub struct DrainArgs {
     /// A host, a container's name or ID, or HOST/CONTAINER
     #[arg(value_name = "NAME")]
@@ -62,6 +63,8 @@ pub struct DrainArgs {
     /// Key prefix of the overlay network in the store
     #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
     prefix: String,
+    #[command(flatten)]
+    accepted: AcceptArgs,
     #[command(flatten)]
     pub store: StoreArgs,
 }
@@ -128,11 +131,7 @@ async fn run_async(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exi
             );
         }
         if Instant::now() >= deadline {
-            let why = if args.undo {
-                "they may be stopping"
-            } else {
-                "it may be running 0.2.0, which does not support draining"
-            };
+            let why = if args.undo { "they may be stopping" } else { "its overlayd may be stopped" };
             bail!(
                 "{} has not confirmed the change for {} within {CONFIRM_TIMEOUT:?}: {why}. See `cli health`",
                 host.name,
@@ -152,8 +151,16 @@ async fn run_async(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exi
     } else if !args.undo {
         sleep(args.wait).await;
     }
-    print_result(args, &host.name, &containers, &without_replica, out)?;
-    Ok(Exit::Success)
+
+    let shortfalls = Shortfalls::default();
+    shortfalls.accept(&args.accepted);
+    let note = (!without_replica.is_empty()).then(|| {
+        let names = english_list(&without_replica);
+        let text = format!("no other container is ready for {names}, so clients still go there");
+        shortfalls.note(Shortfall::new("last-replica", text))
+    });
+    print_result(args, &host.name, &containers, &without_replica, note, out)?;
+    Ok(if shortfalls.failure().is_none() { Exit::Success } else { Exit::Failure })
 }
 
 /// Prints which containers have changed, and the names for which no other container is ready.
@@ -162,6 +169,7 @@ fn print_result(
     host: &str,
     containers: &[String],
     without_replica: &BTreeSet<Name>,
+    note: Option<String>,
     out: &mut dyn Write,
 ) -> Result<()> {
     let out = &mut Printable::lines(out);
@@ -180,12 +188,8 @@ fn print_result(
     } else {
         writeln!(out, "{host}: {} drained", count(containers.len(), "container"))?;
     }
-    if !without_replica.is_empty() {
-        writeln!(
-            out,
-            "  no other container is ready for {}, so clients still go there",
-            english_list(without_replica)
-        )?;
+    if let Some(note) = note {
+        writeln!(out, "  {note}")?;
     }
     Ok(())
 }

@@ -36,8 +36,8 @@ pub(super) async fn run(
         };
         // The command and its output are left out, because they may contain secrets.
         warnings.push(format!(
-            "{kind} hook {number} of {name} {failure}. This is ignored: to see the hook's output, run its \
-             command with `cli exec`"
+            "{kind} hook {number} of {name} {failure}. To see the hook's output, run its command \
+             with `cli exec`"
         ));
     }
     warnings

@@ -26,7 +26,7 @@ const HOOKS: &str = "post_start";
 const FILE: &str = "one-off.json";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs Compose on a saved definition, and exits with its code.
+/// Runs Compose on a saved definition, and exits with its code, or with 1 if only a hook has failed.
 pub(in crate::host) async fn exec_compose(
     project: &Name,
     service: &str,
@@ -55,9 +55,14 @@ pub(in crate::host) async fn exec_compose(
 
     let mut command = compose.command_for(&saved, &[])?;
     let mut child = command.args(arguments).stdin(Stdio::inherit()).spawn().context("cannot run Compose")?;
+    let mut have_hooks_failed = false;
     let hooks = async {
-        if let Err(error) = run_hooks(&settings, name).await {
-            print_stderr(format_args!("Warning: cannot run the {HOOKS} hooks: {error:#}"));
+        let failures = run_hooks(&settings, name).await;
+        for failure in
+            failures.unwrap_or_else(|error| vec![format!("cannot run the {HOOKS} hooks: {error:#}")])
+        {
+            print_stderr(format_args!("Error: {failure}"));
+            have_hooks_failed = true;
         }
         pending::<Infallible>().await
     };
@@ -65,11 +70,14 @@ pub(in crate::host) async fn exec_compose(
         status = child.wait() => status?,
         never = hooks => match never {},
     };
+    if status.success() && have_hooks_failed {
+        return Ok(Exit::Failure);
+    }
     process::exit(status.code().unwrap_or(128 + status.signal().unwrap_or_default()))
 }
 
-/// Waits until the container of this name runs, and runs its hooks.
-async fn run_hooks(settings: &Value, name: &str) -> Result<()> {
+/// Waits until the container of this name runs, runs its hooks, and returns their failures.
+async fn run_hooks(settings: &Value, name: &str) -> Result<Vec<String>> {
     let docker = Docker::connect(Path::new(SOCKET)).await?;
     let query = filter("name", name);
     let container = loop {
@@ -79,12 +87,8 @@ async fn run_hooks(settings: &Value, name: &str) -> Result<()> {
         sleep(POLL_INTERVAL).await;
     };
 
-    let warnings = hooks::run(&docker, settings, HOOKS, container.id.as_str(), name).await;
+    let failures = hooks::run(&docker, settings, HOOKS, container.id.as_str(), name).await;
     // The end of the container also ends a hook, which is no fault of that hook.
-    if !docker.containers(&query).await?.is_empty() {
-        for warning in warnings {
-            print_stderr(format_args!("Warning: {warning}"));
-        }
-    }
-    Ok(())
+    let has_ended = docker.containers(&query).await?.is_empty();
+    Ok(if has_ended { Vec::new() } else { failures })
 }

@@ -174,8 +174,8 @@ async fn apply(
     Box::pin(deploy(session, &source, &args)).await
 }
 
-/// Deactivates an account that the proxies no longer use. Its server may be gone, so a failure is only a
-/// note.
+/// Deactivates an account that the proxies no longer use. Its server may be gone, so the command goes on
+/// after a failure.
 async fn deactivate(session: &Session<'_>, plan: &Plan, authority: &Authority) {
     let Authority::Acme { server, key, .. } = authority else { return };
     let Some(host) = connected(session, &plan.hosts).next() else { return };
@@ -184,7 +184,8 @@ async fn deactivate(session: &Session<'_>, plan: &Plan, authority: &Authority) {
     match host.request(requests::DeactivateAccount { server: server.clone(), key: key.clone() }).await {
         Ok(()) => session.screen.step(&format!("{account} is deactivated")),
         Err(error) => {
-            session.print_notes(&[format!("{account} may still be active: {}", with_causes(&error))]);
+            let text = format!("{account} may still be active: {}", with_causes(&error));
+            session.print_shortfall("active-account", text);
         }
     }
 }

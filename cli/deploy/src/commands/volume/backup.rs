@@ -94,7 +94,6 @@ impl Output {
 }
 
 pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &BackupArgs) -> Result<Exit, Refusal> {
-    screen.shortfalls.accept(&args.accepted);
     let output = Output::open(args.file.as_deref())?;
     let cluster = access::connect_for_reading(ssh, &args.change.cluster, &args.change.skip).await?;
     let needed = |_: &Session<'_>, world: &World| Ok(needs::of_data(world));

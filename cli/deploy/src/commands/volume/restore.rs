@@ -61,7 +61,6 @@ struct Restore {
 }
 
 pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Result<Exit, Refusal> {
-    screen.shortfalls.accept(&args.accepted);
     let open = |path: &std::path::PathBuf| {
         Source::from_archive(path, &args.source.project).with_context(|| path.display().to_string())
     };

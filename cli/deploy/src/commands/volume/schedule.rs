@@ -67,7 +67,6 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &ScheduleArgs) -> Resu
     let mut schedule = if let Some(schedule) = present.schedule.clone() {
         Schedule { repository, ..schedule }
     } else {
-        screen.shortfalls.accept(&args.accepted);
         notes.extend(screen.shortfalls.require_accepted(backup::omissions(&world))?);
         let reader = Reader::through(first, &args.project, repository);
         first_schedule(&reader, &snapshots.unwrap_or_default(), args, now_s, &mut notes).await?
