@@ -395,9 +395,12 @@ const KERNEL_MAX_CPUS: u32 = 8192;
 
 /// Returns an upper bound for the number of CPUs, including those that may be added later.
 pub(in crate::kernel) fn possible_cpus() -> u32 {
-    let possible = std::fs::read_to_string("/sys/devices/system/cpu/possible").unwrap_or_default();
-    let last = possible.trim().rsplit(['-', ',']).next().and_then(|last| last.parse::<u32>().ok());
-    last.map_or(KERNEL_MAX_CPUS, |last| last + 1)
+    static COUNT: std::sync::LazyLock<u32> = std::sync::LazyLock::new(|| {
+        let possible = std::fs::read_to_string("/sys/devices/system/cpu/possible").unwrap_or_default();
+        let last = possible.trim().rsplit(['-', ',']).next().and_then(|last| last.parse::<u32>().ok());
+        last.map_or(KERNEL_MAX_CPUS, |last| last + 1)
+    });
+    *COUNT
 }
 
 /// A value of which each CPU has its own copy: a `BPF_MAP_TYPE_PERCPU_ARRAY` with a single entry.

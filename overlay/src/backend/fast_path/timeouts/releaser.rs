@@ -48,6 +48,8 @@ pub(in crate::backend::fast_path) struct Releaser {
     known: KnownSockets,
     /// The reset connections that still had a socket at the last poll. Their RST may have been in a queue.
     survivors: Vec<Survivor>,
+    /// Whether the last pass has found no connection with an end in `subnets`.
+    is_unused: bool,
 }
 
 /// A connection that has a socket although it was reset.
@@ -68,6 +70,7 @@ impl Releaser {
             refreshed_at: None,
             known: KnownSockets::default(),
             survivors: Vec::new(),
+            is_unused: false,
         })
     }
 
@@ -90,6 +93,8 @@ impl Releaser {
         let mut interval = idle_interval;
         let mut pass_due = Instant::now() + MIN_PASS_INTERVAL;
         let mut usage_due = Instant::now();
+        let packets = || programs.as_deref().map(Programs::counters);
+        let mut last_pass = (Instant::now(), packets());
         loop {
             sleep(interval).await;
             let with_resets =
@@ -97,7 +102,12 @@ impl Releaser {
             interval =
                 if with_resets.is_some() { MIN_POLL_INTERVAL } else { idle_interval.min(interval * 2) };
 
-            let mut is_pass_due = pass_due <= Instant::now();
+            // A pass is costly even if it finds nothing, because the kernel visits each bucket of the table.
+            let is_idle = || {
+                let (began, counted) = last_pass;
+                self.is_unused && began.elapsed() < MAX_PASS_INTERVAL && counted.is_some() && counted == packets()
+            };
+            let mut is_pass_due = pass_due <= Instant::now() && !is_idle();
             if usage_due <= Instant::now() {
                 usage_due = Instant::now() + REFRESH_INTERVAL;
                 is_pass_due |= excess() > 0;
@@ -106,6 +116,9 @@ impl Releaser {
                 continue;
             }
 
+            if is_pass_due {
+                last_pass = (Instant::now(), packets());
+            }
             let work = spawn_blocking(move || (self.work(with_resets.as_deref(), is_pass_due), self));
             let Ok((pass_cost, returned)) = work.await else { return };
             self = returned;
@@ -143,7 +156,12 @@ impl Releaser {
         self.sockets.refresh()?;
 
         let mut judge = Judge::new(&self.known, &self.sockets, &self.subnets, full_timeout);
-        tcp::for_each_established(|connection| judge.examine(&connection))?;
+        let mut is_used = false;
+        tcp::for_each_established(|connection| {
+            is_used |= connection.key.has_end_in(&self.subnets);
+            judge.examine(&connection);
+        })?;
+        self.is_unused = !is_used;
         // The listing has removed the expired entries, so the count is exact only now.
         let (known, verdicts) = judge.finish(excess())?;
         self.known = known;
