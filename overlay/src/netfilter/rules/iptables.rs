@@ -229,8 +229,8 @@ pub(crate) enum IptablesCall {
 /// Returns the `iptables` calls that bring a chain up to date, given its table's listing.
 ///
 /// Other programs' rules are not touched. Missing rules are inserted at the position of the rules that they
-/// replace. Our rules are deleted and added again only if they are out of order, or follow a rule that they
-/// must precede.
+/// replace. Our rules are deleted and added again only if they are out of order, follow a rule that they
+/// must precede, or precede one that they must follow.
 pub(crate) fn plan_changes(chain: &ChainRules, listing: &RuleListing<'_>) -> Vec<IptablesCall> {
     let listed = listing.rules(chain.chain);
     let is_ours = |rule: &str| chain.rules.iter().any(|ours| ours == rule);
@@ -259,14 +259,25 @@ pub(crate) fn plan_changes(chain: &ChainRules, listing: &RuleListing<'_>) -> Vec
         }
     };
     let first = listed.iter().position(|rule| is_ours(rule) || is_stale(rule));
-    let insert_at = limit.into_iter().chain(first).min().unwrap_or(listed.len());
+    let end = limit.unwrap_or(listed.len());
+    // An ACCEPT is no reason to move, because it may belong to another network, which wants to be last too.
+    let may_drop = |rule: &&str| {
+        !is_ours(rule) && !is_stale(rule) && !rule.ends_with("-j ACCEPT") && !rule.ends_with("-j RETURN")
+    };
+    let hides_drop = matches!(chain.position, Position::BeforeReturn { .. })
+        && listed[..end].iter().skip(first.unwrap_or(end)).any(may_drop);
+    let insert_at = if hides_drop {
+        listed[..end].iter().filter(|rule| !is_ours(rule)).count()
+    } else {
+        first.map_or(end, |first| first.min(end))
+    };
     let present: Vec<&str> = listed.iter().copied().filter(|rule| is_ours(rule)).collect();
     let is_misplaced = limit.is_some_and(|limit| listed[limit..].iter().any(|rule| is_ours(rule)));
     let mut rest = chain.rules.iter();
     let in_order = present.iter().all(|present| rest.any(|rule| rule == present));
     let mut steps: Vec<IptablesCall> = Vec::new();
     let mut current = listed.to_vec();
-    if is_misplaced || !in_order {
+    if is_misplaced || hides_drop || !in_order {
         steps.extend(deletions(present));
         current.retain(|rule| !is_ours(rule));
     }
