@@ -21,7 +21,7 @@ fn listed_destination_sees_the_container_with_nftables_and_dockerd_29() -> Resul
 }
 
 fn check_exception(uses_nftables: bool) -> Result<()> {
-    let fabric = Fabric::new(&HOSTS[..1])?;
+    let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(
         &fabric,
         &format!(r#"{{"Network": "172.17.0.0/16", "EnableNFTables": {uses_nftables}}}"#),
@@ -51,8 +51,15 @@ fn check_exception(uses_nftables: bool) -> Result<()> {
     };
     wait_seen_as(HOSTS[0].into())?;
 
-    set(&format!(r#"["{ROUTER}/32","10.0.0.0/8","fd00::/8"]"#))?;
+    set(r#"["192.168.31.0/24","10.0.0.0/8","fd00::/8"]"#)?;
     wait_seen_as(container.address.into())?;
+
+    let _other = overlay.node(1, &["FLANNELD_MONITOR_PATHS=false"])?;
+    wait_for("the masquerading to the other host", TIMEOUT, || {
+        let seen = try_tcp_exchange(&container.ns, &fabric.hosts[1].ns, HOSTS[1])?;
+        ensure!(seen == HOSTS[0], "{seen}");
+        Ok(())
+    })?;
     let log = node.process()?.log();
     ensure!(!log.contains("different network config") && !log.contains("cannot be set"), "{log}");
 
@@ -64,7 +71,7 @@ fn check_exception(uses_nftables: bool) -> Result<()> {
     wait_seen_as(HOSTS[0].into())?;
     wait_for("the removal of the rules", TIMEOUT, || {
         let rules = host.run("nft", "list ruleset")?;
-        ensure!(!rules.ok()?.contains(&format!("addr {ROUTER} ")), "{rules}");
+        ensure!(!rules.ok()?.contains("addr 192.168.31.0/24 "), "{rules}");
         Ok(())
     })
 }

@@ -86,8 +86,8 @@ impl StackSetup<'_> {
         self.unpublished_port_rules(&wanted, &host_watch, targets_rx.clone(), rule_set_rx.clone(), tasks);
         let previous_network = Previous::parse_family(family, previous_env).network;
         if let Some(firewall) = Firewall::find(wanted, previous_network, network.nftables) {
-            tasks
-                .spawn(firewall.maintain(config.iptables_resync, rule_set_rx, unmasqueraded.clone()).boxed());
+            let (unmasqueraded, hosts) = (unmasqueraded.clone(), targets_rx.clone());
+            tasks.spawn(firewall.maintain(config.iptables_resync, rule_set_rx, unmasqueraded, hosts).boxed());
         }
         // With CNI, the bridge plugin turns forwarding on for the first container.
         if config.cni_conf.is_none() && sysctl::forwards(family) == Some(false) {

@@ -61,9 +61,8 @@ pub(crate) async fn maintain_rules(
         };
         if let Some(firewall) = Firewall::find(wanted, None, saved_config.nftables) {
             let unmasqueraded = watch::channel(saved_config.unmasqueraded.clone()).1;
-            tasks.spawn(
-                firewall.maintain(config.iptables_resync, watch::channel(rule_set).1, unmasqueraded).boxed(),
-            );
+            let (rule_set, hosts) = (watch::channel(rule_set).1, watch::channel(None).1);
+            tasks.spawn(firewall.maintain(config.iptables_resync, rule_set, unmasqueraded, hosts).boxed());
         }
     }
 }

@@ -11,11 +11,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use overlay_api::host_networks::is_overlay_device;
+use overlay_api::wire::mesh::ProbeTarget;
 use overlay_api::wire::problem::Code;
 use overlay_types::{Family, Subnet, Vni};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tracing::{debug, info, warn};
 
 use super::reconciler::program::{FirewallError, find, iptables_name, run};
@@ -31,6 +32,9 @@ use crate::problem::{Problems, log_info, log_persistent, should_log};
 
 /// How often dockerd's table is checked without a notification.
 const DOCKER_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How long the first check waits for the list of hosts, if the rules depend on it.
+const HOSTS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The chains in which current flannel keeps its rules, each with its table.
 const FLANNEL_CHAINS: [[&str; 2]; 2] = [["nat", "FLANNEL-POSTRTG"], ["filter", "FLANNEL-FWD"]];
@@ -59,6 +63,7 @@ struct FirewallReconciler {
     interval: Duration,
     rule_set: watch::Receiver<ScopeChoice>,
     unmasqueraded: watch::Receiver<BTreeSet<Subnet>>,
+    hosts: watch::Receiver<Option<Vec<ProbeTarget>>>,
     /// When to check dockerd's table next.
     docker_due: Instant,
     /// Whether all rules were in place at the last check, so that a change now counts as a repair.
@@ -76,7 +81,9 @@ impl Reconcile for FirewallReconciler {
     const MIN_NOTIFIED_INTERVAL: Duration = Duration::from_secs(1);
 
     async fn changed(&mut self) {
+        let needs_hosts = !self.unmasqueraded.borrow().is_empty();
         tokio::select! {
+            Ok(()) = self.hosts.changed(), if needs_hosts => {}
             Ok(()) = self.rule_set.changed() => {}
             Ok(()) = self.unmasqueraded.changed() => {}
             else => std::future::pending().await,
@@ -86,7 +93,11 @@ impl Reconcile for FirewallReconciler {
     async fn check(&mut self, is_notified: bool) {
         let firewall = &mut self.firewall;
         let mut is_new = firewall.switch_rule_set(&self.rule_set.borrow_and_update());
-        let unmasqueraded = Unmasqueraded::new(&firewall.wanted, &self.unmasqueraded.borrow_and_update());
+        let unmasqueraded = Unmasqueraded::new(
+            &firewall.wanted,
+            &self.unmasqueraded.borrow_and_update(),
+            self.hosts.borrow_and_update().iter().flatten().map(|host| host.public_ip),
+        );
         is_new |= unmasqueraded != firewall.unmasqueraded;
         firewall.unmasqueraded = unmasqueraded;
 
@@ -177,7 +188,13 @@ impl Firewall {
         interval: Duration,
         rule_set: watch::Receiver<ScopeChoice>,
         unmasqueraded: watch::Receiver<BTreeSet<Subnet>>,
+        mut hosts: watch::Receiver<Option<Vec<ProbeTarget>>>,
     ) {
+        // Otherwise a restart would delete the hosts' rules for a moment.
+        if !unmasqueraded.borrow().is_empty() {
+            let _ = timeout(HOSTS_TIMEOUT, hosts.wait_for(Option::is_some)).await;
+        }
+
         self.spare_other_networks().await;
         self.remove_leftover_rules().await;
         let state = FirewallReconciler {
@@ -185,6 +202,7 @@ impl Firewall {
             interval,
             rule_set,
             unmasqueraded,
+            hosts,
             docker_due: Instant::now(),
             were_in_sync: false,
             checked_version: None,

@@ -3,8 +3,11 @@
 //! Each destination gets a rule that returns before any masquerading. Its replies are then addressed to the
 //! container itself, so they must also get past the `raw` rules with which dockerd 28 and later drop such
 //! packets. Those rules precede conntrack, and cannot tell a reply from a new connection.
+//!
+//! The other hosts stay masqueraded. They would drop a container's address that arrives outside the tunnel.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use overlay_types::Subnet;
 
@@ -16,14 +19,24 @@ use super::{FirewallConfig, docker_table};
 
 /// The destinations that this host does not masquerade, in one address family.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Unmasqueraded(Vec<Subnet>);
+pub(crate) struct Unmasqueraded {
+    destinations: Vec<Subnet>,
+    /// The other hosts' addresses within those destinations.
+    hosts: BTreeSet<IpAddr>,
+}
 
 impl Unmasqueraded {
     /// Selects those of the `configured` destinations that apply to these rules.
-    pub(crate) fn new(wanted: &FirewallConfig, configured: &BTreeSet<Subnet>) -> Self {
+    pub(crate) fn new(
+        wanted: &FirewallConfig,
+        configured: &BTreeSet<Subnet>,
+        hosts: impl Iterator<Item = IpAddr>,
+    ) -> Self {
         let applies =
             |destination: &Subnet| wanted.ip_masq && destination.family() == wanted.network.family();
-        Self(configured.iter().copied().filter(applies).collect())
+        let destinations: Vec<Subnet> = configured.iter().copied().filter(applies).collect();
+        let is_listed = |host: &IpAddr| destinations.iter().any(|destination| destination.contains(*host));
+        Self { hosts: hosts.filter(is_listed).collect(), destinations }
     }
 
     fn exceptions(&self, wanted: &FirewallConfig) -> impl Iterator<Item = Rule> {
@@ -31,10 +44,14 @@ impl Unmasqueraded {
             RuleScope::Network => vec![wanted.network],
             RuleScope::Subnet { former } => [wanted.subnet].into_iter().chain(former).collect(),
         };
-        sources.into_iter().flat_map(|source| {
-            self.0
-                .iter()
-                .map(move |destination| Rule::new().source(source).destination(*destination).leave_chain())
+        let random_ports = wanted.random_ports;
+        sources.into_iter().flat_map(move |source| {
+            let to = move |destination| Rule::new().source(source).destination(destination);
+            let to_hosts = self.hosts.iter().map(move |host| {
+                let rule = to(Subnet::host(*host)).masquerade();
+                if random_ports { rule.with_random_ports() } else { rule }
+            });
+            to_hosts.chain(self.destinations.iter().map(move |destination| to(*destination).leave_chain()))
         })
     }
 
@@ -44,7 +61,9 @@ impl Unmasqueraded {
         for chain in chains {
             match chain.table {
                 "nat" => drop(chain.rules.splice(..0, self.exceptions(wanted).map(render))),
-                "raw" if wanted.docker => chain.rules.extend(self.0.iter().map(replies_from).map(render)),
+                "raw" if wanted.docker => {
+                    chain.rules.extend(self.destinations.iter().map(replies_from).map(render));
+                }
                 _ => {}
             }
         }
@@ -64,7 +83,7 @@ impl Unmasqueraded {
                 Rule::new().source(*source).nft_only(rewrite.clone()).comment(format!("from {source}"))
             };
             for chain in table.chains.iter_mut().filter(|chain| chain.name == name) {
-                chain.rules.extend(self.0.iter().map(replies_from));
+                chain.rules.extend(self.destinations.iter().map(replies_from));
             }
         }
     }
