@@ -8,6 +8,8 @@ use weft_tests::wait::{TIMEOUT, wait_for};
 use super::Site;
 
 const FILE: &str = "books/compose.yaml";
+/// The operator and the host have different files in `./archive`, and the host must keep its own.
+const DEPLOY: &str = "cli deploy books --yes --accept ./archive";
 const PROJECT: &str = r#"
 services:
   db:
@@ -57,12 +59,12 @@ fn database_never_loses_sight_of_its_data() -> Result<()> {
 
     site.ok("cli cluster restore before.db --yes")?;
     ensure!(site.status("db.books")?["wanted"] == 1, "the restore has lost the record");
-    site.expect("cli deploy books --yes", 0, "books is up to date")?;
+    site.expect(DEPLOY, 0, "books is up to date")?;
 
     // web1 still has an outdated copy of the volume.
     site.ok("cli undeploy books --yes")?;
     site.edit(FILE, "x-hosts: [web2]", "")?;
-    site.expect("cli deploy books --host web1 --yes", 0, "db: start 1 replica on web2")?;
+    site.expect("cli deploy books --host web1 --accept ./archive --yes", 0, "db: start 1 replica on web2")?;
     // A project that was removed has forgotten its jobs.
     expect_runs(site, "1,1,2,2,2")
 }
@@ -73,11 +75,12 @@ fn adopt(site: &Site<'_>) -> Result<()> {
     site.on(0, "cd /root/books; docker compose up -d; echo written on the host >archive/first")?;
 
     site.edit(FILE, "[sleep, \"9999\"]", "[sh, -c, 'exit 3']")?;
-    site.expect("cli deploy books --yes", 1, "the previous release is restored")?;
+    site.expect(DEPLOY, 1, "the previous release is restored")?;
     expect_runs(site, "1,1")?;
 
     site.edit(FILE, "[sh, -c, 'exit 3']", "[sleep, \"9999\"]\n    x-hosts: [web2, web3]")?;
-    site.expect("cli deploy books --yes", 0, "db: replace 1 replica on web1 (started by hand)")?;
+    site.expect(DEPLOY, 0, "db: replace 1 replica on web1 (started by hand)")?;
+    site.expect("cli deploy books --yes", 1, "./archive has also changed on web1")?;
     expect_runs(site, "1,1")?;
     site.expect("cli service list", 0, "web1/books-db-1").map(drop)
 }
@@ -85,21 +88,21 @@ fn adopt(site: &Site<'_>) -> Result<()> {
 fn fail_and_roll_back(site: &Site<'_>) -> Result<()> {
     let applications = site.containers("books-app")?;
     site.edit(FILE, "values (1)", "values (oops)")?;
-    site.expect("cli deploy books --yes", 1, "column \"oops\" does not exist")?;
+    site.expect(DEPLOY, 1, "column \"oops\" does not exist")?;
     ensure!(site.containers("books-app")? == applications, "the application was touched");
 
     site.edit(FILE, "values (oops)", "values (2)")?;
-    site.expect("cli deploy books --yes", 0, "migrate: run once on web1")?;
-    site.expect("cli deploy books --yes", 0, "books is up to date")?;
+    site.expect(DEPLOY, 0, "migrate: run once on web1")?;
+    site.expect(DEPLOY, 0, "books is up to date")?;
     expect_runs(site, "1,1,2")?;
 
     site.edit(FILE, "    volumes: [data", "    command: [postgres, --no-such-option]\n    volumes: [data")?;
-    site.expect("cli deploy books --yes", 1, "the previous release is restored")?;
+    site.expect(DEPLOY, 1, "the previous release is restored")?;
     site.edit(FILE, "    command: [postgres, --no-such-option]\n", "")?;
     expect_runs(site, "1,1,2")?;
 
     site.edit(FILE, "data:", "renamed:")?;
-    site.expect("cli deploy books --yes", 3, "would be the empty books_renamed instead of books_data")?;
+    site.expect(DEPLOY, 3, "would be the empty books_renamed instead of books_data")?;
     site.edit(FILE, "renamed:", "data:")
 }
 
@@ -110,7 +113,7 @@ fn move_to_web2(site: &Site<'_>) -> Result<()> {
     let deploy =
         block("docs/guides/deployment.md#moving-a-service-with-data", 0)?.with("shop", "books")?.command()?;
     site.expect(
-        &format!("{deploy} --yes --recreate migrate"),
+        &format!("{deploy} --yes --accept ./archive --recreate migrate"),
         0,
         "db: start 1 replica on web2, and remove 1 replica on web1",
     )?;
