@@ -1,7 +1,7 @@
 //! Tests that `cli reach` names the firewall rule that drops a connection, in a cluster without DNS.
 
 use anyhow::{Result, ensure};
-use weft_tests::fabric::{Fabric, HOSTS};
+use weft_tests::fabric::{Fabric, HOSTS, ROUTER};
 use weft_tests::wait::{TIMEOUT, wait_for};
 
 use crate::mesh_pair::{A, B, ContainerPair};
@@ -29,6 +29,21 @@ fn rule_of_another_program_is_named_on_either_host() -> Result<()> {
     ensure!(out.exits(1)?.contains("SCTP is not traced"), "{out}");
     ensure!(out.stderr.contains("add --accept untraced"), "{out}");
     pair.cli(&[&untraced[..], &["--accept", "untraced"]].concat())?.ok()?;
+
+    let outside = ["reach", &client.to_string(), &format!("{ROUTER}:3306")];
+    pair.cli(&outside)?.ok()?;
+    fabric.hosts[0].ns.sh("iptables -I DOCKER-USER -p tcp --dport 3306 -j REJECT")?;
+    let out = pair.cli(&outside)?;
+    ensure!(out.exits(1)?.contains("--dport 3306 -j REJECT"), "{out}");
+
+    let tunnel_rule = "INPUT -p udp --dport 8472 -j DROP";
+    fabric.hosts[0].ns.sh(&format!("iptables -I {tunnel_rule}"))?;
+    wait_for("a missing reply", TIMEOUT, || {
+        let out = pair.cli(&["reach", &client.to_string(), &format!("{server}:5432")])?;
+        ensure!(out.exits(1)?.contains("no reply has arrived"), "{out}");
+        Ok(())
+    })?;
+    fabric.hosts[0].ns.sh(&format!("iptables -D {tunnel_rule}"))?;
 
     fabric.hosts[1].ns.sh("iptables -I DOCKER-USER -p tcp --dport 5432 -j DROP")?;
     wait_verdict(

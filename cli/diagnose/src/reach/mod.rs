@@ -51,7 +51,7 @@ the connection, they also trace a few TCP SYNs or empty UDP datagrams through th
 `cli ping-mesh` tests the paths, and `cli help isolation` explains the rules.
 
 Exit codes: 0 allowed to all addresses of TO, even if nothing listens; 1 refused, not known, or not traced \
-between two hosts and --accept untraced is not given; 2 usage")]
+beyond the client's host and --accept untraced is not given; 2 usage")]
 pub struct ReachArgs {
     /// A container, a Compose service or an address; in Kubernetes NAMESPACE/POD
     #[arg(required_unless_present = "if_isolated")]
@@ -95,7 +95,7 @@ struct Verdict {
     status: Status,
     /// Whether a socket of the server accepts the connection, if its host can tell.
     listening: Option<bool>,
-    /// Whether a host has not tested its firewall for an allowed connection between two hosts.
+    /// Whether a host has not tested its firewall for an allowed connection that leaves the client's host.
     untraced: bool,
     reasons: Vec<String>,
     #[serde(rename = "cures")]
@@ -247,9 +247,10 @@ impl Verdict {
 
         // A packet that one host has dropped does not arrive at the other.
         if self.status == Status::Allowed {
-            // No trace can vouch for another network, and a bridge usually bypasses its host's firewall.
-            let is_between_hosts = self.case.hosts().len() == 2;
-            self.untraced = is_between_hosts && !untested.is_empty();
+            // Test packets come from a container, and a bridge usually bypasses its host's firewall.
+            let Connection { from, to, .. } = &self.case;
+            let leaves_host = from.subnet.is_some() && from.subnet != to.subnet;
+            self.untraced = leaves_host && !untested.is_empty();
             self.reasons.extend(untested);
         }
     }

@@ -33,20 +33,17 @@ pub(super) async fn trace(probers: &[Arc<Prober>], flows: &[Flow]) -> Reply {
     let results = join_all(probers.iter().map(|prober| prober.trace_flows(flows))).await;
     let results: BTreeMap<Flow, Trace> = results.into_iter().flatten().collect();
 
-    let untested = Trace::Untested("only connections within the overlay are traced".to_owned());
+    let untested = Trace::Untested("only connections from the overlay are traced".to_owned());
     let traces = flows.iter().map(|flow| results.get(flow).unwrap_or(&untested).clone()).collect();
     Reply { traces, ..Reply::default() }
 }
 
 impl Prober {
-    /// Traces those of the flows that lie within this prober's network.
+    /// Traces those of the flows whose client is in this prober's network.
     async fn trace_flows(&self, flows: &[Flow]) -> BTreeMap<Flow, Trace> {
         let network = self.me.network;
-        let flows: BTreeSet<Flow> = flows
-            .iter()
-            .copied()
-            .filter(|flow| network.contains(flow.client) && network.contains(flow.server))
-            .collect();
+        let flows: BTreeSet<Flow> =
+            flows.iter().copied().filter(|flow| network.contains(flow.client)).collect();
         let mut results = BTreeMap::new();
         if flows.is_empty() {
             return results;
@@ -81,11 +78,21 @@ impl Prober {
         };
 
         for flow in flows {
-            let is_seen =
-                events.iter().filter_map(|event| event.packet).any(|packet| belongs_to(&flow, packet));
+            let mut packets =
+                events.iter().filter_map(|event| event.packet).filter(|packet| belongs_to(&flow, *packet));
+            let is_seen = packets.clone().next().is_some();
+            // Only a reply shows that the way back is open, on which a rule may drop the tunnel's packets.
+            let lacks_reply = flow.port.protocol == Protocol::Tcp
+                && self.me.subnet.contains(flow.client)
+                && !self.me.subnet.contains(flow.server)
+                && network.contains(flow.server)
+                && !packets.any(|packet| packet.ip == Some([flow.server, flow.client]));
             let result = match (dropping_rule(&flow, &events), &by_legacy) {
                 (Some(id), _) => verdict_of(&rule_lookup::rule(id).await),
                 (None, Some(result)) => result.clone(),
+                (None, None) if is_seen && lacks_reply => {
+                    Trace::Untested("no reply has arrived; `cli ping-mesh` tests the path".to_owned())
+                }
                 (None, None) if is_seen => Trace::Passed,
                 (None, None) => {
                     Trace::Untested("its trace has no test packet; `cli ping-mesh` tests the path".to_owned())

@@ -105,7 +105,10 @@ impl Releaser {
             // A pass is costly even if it finds nothing, because the kernel visits each bucket of the table.
             let is_idle = || {
                 let (began, counted) = last_pass;
-                self.is_unused && began.elapsed() < MAX_PASS_INTERVAL && counted.is_some() && counted == packets()
+                self.is_unused
+                    && began.elapsed() < MAX_PASS_INTERVAL
+                    && counted.is_some()
+                    && counted == packets()
             };
             let mut is_pass_due = pass_due <= Instant::now() && !is_idle();
             if usage_due <= Instant::now() {
