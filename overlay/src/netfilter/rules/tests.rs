@@ -240,8 +240,7 @@ fn only_overlay_packets_bypass_dockerds_drops() {
     // Without that RETURN, `iptables -A` puts a rule behind ours.
     let appended = format!("{DOCKER}-A DOCKER-USER {entry}\n-A DOCKER-USER -p tcp -j DROP\n");
     let overtaken = reconcile(&want, "filter", &appended, &appended);
-    assert!(overtaken.contains(&format!("-p tcp -j DROP\n-A DOCKER-USER {entry}\n")), "{overtaken}");
-    assert_eq!(overtaken.matches(entry).count(), 1, "{overtaken}");
+    assert_eq!(RuleListing::parse(&overtaken).rules("DOCKER-USER"), ["-p tcp -j DROP", entry]);
     // `ufw-docker` returns for private addresses, after the user's allow and deny rules.
     let by_ufw = "-A DOCKER-USER -j ufw-user-forward\n-A DOCKER-USER -s 10.0.0.0/8 -j RETURN\n\
                   -A DOCKER-USER -s 172.16.0.0/12 -j RETURN\n\
