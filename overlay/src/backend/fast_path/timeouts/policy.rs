@@ -30,8 +30,10 @@ use crate::problem::{log_info, log_warn};
 
 const POLICY: &str = "host";
 const CHAIN: &str = "new_connections";
-/// The base chains. They see a packet after DNAT and IPVS have chosen its server, and before SNAT.
-const HOOKS: [(&str, Hook, i32); 2] = [("postrouting", Hook::Postrouting, 50), ("input", Hook::Input, 150)];
+/// The base chains. They see a packet after DNAT and IPVS have chosen its server, and before SNAT. They
+/// translate nothing, but a chain of type `nat` costs only a connection's first packet any time.
+const HOOKS: [(&str, Hook, i32); 2] =
+    [("postrouting", Hook::SourceNat, -150), ("input", Hook::InputNat, -150)];
 /// The set that contains TCP while the exemptions count.
 const ACTIVE: &str = "fast_path";
 const EXEMPTION_LIFETIME: Duration = Duration::from_secs(15 * 60);

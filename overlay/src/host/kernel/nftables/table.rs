@@ -46,6 +46,8 @@ pub(crate) enum Hook {
     DestinationNat,
     /// The output hook in a chain of type `nat`.
     OutputNat,
+    /// The input hook in a chain of type `nat`.
+    InputNat,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -243,6 +245,7 @@ impl NetlinkTable {
                     Hook::SourceNat => (Hook::Postrouting, "nat"),
                     Hook::DestinationNat => (Hook::Prerouting, "nat"),
                     Hook::OutputNat => (Hook::Output, "nat"),
+                    Hook::InputNat => (Hook::Input, "nat"),
                     hook => (hook, "filter"),
                 };
                 let hook = nested(4, &[number(1, hook as u32), number(2, priority.cast_unsigned())]);
