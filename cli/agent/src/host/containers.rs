@@ -54,8 +54,17 @@ pub(super) fn restore_dns_records() {
     let _ = fs::remove_file(leaving_file(Path::new(DEFAULT_CONTAINER_LIST)));
 }
 
-/// Returns whether overlayd enforces a label of the container. It cannot in the host's network.
-fn needs_isolation(container: &InspectedContainer) -> bool {
+/// Returns whether overlayd enforces a label of the container, or of that one of `all` whose network it has
+/// joined.
+fn needs_isolation(container: &InspectedContainer, all: &[InspectedContainer]) -> bool {
+    let mode = container.host_config.as_ref().and_then(|config| config.network_mode.as_deref());
+    let joined = mode.and_then(|mode| mode.strip_prefix("container:"));
+    let owner = joined.and_then(|id| all.iter().find(|other| other.id.as_str() == id));
+    has_enforced_label(container) || owner.is_some_and(has_enforced_label)
+}
+
+/// overlayd cannot enforce a label in the host's network.
+fn has_enforced_label(container: &InspectedContainer) -> bool {
     let is_internal = container.label(INTERNAL).is_some_and(|value| !value.eq_ignore_ascii_case("false"));
     let has_network = ["host", "none"].iter().all(|network| container.endpoint(network).is_none());
     (container.label(ALLOW).is_some() || is_internal) && has_network
@@ -85,11 +94,11 @@ pub(super) async fn stop_isolated() -> Result<bool> {
         }
     };
 
-    let mut all = docker.containers("all=1").await?;
-    all.retain(|container| {
-        needs_isolation(container) && !["dead", "removing"].contains(&&*container.state.status)
+    let all = docker.containers("all=1").await?;
+    let isolated = all.iter().filter(|container| {
+        needs_isolation(container, &all) && !["dead", "removing"].contains(&&*container.state.status)
     });
-    join_all(all.iter().map(stop)).await.into_iter().collect::<Result<()>>().map(|()| true)
+    join_all(isolated.map(stop)).await.into_iter().collect::<Result<()>>().map(|()| true)
 }
 
 /// A snapshot of the running containers.
@@ -130,7 +139,7 @@ impl RunningContainers {
                     .endpoint(network::NAME)
                     .and_then(|endpoint| endpoint.fixed.as_ref())
                     .is_some_and(|fixed| !fixed.ipv4.is_empty()),
-            needs_isolation: needs_isolation(container),
+            needs_isolation: needs_isolation(container, &self.0),
         };
         self.0.iter().map(describe).collect()
     }
