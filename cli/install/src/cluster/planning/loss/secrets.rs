@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use cli_common::{section::english_list, shortfall::Shortfall};
 use overlay_api::{containers::Name, services::domains::domains_of};
 
-use super::{Backups, Kind, Loss};
+use super::{Backups, Kind, Loss, Share};
 
 impl Loss {
     /// Returns the projects whose schedule the host may have, but whose backups do not matter otherwise. A
@@ -23,17 +23,12 @@ impl Loss {
     pub(super) fn describe_secrets(&self) -> String {
         let host = &self.host;
         let shares = self.shares();
-        let deployed = shares.iter().filter(|share| !share.services.is_empty());
-        let deployed = english_list(deployed.map(|share| share.project));
+        let (deployed, others): (Vec<_>, Vec<_>) =
+            shares.iter().partition(|share| !share.services.is_empty());
+        let deployed = english_list(deployed.iter().map(|share| share.project));
 
         if let Kind::Running { .. } = self.kind {
-            if deployed.is_empty() {
-                return String::new();
-            }
-            return format!(
-                "The containers of {deployed} stay on {host}, with their variables and secret files. Erase \
-                 its disk before you hand it on.\n"
-            );
+            return self.describe_leftovers(&deployed, &others);
         }
 
         let mut secrets = Vec::new();
@@ -52,6 +47,16 @@ impl Loss {
         if self.is_entry_host() {
             secrets.extend(self.entry_host_secrets());
         }
+
+        // A host keeps a project's files for a rollback, and its certificates for its return. No record
+        // tells which hosts those are.
+        let others = english_list(others.iter().map(|share| share.project));
+        if !others.is_empty() {
+            secrets.push(format!("if it has ever run replicas of {others}, their passwords and keys"));
+        }
+        if !self.is_entry_host() && self.registry.entry_hosts().next().is_some() {
+            secrets.push("if it has ever been an entry host, the certificates that it has served".to_owned());
+        }
         if secrets.is_empty() {
             return String::new();
         }
@@ -60,6 +65,31 @@ impl Loss {
             format!("The secrets on {host} cannot be deleted. If somebody may read its disk, replace\n");
         for secret in secrets {
             let _ = writeln!(text, "  {secret}");
+        }
+        text
+    }
+
+    /// Names what stays on a running host: the containers of `deployed`, and the data of the `others`.
+    fn describe_leftovers(&self, deployed: &str, others: &[&Share<'_>]) -> String {
+        let host = &self.host;
+        let has_copy = |share: &&&Share<'_>| {
+            let mut records = share.deployment.ledger.data.values();
+            records.any(|record| record.outdated.contains_key(host) || record.current.contains_key(host))
+        };
+        let former = english_list(others.iter().filter(has_copy).map(|share| share.project));
+
+        let mut text = String::new();
+        if !deployed.is_empty() {
+            let _ = write!(
+                text,
+                "The containers of {deployed} stay on {host}, with their variables and secret files. "
+            );
+        }
+        if !former.is_empty() {
+            let _ = write!(text, "The data of {former} stays on {host}, with any secret files in it. ");
+        }
+        if !text.is_empty() {
+            text += "Erase its disk before you hand it on.\n";
         }
         text
     }

@@ -91,6 +91,7 @@ The secrets on web3 cannot be deleted. If somebody may read its disk, replace
   the password and the storage keys of the backups of shop. Pass the new ones to cli volume schedule shop \
 --restic-env
   its certificates for shop.test. Have their CA revoke them
+  if it has ever run replicas of blog, their passwords and keys
 To bring the applications back when web3 has left, follow these steps.
   1. Install restic on web4. Run there as root: apt-get install restic
   2. Point the DNS records of shop.test, or your load balancer, to web4 only
@@ -121,18 +122,24 @@ fn store_host_has_the_credentials_of_all_backups_and_a_running_host_deletes_them
 
     loss.kind = Kind::Running { ssh: "web9".to_owned() };
     assert_eq!(loss.describe_secrets(), "");
+    add_data(&mut loss, "shop_old", json!({"current": {"web2": "1"}, "outdated": {"web9": "1"}}));
+    assert_says(&loss, "The data of shop stays on web9");
     loss.host = "web2".to_owned();
     assert_says(&loss, "The containers of shop stay on web2, with their variables");
     assert_eq!(loss.kept_secrets(), None);
 }
 
 #[test]
-fn host_without_projects_gets_no_advice() {
+fn host_without_projects_gets_advice_only_about_former_secrets() {
     let mut loss = Loss { host: "web9".to_owned(), ..loss(&json!({"web1": 1})) };
     loss.successor.docker_fix = Some("apt-get install docker.io".to_owned());
 
-    assert_eq!(loss.describe(), "");
-    assert_eq!(loss.describe_remaining_work(), "");
+    let expected = "The secrets on web9 cannot be deleted. If somebody may read its disk, replace
+  if it has ever run replicas of blog and shop, their passwords and keys
+  if it has ever been an entry host, the certificates that it has served
+";
+    assert_eq!(loss.describe(), expected);
+    assert_eq!(loss.describe_remaining_work(), expected);
     assert!(loss.projects_with_data().is_empty());
 }
 
