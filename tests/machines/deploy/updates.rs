@@ -213,6 +213,10 @@ fn replica_gets_traffic_before_dockers_first_health_check() -> Result<()> {
     expect_replicas(site, 1)?;
     site.on(1, "docker ps --filter health=starting | grep app-web")?;
 
+    let crashing = "echo good 2 >index.html; busybox httpd -p 8080; sleep 4; exit 1";
+    site.expect(&deploy(crashing), 1, "the previous release is restored")?;
+    expect_page(site, "good 2")?;
+
     // A pass is valid for only one start.
     site.on(1, "docker restart $(docker ps -qf name=app-web)")?;
     ensure!(site.status("web.app")?["ready"] == 0, "the restarted replica counts as healthy");

@@ -113,6 +113,12 @@ fn judge_without_check(container: &Container, expected: &Expectation, waited: Du
     }
 }
 
+/// Returns whether a replica has passed its check so early that it may only have yet to crash, which Docker's
+/// own first check would have shown.
+pub(super) fn is_on_probation(container: &Container) -> bool {
+    container.awaits_docker && Duration::from_millis(container.uptime_ms) < MIN_UPTIME
+}
+
 /// Judges whether a replica that is ready can read its dump. The images of databases initialize empty data
 /// with a temporary server, which passes many health checks, but does not listen on the network.
 pub(super) fn judge_for_dump(container: &Container, expected: &Expectation, waited: Duration) -> Verdict {

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 
 use super::{
     drain::drain,
-    readiness::{Expectation, Verdict, judge, judge_for_dump},
+    readiness::{Expectation, Verdict, is_on_probation, judge, judge_for_dump},
     responses::{self, Checked, Scope},
 };
 use crate::{
@@ -34,7 +34,7 @@ use crate::{
     session::Session,
 };
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of log lines that are shown of a replica that has failed.
 const FAILURE_LOG_LINES: usize = 20;
 
@@ -120,7 +120,7 @@ impl<'a> Rollout<'a> {
     /// starts.
     pub(crate) async fn run(&mut self, stages: &'a [Stage]) -> Result<()> {
         for stage in stages {
-            self.check_admitted().await?;
+            self.check_admitted(|service| stage.iter().any(|step| step.service == service)).await?;
 
             let starting = steps::starts(slice::from_ref(stage)).into_iter().map(|(name, _)| name).collect();
             let claiming = moves::claimed_with(&starting, self.release, self.world);
@@ -131,7 +131,7 @@ impl<'a> Rollout<'a> {
                 return Err(failure.error);
             }
         }
-        self.check_admitted().await
+        self.check_admitted(|_| true).await
     }
 
     /// Runs steps together, and returns their failures. With `gives_up`, the first one ends the stage.
@@ -408,8 +408,18 @@ impl<'a> Rollout<'a> {
     }
 
     /// Fails if a replica has crashed after it was found ready, so that the release reaches no further host.
-    async fn check_admitted(&mut self) -> Result<()> {
-        let inspected = self.admitted.iter().map(|(host, before)| inspect(host, &before.id, &before.service));
+    /// It first waits for the end of the probation of the services that `awaits` selects.
+    async fn check_admitted(&mut self, awaits: impl Fn(&str) -> bool) -> Result<()> {
+        let inspected = self.admitted.iter().map(async |(host, before)| {
+            loop {
+                let container = inspect(host, &before.id, &before.service).await?;
+                let is_intact = container.is_running() && container.restarts == before.restarts;
+                if !(is_intact && awaits(&before.service) && is_on_probation(&container)) {
+                    return Ok(container);
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        });
         for ((host, before), container) in self.admitted.iter().zip(all(inspected).await?) {
             if container.has_completed()
                 && self.release.services[&before.service].may_be_job

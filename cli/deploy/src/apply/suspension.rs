@@ -20,7 +20,7 @@ use crate::{
     planning::{World, item::Item},
 };
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RECOVERY_INTERVAL: Duration = Duration::from_secs(5);
 const RECOVERY_ATTEMPTS: u32 = 120;
 

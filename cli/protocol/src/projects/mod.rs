@@ -217,6 +217,7 @@ pub struct Survey {
 
 /// A replica of a Compose service, in any state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub struct Container {
     pub id: String,
     pub name: String,
@@ -229,6 +230,9 @@ pub struct Container {
     pub state: State,
     pub exit_code: i64,
     pub health: Health,
+    /// Whether Docker has yet to give its first verdict. Only an early check can have made it healthy then.
+    #[serde(default)]
+    pub awaits_docker: bool,
     /// The output of the last health check.
     pub health_output: String,
     pub restarts: u64,

@@ -115,6 +115,10 @@ fn describe(inspected: &InspectedContainer, processes: &Processes) -> Option<Con
         state: serde_json::from_value(state.status.as_str().into()).unwrap_or(State::Exited),
         exit_code: state.exit_code,
         health: health(inspected),
+        awaits_docker: state
+            .health
+            .as_ref()
+            .is_some_and(|health| health.status.as_deref() == Some("starting")),
         health_output: last_check.map(|check| check.output.clone()).unwrap_or_default(),
         restarts: inspected.restart_count,
         uptime_ms: uptime.map_or(0, |uptime| uptime.as_millis().try_into().unwrap_or(u64::MAX)),
