@@ -89,6 +89,7 @@ fn writable_directory(site: &Site<'_>) -> Result<()> {
 
     site.ok("cli deploy --rollback odd --yes")?;
     site.expect(show, 0, "seed")?;
+    ensure!(site.containers("odd")? != replicas, "a replica may still run the later files");
 
     site.ok("cli exec app.odd sh -c 'echo written >/uploads/seed'")?;
     site.write("my odd/uploads/seed", "development")?;

@@ -115,7 +115,10 @@ impl Merges {
             for followed in &service.followed {
                 let copy = followed.copy.clone();
                 let upload = files.and_then(|files| files.copies.get(&copy));
-                let listing = upload.map(|upload| upload.tree.list()).transpose()?;
+                let mut listing = upload.map(|upload| upload.tree.list()).transpose()?;
+                if let Some(listing) = listing.as_mut().filter(|_| is_inside_project(&followed.shown)) {
+                    cli_protocol::projects::listing::set_checkout(listing);
+                }
                 let uploads = upload.map(|upload| (copy.clone(), upload.clone())).into_iter().collect();
                 add(&followed.shown, &followed.target, MergeInput::Contents { copy, listing }, uploads);
             }
@@ -318,11 +321,14 @@ impl Item {
             notes.push(shortfalls.note(Shortfall::new(shown, self.describe_conflict(host, summary))));
         }
         if summary.kept > 0 {
-            notes.push(format!(
+            let text = format!(
                 "{shown} belongs to its host, and keeps {} that this checkout lacks. To remove files, delete \
                  them in {path} on {host}",
                 count(summary.kept, "path")
-            ));
+            );
+            // A rollback keeps only what the host had before the operator sent it.
+            let is_requested = matches!(self.input, MergeInput::Contents { listing: Some(_), .. });
+            notes.push(if is_requested { shortfalls.note(Shortfall::new("kept-files", text)) } else { text });
         }
         if summary.keeps_attributes {
             notes.push(format!(
@@ -332,6 +338,11 @@ impl Item {
         }
         notes
     }
+}
+
+/// Returns whether a path, as the Compose file has it, is below the project's directory.
+fn is_inside_project(shown: &str) -> bool {
+    shown.strip_prefix("./").is_some_and(|rest| !rest.is_empty() && !rest.contains(".."))
 }
 
 fn describe(summary: &Summary) -> String {

@@ -249,6 +249,9 @@ async fn record(session: &mut Session<'_>, mut release: Release, world: &World) 
     session.activate_instances(&release, world).await?;
     ports::publish(session, &release).await?;
     for (name, service) in &mut release.services {
+        if let Some(current) = world.current_service(name) {
+            service.inherit_files(current);
+        }
         if let Some(same) = world.current_service(name).filter(|current| current.revision == service.revision)
         {
             service.listening.clone_from(&same.listening);

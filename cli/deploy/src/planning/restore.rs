@@ -74,7 +74,8 @@ pub(crate) fn plan(failed: Failed<'_>, world: &World) -> Restore {
 
     touched.retain(|name| !left.contains_key(name));
     release.services.retain(|name, _| !left.contains_key(name));
-    let stages = steps::compute(&release, world, Purpose::Restore { touched: &touched });
+    let stages =
+        steps::compute(&release, world, Purpose::Restore { failed: failed.release, touched: &touched });
     Restore { release, stages, left }
 }
 

@@ -34,8 +34,8 @@ pub(crate) enum Purpose<'a> {
     },
     /// Returns to an earlier release on request. Its jobs do not run again.
     Rollback,
-    /// Undoes a failed deployment, which has begun to change these services.
-    Restore { touched: &'a BTreeSet<String> },
+    /// Undoes the deployment of the `failed` release, which has begun to change the `touched` services.
+    Restore { failed: &'a Release, touched: &'a BTreeSet<String> },
 }
 
 pub(crate) fn compute(release: &Release, world: &World, purpose: Purpose<'_>) -> Vec<Stage> {
@@ -168,7 +168,7 @@ impl<'a> Planner<'a> {
         match self.purpose {
             Purpose::Deploy { untouched, .. } => !untouched.contains(service),
             Purpose::Rollback => true,
-            Purpose::Restore { touched } => touched.contains(service),
+            Purpose::Restore { touched, .. } => touched.contains(service),
         }
     }
 
@@ -221,7 +221,18 @@ impl<'a> Planner<'a> {
 
     /// Returns whether the service's replicas must be replaced even if they have the right revision.
     fn is_forced(&self, name: &str, service: &Service) -> bool {
-        let Purpose::Deploy { recreate, .. } = self.purpose else { return false };
+        // A program may keep running the files that it has read at its start.
+        let may_run_other_files = |later: Option<&Service>| {
+            !service.is_job && later.is_some_and(|later| later.has_other_files(service))
+        };
+        let recreate = match self.purpose {
+            Purpose::Deploy { recreate, .. } => recreate,
+            Purpose::Rollback => return may_run_other_files(self.world.current_service(name)),
+            Purpose::Restore { failed, touched } => {
+                return touched.contains(name) && may_run_other_files(failed.services.get(name));
+            }
+        };
+
         let mut restarting = service.depends_on.iter().filter(|(_, dependency)| dependency.restarts);
         let is_due = self.world.current_service(name).is_some_and(|current| current.is_due);
         is_due

@@ -34,6 +34,10 @@ pub struct Origin {
     pub parent: Option<String>,
     /// It is `None` for a file, because editors replace files.
     pub own: Option<String>,
+    /// The directory around the whole tree, if that is a part of the project. It stays while a site generator
+    /// recreates the tree.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkout: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,6 +125,14 @@ pub struct Sides<'a> {
     pub has_additions: bool,
     /// Whether the operator's side is an earlier release.
     pub is_rollback: bool,
+}
+
+/// Records the checkout of a tree that lies inside the project's directory.
+pub fn set_checkout(listing: &mut Listing) {
+    let checkout = listing.get(Path::new("")).and_then(|root| root.origin.parent.clone());
+    for entry in listing.values_mut() {
+        entry.origin.checkout.clone_from(&checkout);
+    }
 }
 
 /// Returns the paths at which a merge must know the host's entries.
@@ -237,7 +249,7 @@ impl Sides<'_> {
         inside.all(|(inner, entry)| inner == path || !entry.is_hosts) && self.is_removed_by_operator(path)
     }
 
-    /// Returns whether an entry has vanished from the very directory that it came from.
+    /// Returns whether an entry has vanished from the very directory or checkout that it came from.
     fn is_removed_by_operator(&self, path: &Path) -> bool {
         for (removed, parent) in path.ancestors().zip(path.ancestors().skip(1)) {
             let Some(parent) =
@@ -245,8 +257,9 @@ impl Sides<'_> {
             else {
                 continue;
             };
-            let former_parent = self.base.get(removed).and_then(|entry| entry.origin.parent.as_ref());
-            return former_parent.is_none() || former_parent == parent.origin.own.as_ref();
+            let Some(Entry { origin: former, .. }) = self.base.get(removed) else { return true };
+            let is_same_checkout = former.checkout.is_some() && former.checkout == parent.origin.checkout;
+            return former.parent.is_none() || former.parent == parent.origin.own || is_same_checkout;
         }
         true
     }
@@ -309,7 +322,8 @@ impl Sides<'_> {
 
 /// Returns the host's attributes after the operator's `chown` or `chmod`, or `None` if they must stay.
 fn changed_attributes(base: &Entry, theirs: &Entry, host: Attributes) -> Option<Attributes> {
-    if base.origin.parent.is_some() && base.origin != theirs.origin {
+    let (former, origin) = (&base.origin, &theirs.origin);
+    if former.parent.is_some() && (&former.parent, &former.own) != (&origin.parent, &origin.own) {
         return None;
     }
 

@@ -294,6 +294,33 @@ impl Service {
         self.written_data().any(|data| !matches!(data, Data::Remote(_)))
     }
 
+    /// Returns whether `other` has another version of a writable directory, which no revision covers.
+    pub fn has_other_files(&self, other: &Self) -> bool {
+        let differs = |own: &Followed| {
+            other
+                .followed
+                .iter()
+                .any(|theirs| theirs.target.path == own.target.path && theirs.copy != own.copy)
+        };
+        self.followed.iter().any(differs)
+    }
+
+    /// Keeps the `earlier` version of each writable directory into which this release deploys nothing,
+    /// because the hosts still have that version.
+    pub fn inherit_files(&mut self, earlier: &Self) {
+        // Another host would lack the copy.
+        if !self.replicas.keys().all(|host| earlier.replicas.contains_key(host)) {
+            return;
+        }
+        for followed in earlier.followed.iter().filter(|followed| !followed.is_hashed) {
+            let path = &followed.target.path;
+            let is_mounted = self.written_data().any(|data| data.local_name() == Some(path));
+            if is_mounted && self.followed.iter().all(|own| own.target.path != *path) {
+                self.followed.push(followed.clone());
+            }
+        }
+    }
+
     /// Returns whether the service's only replica must be recorded as its active instance.
     pub fn needs_activation(&self) -> bool {
         let is_single = self.is_single || self.exclusive == Some(Exclusive::SingleInstance);
@@ -429,6 +456,39 @@ mod tests {
     fn release(revision: &str) -> Release {
         let service = Service { revision: revision.to_owned().into(), ..Service::default() };
         Release { services: [("web".to_owned(), service)].into(), ..Release::default() }
+    }
+
+    #[test]
+    fn deployment_that_leaves_a_directory_alone_does_not_hide_its_version_from_a_rollback() {
+        let with_files = |copy: Option<&str>| {
+            let mut release = release("a");
+            let service = release.services.values_mut().next();
+            let path = "/srv/weft/shop/data/html".to_owned();
+            if let Some(service) = service {
+                let data = Data::Path(path.clone());
+                service.mounts.push(Mount { data, target: "/html".to_owned(), is_writable: true });
+                service.followed.extend(copy.map(|copy| Followed {
+                    target: LivePath { root: path.clone(), path, ..LivePath::default() },
+                    shown: "./html".to_owned(),
+                    copy: copy.to_owned(),
+                    is_file: false,
+                    is_hashed: false,
+                }));
+            }
+            release
+        };
+
+        let mut history = History::default();
+        for copy in [Some("one"), Some("two"), None, Some("three")] {
+            let mut release = with_files(copy);
+            for (name, service) in &mut release.services {
+                if let Some(current) = &history.current {
+                    service.inherit_files(&current.services[name]);
+                }
+            }
+            history.complete(release);
+        }
+        assert_eq!(history.rollback_target(), Some(&with_files(Some("two"))));
     }
 
     #[test]

@@ -85,7 +85,7 @@ fn origin_of(path: &Path) -> Origin {
             Identity::of(&fs::metadata(directory).ok().filter(Metadata::is_dir)?);
         Some(format!("{inode}@{birth}"))
     };
-    Origin { parent: path.parent().and_then(identify), own: identify(path) }
+    Origin { parent: path.parent().and_then(identify), own: identify(path), checkout: None }
 }
 
 fn attributes(metadata: &Metadata) -> Attributes {

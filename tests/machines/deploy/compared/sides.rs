@@ -133,7 +133,8 @@ impl<'s> Sides<'s> {
         ensure!(code != 0 || conflicts.is_empty(), "the command has succeeded despite a conflict");
         if let Some((_, accepted)) = output.stdout.split_once("so the command fails without ") {
             let mut paths = accepted.split_whitespace().filter(|word| *word != "--accept");
-            ensure!(paths.all(|path| conflicts.contains(&path)), "only a conflict may need --accept");
+            let is_expected = |name| conflicts.contains(&name) || name == "kept-files";
+            ensure!(paths.all(is_expected), "only a conflict or a kept file may need --accept");
             if code == FAILED {
                 code = 0;
             }

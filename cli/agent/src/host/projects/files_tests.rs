@@ -10,7 +10,7 @@ use std::{
 
 use cli_protocol::projects::{
     Hold, LivePath, Merge, MergeInput, Provenance,
-    listing::{Conflict, Content, Listing, Summary},
+    listing::{Conflict, Content, Listing, Summary, set_checkout},
     tree::Tree,
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
@@ -225,6 +225,24 @@ fn fresh_checkout_deploys_its_files_but_removes_none() {
         assert_eq!(host.merge(false).kept, 3);
         assert_eq!(contents(&host.live).len(), 5);
     }
+}
+
+#[test]
+fn file_is_removed_from_a_regenerated_directory_beside_a_mount_point_and_a_cache() {
+    let host = Fixture::new(&["page", "private"]);
+    let merge = || {
+        let mut listing = Tree::new(host.operator.clone()).list().unwrap();
+        set_checkout(&mut listing);
+        host.merge_listed(Some(listing), false)
+    };
+    merge();
+    fs::create_dir(host.live.join("node_modules")).unwrap();
+    write(&host.live.join("__pycache__/app.pyc"), "code");
+
+    fs::rename(&host.operator, host.operator.with_file_name("former")).unwrap();
+    write(&host.operator.join("page"), "seed");
+    assert_eq!(merge(), Summary { removed: 1, has_contents: true, ..Summary::default() });
+    assert!(!host.live.join("private").exists());
 }
 
 #[test]

@@ -121,8 +121,7 @@ impl Target<'_> {
 
     fn merge(&self, base: &Listing, operator: &Listing, is_rollback: bool) -> Result<Merged> {
         let host = self.read(base, operator, true)?;
-        let is_known = |path: &Path| base.contains_key(path) || operator.contains_key(path);
-        let has_additions = !host.is_empty() && self.has_other_entries(Path::new(""), &is_known)?;
+        let has_additions = !host.is_empty() && self.has_other_entries(Path::new(""), base, operator)?;
         Ok(Sides { base, operator, host: &host, has_additions, is_rollback }.merge())
     }
 
@@ -161,7 +160,7 @@ impl Target<'_> {
         Ok(Some(entry))
     }
 
-    fn has_other_entries(&self, path: &Path, is_known: &dyn Fn(&Path) -> bool) -> Result<bool> {
+    fn has_other_entries(&self, path: &Path, base: &Listing, operator: &Listing) -> Result<bool> {
         let place = self.place(path)?;
         if !place.path.symlink_metadata()?.is_dir() {
             return Ok(false);
@@ -169,11 +168,28 @@ impl Target<'_> {
 
         for child in place.children()? {
             let child = path.join(child?.file_name());
-            if !self.is_hole(&child) && (!is_known(&child) || self.has_other_entries(&child, is_known)?) {
+            let is_other = if self.is_hole(&child) {
+                false
+            } else if base.contains_key(&child) || operator.contains_key(&child) {
+                self.has_other_entries(&child, base, operator)?
+            } else {
+                // Any entry is in the way of a directory's removal.
+                !operator.get(path).is_some_and(|parent| parent.content == Content::Directory)
+                    || !self.is_disposable(&child)?
+            };
+            if is_other {
                 return Ok(true);
             }
         }
         Ok(false)
+    }
+
+    /// Returns whether an entry is Python's cache or an empty directory, such as a mount point of Docker's.
+    /// Neither is a sign of data.
+    fn is_disposable(&self, path: &Path) -> Result<bool> {
+        let place = self.place(path)?;
+        let is_directory = place.path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir());
+        Ok(is_directory && (path.ends_with("__pycache__") || place.children()?.next().is_none()))
     }
 
     fn apply(&self, merged: &Merged, input: &MergeInput) -> Result<()> {
