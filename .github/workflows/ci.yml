@@ -25,7 +25,7 @@ jobs:
     timeout-minutes: 250
     # The tests need Debian and root: they boot machines, and start a Docker whose files cannot lie on the container's overlayfs.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --cgroupns=host --volume /tmp --volume /lib/modules:/lib/modules:ro
     steps:
       - uses: actions/checkout@v4
@@ -43,7 +43,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     # The images take packages for both CPU architectures from this system's apt sources, and Ubuntu's sources have only one.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
         with:

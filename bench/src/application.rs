@@ -67,7 +67,7 @@ pub(crate) fn run(args: &ApplicationArgs) -> Result<BenchReport> {
     };
     let swarm = measure(&[&[SWARM_REDEPLOYMENT], outages.as_slice()].concat(), true, balancing)?;
 
-    let cell = |outcome: Option<&Outcome>| outcome.map(Outcome::to_string).unwrap_or_default();
+    let cell = |outcome: Option<&Outcome>| outcome.map_or_default(Outcome::to_string);
     let row =
         |(at, (name, _)): (usize, &Event)| vec![(*name).to_owned(), cell(weft.get(at)), cell(swarm.get(at))];
     let rows: Vec<Vec<String>> = events.iter().enumerate().map(row).collect();

@@ -100,7 +100,7 @@ fn describe(root: &Command, groups: &[Group]) -> String {
     for (subject, names) in groups {
         text += &heading(root, &format!("Commands for {subject}"));
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
-            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            let about = command.get_about().map_or_default(ToString::to_string);
             let _ = write!(text, "  {literal}{:<12}{literal:#}  {about}", command.get_name());
             for alias in command.get_visible_aliases() {
                 let _ = write!(text, " [alias: {alias}]");

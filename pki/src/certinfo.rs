@@ -130,7 +130,7 @@ fn key_ids(cert: &X509Certificate<'_>) -> (String, String) {
     for extension in cert.extensions() {
         match extension.parsed_extension() {
             ParsedExtension::AuthorityKeyIdentifier(id) => {
-                ids.0 = id.key_identifier.as_ref().map(|id| colon_hex(id.0)).unwrap_or_default();
+                ids.0 = id.key_identifier.as_ref().map_or_default(|id| colon_hex(id.0));
             }
             ParsedExtension::SubjectKeyIdentifier(id) => ids.1 = colon_hex(id.0),
             _ => {}

@@ -25,7 +25,7 @@ use crate::serial::{NoRandomness, Serial};
 use crate::usage::{CLIENT_AUTH, SERVER_AUTH, Usages};
 
 /// The default validity period: ten years.
-pub const EXPIRY: Duration = Duration::from_secs(87_600 * 3_600);
+pub const EXPIRY: Duration = Duration::from_hours(87_600);
 
 /// The parameters of a cluster's certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -219,8 +219,7 @@ fn certificate(der: &[u8], now: OffsetDateTime) -> Result<Certificate, X509Error
         serial: hex(cert.raw_serial()),
         names: cert
             .subject_alternative_name()?
-            .map(|san| san.value.general_names.iter().map(general_name).collect())
-            .unwrap_or_default(),
+            .map_or_default(|san| san.value.general_names.iter().map(general_name).collect()),
         usages: usages(&cert)?,
         ca: constraints.is_some_and(|c| c.ca),
         path_length: constraints.and_then(|c| c.path_len_constraint),

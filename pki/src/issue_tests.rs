@@ -61,7 +61,7 @@ fn validity_is_rounded_to_the_minute_and_backdated() {
             .unwrap();
     assert_eq!(from, datetime!(2026-03-01 12:29 UTC));
     let late = datetime!(9900-01-01 0:00 UTC);
-    let err = validity(Duration::ZERO, Duration::from_secs(200 * 8_766 * 3_600), late);
+    let err = validity(Duration::ZERO, Duration::from_hours(200 * 8_766), late);
     assert_eq!(err, Err(IssueError::ExpiryTooLong));
 }
 
@@ -197,7 +197,7 @@ fn likely_mistakes_produce_warnings() {
     assert_eq!(issue(&root, &Profile::default(), &[]).unwrap().warnings, [Warning::NoHosts]);
     let ca_profile = Profile { ca: Some(CaConstraint { max_path_len: Some(0) }), ..Profile::default() };
     assert_eq!(issue(&root, &ca_profile, &[]).unwrap().warnings, []);
-    let long = Profile { expiry: Duration::from_secs(87_600 * 3_600), ..Profile::default() };
+    let long = Profile { expiry: Duration::from_hours(87_600), ..Profile::default() };
     let warnings = issue(&root, &long, &["a"]).unwrap().warnings;
     assert!(matches!(warnings[..], [Warning::OutlivesCa { .. }]), "{warnings:?}");
     let issued = self_signed(&request(&["a"]), &key(), Serial::from_bytes([1; 20]), NOW).unwrap();

@@ -16,9 +16,9 @@ use crate::input::{self, InputError, InputObject, KnownFields, Notes, Problem};
 use crate::usage::{self, Usages};
 
 /// How far a certificate is backdated by default, to tolerate clock skew.
-pub const BACKDATE: Duration = Duration::from_secs(5 * 60);
+pub const BACKDATE: Duration = Duration::from_mins(5);
 /// How long a certificate is valid without a configuration: a year, as in cfssl.
-const DEFAULT_EXPIRY: Duration = Duration::from_secs(8_760 * 3_600);
+const DEFAULT_EXPIRY: Duration = Duration::from_hours(8760);
 
 /// A signing profile: the validity period, usages and constraints that the CA puts into a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]

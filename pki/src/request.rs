@@ -15,7 +15,7 @@ use crate::key::{Curve, KeySpec, RsaSize};
 use crate::profile::{self, BACKDATE, CaConstraint};
 
 /// The default validity period of a CA: five years, as in cfssl.
-pub const CA_EXPIRY: Duration = Duration::from_secs(43_800 * 3_600);
+pub const CA_EXPIRY: Duration = Duration::from_hours(43_800);
 
 /// A validated certificate request.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -86,8 +86,7 @@ impl Host {
                 summary.extend(container.condition.is_withdrawn.then(|| "withdrawn".to_owned()));
                 summary.extend(container.addresses().map(|address| address.to_string()));
             }
-            let name =
-                |container: &Container| container.own_name().map(|name| name.to_string()).unwrap_or_default();
+            let name = |container: &Container| container.own_name().map_or_default(|name| name.to_string());
             summary.extend(
                 list.guests().into_iter().map(|(owner, guest)| format!("{} in {}", name(guest), name(owner))),
             );

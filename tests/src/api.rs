@@ -42,7 +42,7 @@ impl Api {
     ) -> Result<Reply, NoResponse> {
         match self {
             Self::V2 => {
-                let form = request.value().map(|value| format!("value={value}")).unwrap_or_default();
+                let form = request.value().map_or_default(|value| format!("value={value}"));
                 let body = request.value().map(|_| ("application/x-www-form-urlencoded", form.as_str()));
                 let (method, query) = match request {
                     KeyRequest::Get => ("GET", "?quorum=true".to_owned()),
@@ -168,7 +168,7 @@ fn revision(body: &Value) -> Result<u64> {
 
 fn v3_request(key: &str, request: KeyRequest) -> (&'static str, Value) {
     let key = encoded(key);
-    let value = encoded(&request.value().map(|value| value.to_string()).unwrap_or_default());
+    let value = encoded(&request.value().map_or_default(|value| value.to_string()));
     let txn = |condition: &str, field: &str, expected: String| {
         let mut compare = json!({"key": key, "target": condition, "result": "EQUAL"});
         compare[field] = expected.into();

@@ -176,7 +176,7 @@ fn length(bytes: usize) -> [u8; 2] {
 
 /// Computes the Internet checksum (RFC 1071) of an even number of bytes.
 fn checksum(bytes: &[u8]) -> u16 {
-    let mut sum: u32 = bytes.chunks_exact(2).map(|w| u32::from(w[0]) << 8 | u32::from(w[1])).sum();
+    let mut sum: u32 = bytes.as_chunks::<2>().0.iter().map(|w| u32::from(w[0]) << 8 | u32::from(w[1])).sum();
     while sum > 0xffff {
         sum = (sum >> 16) + (sum & 0xffff);
     }

@@ -41,9 +41,9 @@ fn a_time_to_live_counts_from_the_leaders_clock() -> Result<()> {
         "the member with the correct clock must still be the leader"
     );
 
-    for member_index in 0..3 {
+    for (member_index, member) in cluster.members.iter().enumerate() {
         let key = format!("k{member_index}");
-        let reply = put(&cluster.members[member_index].endpoint(), &key, 1000)?;
+        let reply = put(&member.endpoint(), &key, 1000)?;
         // The range is wide, because the disk may be slow, and a late heartbeat sets back a follower's
         // estimate of the leader's clock.
         let ttl = reply.json()?["node"]["ttl"].as_i64();

@@ -56,11 +56,11 @@ fn put(endpoint: &MemberEndpoint<'_>, key: &str, value: &str) -> Result<()> {
 
 /// Returns the identifiers and values in a SETTINGS frame (RFC 9113 section 6.5.2).
 fn settings(frame: &Http2Frame) -> Result<Vec<(u16, u32)>> {
-    let setting = |bytes: &[u8]| {
+    let setting = |bytes: &[u8; 6]| {
         let name = u16::from_be_bytes(bytes[..2].try_into()?);
         Ok((name, u32::from_be_bytes(bytes[2..].try_into()?)))
     };
-    frame.payload.chunks_exact(6).map(setting).collect()
+    frame.payload.as_chunks::<6>().0.iter().map(setting).collect()
 }
 
 #[test]

@@ -140,7 +140,7 @@ impl Row {
 }
 
 fn name(value: &impl ValueEnum) -> String {
-    value.to_possible_value().map(|possible| possible.get_name().to_owned()).unwrap_or_default()
+    value.to_possible_value().map_or_default(|possible| possible.get_name().to_owned())
 }
 
 /// The results of one row in one round, in the metric's unit.

@@ -369,7 +369,7 @@ impl<'a> Conversion<'a> {
         let shown = name(key);
 
         // Other options may restrict ports or traffic, so dropping them would expose the project.
-        let options = network.settings.get("driver_opts").map(entries).unwrap_or_default();
+        let options = network.settings.get("driver_opts").map_or_default(entries);
         if let Some(option) = options.keys().find(|option| !HARMLESS_OPTIONS.contains(&option.as_str())) {
             bail!(
                 "the network {shown} has the option {}, which {NAME} cannot keep: remove it, or pass --local \

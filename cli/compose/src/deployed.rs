@@ -42,7 +42,7 @@ fn must_stay_local(project: &Project, key: &str, special_networks: &BTreeSet<Str
     let is_special = network.is_on("external")
         && network.value("name").is_some_and(|name| special_networks.contains(&name));
 
-    let options = network.settings.get("driver_opts").map(entries).unwrap_or_default();
+    let options = network.settings.get("driver_opts").map_or_default(entries);
     let has_own_options = options.keys().any(|option| !HARMLESS_OPTIONS.contains(&option.as_str()));
 
     let mut attachments = project.services.values().filter_map(|service| service.attachments.get(key));

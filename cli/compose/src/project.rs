@@ -233,12 +233,11 @@ impl Project {
             }
         }
         for (key, service) in &mut self.services {
-            service.names =
-                written.services.get(key).map(|original| original.names.clone()).unwrap_or_default();
+            service.names = written.services.get(key).map_or_default(|original| original.names.clone());
             for (network, Attachment { aliases, .. }) in &mut service.attachments {
                 let original =
                     written.services.get(key).and_then(|original| original.attachments.get(network));
-                let original = original.map(|attachment| attachment.aliases.clone()).unwrap_or_default();
+                let original = original.map_or_default(|attachment| attachment.aliases.clone());
                 let is_same = original.iter().map(value).collect::<BTreeSet<_>>()
                     == aliases.iter().map(Spelling::text).collect();
                 *aliases = if is_same { original } else { [Spelling::Unknown].into() };

@@ -87,7 +87,7 @@ impl<'a> Compose<'a> {
             .config(None, &["--no-interpolate"])
             .map(|config| normalized(&config))
             .or_else(|_| read(self.files));
-        let query = json!({EXTENSION: written.as_ref().map(Project::spellings).unwrap_or_default()});
+        let query = json!({EXTENSION: written.as_ref().map_or_default(Project::spellings)});
         match self.config(Some(&query.to_string()), &[]) {
             Ok(document) => {
                 let written = written.unwrap_or_default();

@@ -149,7 +149,7 @@ impl NetworkState {
     }
 
     pub(crate) fn requirements(&self) -> Requirements {
-        let requirements = self.config.as_ref().map(Requirements::from_config).unwrap_or_default();
+        let requirements = self.config.as_ref().map_or_default(Requirements::from_config);
         if self.prefix.is_none() { requirements.in_kubernetes() } else { requirements }
     }
 

@@ -19,7 +19,7 @@ use super::signer::{ProfileArgs, read_pem};
 use super::{LogArgs, print};
 
 /// The default validity period for `selfsign`: three months, as in cfssl.
-const SELF_SIGNED_EXPIRY: Duration = Duration::from_secs(2_190 * 3_600);
+const SELF_SIGNED_EXPIRY: Duration = Duration::from_hours(2190);
 
 /// Flags of `cfssl genkey`, with one dash or two.
 #[derive(Debug, clap::Args)]

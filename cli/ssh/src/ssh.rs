@@ -53,7 +53,7 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(90);
 /// The timeout for a login at which `ssh` prompts the operator.
 const INTERACTIVE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The timeout for copying `cli` over a slow link.
-const COPY_TIMEOUT: Duration = Duration::from_secs(1800);
+const COPY_TIMEOUT: Duration = Duration::from_mins(30);
 /// How long cleaning up may take.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -18,7 +18,10 @@ macro_rules! has {
             implements(value);
             $($(let _ = Type::$method;)+)?
             $($(let _ = &value.$field;)+)?
-            $($(let _ = matches!(value, Type::$variant { $($($inner: _,)+)? .. });)+)?
+            #[allow(clippy::unneeded_wildcard_pattern, reason = "each field must exist")]
+            {
+                $($(let _ = matches!(value, Type::$variant { $($($inner: _,)+)? .. });)+)?
+            }
         };
     };
 }

@@ -213,7 +213,8 @@ mod tests {
     async fn socks_proxy_receives_the_credentials_and_the_host_name() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("socks5://me:pw@{}", listener.local_addr().unwrap());
-        let proxy = Matcher::builder().all(url).build().intercept(&Uri::from_static("https://api")).unwrap();
+        let proxy =
+            Matcher::builder().all(url).build_lossy().intercept(&Uri::from_static("https://api")).unwrap();
         let serve = async {
             let (mut tcp, _) = listener.accept().await.unwrap();
             for (expected_request, reply) in [

@@ -47,7 +47,7 @@ impl Protection {
 
     /// Returns the protections that the text of a network config enables. An invalid config enables none.
     pub fn in_text(config: &str) -> Protections {
-        NetworkConfig::parse(config).map(|config| Self::in_config(&config)).unwrap_or_default()
+        NetworkConfig::parse(config).map_or_default(|config| Self::in_config(&config))
     }
 
     /// Describes what it means that this protection ends.

@@ -177,6 +177,6 @@ pub(crate) fn proxy_for(server: &Server, env: &dyn Fn(&str) -> Option<String>) -
             .find(|value| !value.is_empty())
             .unwrap_or_default()
     };
-    let matcher = Matcher::builder().https(variable("HTTPS_PROXY")).no(variable("NO_PROXY")).build();
+    let matcher = Matcher::builder().https(variable("HTTPS_PROXY")).no(variable("NO_PROXY")).build_lossy();
     matcher.intercept(&server.url.parse().ok()?)
 }

@@ -245,7 +245,7 @@ impl Client {
             if let Some((content_type, _)) = &body {
                 request = request.header(CONTENT_TYPE, *content_type);
             }
-            let body = Full::new(Bytes::from(body.map(|(_, text)| text).unwrap_or_default()));
+            let body = Full::new(Bytes::from(body.map_or_default(|(_, text)| text)));
             let request = request.body(body).map_err(|error| self.unreachable(&error))?;
             let tls = connection::tls(&self.access, &login)?;
             let sent = Box::pin(connection::send(&self.access, tls, request)).await;

@@ -115,8 +115,11 @@ impl Kubeconfig {
         let (cluster, directory) = self.entry("cluster", string(context, "cluster").unwrap_or_default())?;
         let server = Server::parse(url.or(string(cluster, "server")).context("its cluster has no server")?)?;
         let proxy = string(cluster, "proxy-url").map(|proxy| {
-            let found =
-                server.url.parse().ok().and_then(|url| Matcher::builder().all(proxy).build().intercept(&url));
+            let found = server
+                .url
+                .parse()
+                .ok()
+                .and_then(|url| Matcher::builder().all(proxy).build_lossy().intercept(&url));
             found.context("its proxy-url is not HOST:PORT after http://, https:// or socks5://")
         });
         let mut access = Access {
@@ -218,8 +221,7 @@ fn cluster_info(cluster: &Value) -> Value {
 /// Decodes UTF-8, or UTF-16 with a byte-order mark, which PowerShell writes.
 fn decode(bytes: &[u8]) -> Result<String> {
     let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16(&rest.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect::<Vec<_>>())
-            .ok()
+        String::from_utf16(&rest.as_chunks::<2>().0.iter().map(|pair| unit(*pair)).collect::<Vec<_>>()).ok()
     };
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),

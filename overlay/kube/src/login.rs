@@ -62,7 +62,7 @@ impl ExecPlugin {
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn();
-        let hint = string(exec, "installHint").map(|hint| format!(". {}", hint.trim())).unwrap_or_default();
+        let hint = string(exec, "installHint").map_or_default(|hint| format!(". {}", hint.trim()));
         let child = started.map_err(|error| plugin_error(&format_args!("{error}{hint}")))?;
         let output = child.wait_with_output().await.map_err(|error| plugin_error(&error))?;
         if !output.status.success() {

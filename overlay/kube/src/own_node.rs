@@ -98,7 +98,7 @@ impl OwnNode {
         let name = || self.name.clone();
         let node = node.ok_or_else(|| NoSubnet::NoNode(name()))?;
         if node.pod_cidrs.is_empty() {
-            let ipv6_suffix = self.ipv6.map(|ipv6| format!(",{ipv6}")).unwrap_or_default();
+            let ipv6_suffix = self.ipv6.map_or_default(|ipv6| format!(",{ipv6}"));
             return Err(NoSubnet::NoPodCidr {
                 node: name(),
                 networks: format!("{}{ipv6_suffix}", self.network),

@@ -285,7 +285,7 @@ impl DataPath for Routed {
                 if new.is_none() && !(self.is_clean && guard.is_empty()) {
                     // With `alloc`, routes that look like flanneld's may belong to the operator, so keep
                     // them.
-                    let peers = Some(peers).filter(|_| self.mode != RouteMode::Unmanaged);
+                    let peers = (self.mode != RouteMode::Unmanaged).then_some(peers);
                     applied += self.host.sync_routes(peers, &guard).await?;
                     self.is_clean = true;
                 }

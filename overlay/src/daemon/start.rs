@@ -220,7 +220,8 @@ impl Startup<'_> {
     ) -> Result<Connected, SourceError> {
         let uplink = underlay.endpoint.external.name.clone();
         let mut tasks = JoinSet::new();
-        let outcome = self.run(underlay, previous, &mut rand::random(), &mut tasks, &mut connecting).await;
+        let outcome =
+            Box::pin(self.run(underlay, previous, &mut rand::random(), &mut tasks, &mut connecting)).await;
 
         // The next run needs the ports and devices that these refer to.
         tasks.shutdown().await;

@@ -16,7 +16,7 @@ use crate::problem::Problems;
 
 /// The problem is reported after this many crashes within [`WINDOW`], like the alert `WeftCrashLoop`.
 const CRASHES: usize = 4;
-const WINDOW: Duration = Duration::from_secs(30 * 60);
+const WINDOW: Duration = Duration::from_mins(30);
 
 fn path(config: &Config) -> PathBuf {
     config.runtime_file("starts.json")

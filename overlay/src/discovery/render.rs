@@ -66,7 +66,7 @@ struct Endpoint {
 }
 
 fn networks(entry: &Entry) -> BTreeMap<&'static str, Endpoint> {
-    let text = |address: Option<IpAddr>| address.map(|address| address.to_string()).unwrap_or_default();
+    let text = |address: Option<IpAddr>| address.map_or_default(|address| address.to_string());
     [(NETWORK, Endpoint { network: NETWORK, ipv4: text(entry.ipv4), ipv6: text(entry.ipv6) })].into()
 }
 

@@ -105,7 +105,7 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
     // A health check that connects to its container's own name must test that container.
     if let Some((usage, own)) = table.own_name(relative_name(query), client) {
         let others = if usage == OwnName::First { table.lookup(relative_name(query), client) } else { None };
-        let others = others.map(|found| found.addresses).unwrap_or_default();
+        let others = others.map_or_default(|found| found.addresses);
         return Decision::Reply(query.reply_starting_with(&own, &others));
     }
 

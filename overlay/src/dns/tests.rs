@@ -67,7 +67,8 @@ fn message(name: &str, kind: TYPE, edns: Option<u16>) -> Vec<u8> {
     let mut packet = Packet::new_query(7);
     packet.set_flags(PacketFlag::RECURSION_DESIRED);
     packet.questions.push(Question::new(Name::new_unchecked(name), kind.into(), CLASS::IN.into(), false));
-    *packet.opt_mut() = edns.map(|udp_packet_size| OPT { opt_codes: vec![], udp_packet_size, version: 0 });
+    *packet.opt_mut() =
+        edns.map(|udp_packet_size| OPT { flags: 0, opt_codes: vec![], udp_packet_size, version: 0 });
     packet.build_bytes_vec().unwrap()
 }
 

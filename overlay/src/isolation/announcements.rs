@@ -145,7 +145,7 @@ impl Announcements {
             {
                 outbox.confirmed.push(pod);
             } else {
-                let replaces = known.map(|known| known.addresses.clone()).unwrap_or_default();
+                let replaces = known.map_or_default(|known| known.addresses.clone());
                 outbox.needed.push(Published { pod, replaces, predecessors });
             }
         }

@@ -408,8 +408,8 @@ impl Enforcer {
     pub(super) fn refused(&self) -> [u64; 2] {
         let tables = self.tables.as_ref().filter(|tables| tables.connections.is_written());
         let by_rules =
-            tables.map(|tables| tables.connections.packet_counts(["ingress", "egress"])).unwrap_or_default();
-        let by_queue = self.queue.as_ref().map(|queue| queue.pending.dropped).unwrap_or_default();
+            tables.map_or_default(|tables| tables.connections.packet_counts(["ingress", "egress"]));
+        let by_queue = self.queue.as_ref().map_or_default(|queue| queue.pending.dropped);
         [0, 1].map(|side| by_rules[side] + by_queue[side])
     }
 
@@ -426,8 +426,7 @@ impl Enforcer {
 
                 // Reconcile first, so that the reply reflects the kernel's tables.
                 self.check();
-                let evaluate =
-                    |flow| self.rules.as_ref().map(|rules| rules.evaluate(flow)).unwrap_or_default();
+                let evaluate = |flow| self.rules.as_ref().map_or_default(|rules| rules.evaluate(flow));
                 reply.decisions = flows.into_iter().map(evaluate).collect();
                 reply.doubt.clone_from(&self.caveat);
             }

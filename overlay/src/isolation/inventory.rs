@@ -103,7 +103,7 @@ impl Inventory {
                 .remove(&container.id)
                 .filter(|old| old.container.addresses().eq(container.addresses()));
             let (endpoint, doubted, reused) =
-                old.map(|old| (old.endpoint, old.doubted, old.reused)).unwrap_or_default();
+                old.map_or_default(|old| (old.endpoint, old.doubted, old.reused));
             let reused = container.has_reused_address.then(|| reused.unwrap_or(now_ms));
             container.has_reused_address = reused.is_some_and(|since| now_ms < since + MAX_COOLDOWN_MS);
             entries.insert(

@@ -7,7 +7,6 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 
 use netlink_sys::Socket;
-use overlay_datapath::kernel::shared_files::into_socket;
 
 use crate::host::handover::SOCKETS_CHANGED;
 use crate::host::kernel::nftables::table::open_socket;
@@ -17,7 +16,7 @@ static SOCKET: Mutex<Option<Arc<Socket>>> = Mutex::new(None);
 
 /// Makes the tables use the `inherited` socket, or else a new one, and keeps it open when they are dropped.
 pub(crate) fn keep(inherited: Option<OwnedFd>) -> io::Result<()> {
-    let socket = inherited.map(into_socket).map_or_else(open_socket, Ok)?;
+    let socket = inherited.map(Socket::from).map_or_else(open_socket, Ok)?;
     // The previous process may have exited in the middle of a request.
     while socket.recv_from_full().is_ok() {}
 

@@ -61,7 +61,7 @@ impl Cluster {
     }
 
     pub(super) fn outbox(&self) -> Outbox {
-        self.pods.as_ref().map(|pods| self.announcements.outbox(pods)).unwrap_or_default()
+        self.pods.as_ref().map_or_default(|pods| self.announcements.outbox(pods))
     }
 
     fn pods_by_namespace(&self) -> PodsByNamespace<'_> {

@@ -153,6 +153,7 @@ impl Pool {
     }
 
     /// Sends a request on one connection. If the request was not sent, the error hands it back.
+    #[expect(clippy::result_large_err, reason = "the response is as large as the returned request")]
     async fn send(
         &self,
         endpoint: &Endpoint,

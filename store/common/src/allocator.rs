@@ -66,7 +66,7 @@ mod glibc {
     fn trim() {
         // Measure CPU time. With elapsed time, a host stall during a trim would postpone the next trim for
         // hours.
-        let used = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from).unwrap_or_default();
+        let used = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().map_or_default(Duration::from);
         let mut pause = PERIOD;
         loop {
             thread::sleep(pause);

@@ -96,7 +96,7 @@ fn maintenance(page: &mut Page, api: &ApiContext) {
     let mut expiries = Vec::new();
     for (port, [own, authorities]) in ["client", "peer"].into_iter().zip(&*api.certificates) {
         let read_expiries =
-            |file: &Option<PathBuf>| file.as_deref().map(pem::expiries).unwrap_or_default().into_iter();
+            |file: &Option<PathBuf>| file.as_deref().map_or_default(pem::expiries).into_iter();
         // A chain expires with its earliest certificate, and a CA bundle with its latest.
         expiries.extend(read_expiries(own).min().map(|end| (format!("{{of=\"{port}\"}}"), end)));
         expiries.extend(read_expiries(authorities).max().map(|end| (format!("{{of=\"{port}-ca\"}}"), end)));

@@ -194,7 +194,7 @@ fn short_secret_is_replaced_only_once() {
     assert_eq!(change(&mut users, UserChangeKind::RenewSecret(vec![2; SECRET_BYTES])), Ok(false));
     assert!(users.check_token(&token).is_some(), "a second renewal by another leader must be ignored");
     change(&mut users, UserChangeKind::Disable(())).unwrap();
-    assert!(users.token_secret() == TokenSecret::Valid);
+    assert_eq!(users.token_secret(), TokenSecret::Valid);
 }
 
 #[test]

@@ -570,7 +570,7 @@ fn retention(parsed: &Parsed) -> Result<Option<Retention>, ConfigError> {
         "periodic" => {
             let hours = count.map(|hours| Duration::from_secs(3600) * hours);
             let time = hours.map_or_else(|| duration(parsed, NAME), Ok)?;
-            Ok(Some(Retention::Time(time)).filter(|_| !time.is_zero()))
+            Ok((!time.is_zero()).then_some(Retention::Time(time)))
         }
         "revision" => {
             let count = count

@@ -249,7 +249,7 @@ fn auto_tls_applies_only_without_certificate_files() {
     let config = with(&["--peer-auto-tls", "--self-signed-cert-validity=2"]).unwrap();
     assert_eq!(config.client_tls.cert, Some("/d/fixtures/client/cert.pem".into()));
     assert_eq!(config.peer_tls.key, Some("/d/fixtures/peer/key.pem".into()));
-    assert_eq!(config.peer_tls.self_signed_validity, Some(Duration::from_secs(2 * 365 * 86_400)));
+    assert_eq!(config.peer_tls.self_signed_validity, Some(Duration::from_hours(2 * 365 * 24)));
     let warns = |text: &&str| {
         config.notes.iter().any(|note| matches!(note, Note::Warn(output) if output.starts_with(text)))
     };

@@ -9,7 +9,7 @@ use weft_common::flags::Parsed;
 use super::{ConfigError, Note, Scheme, Url, invalid_value, list, number};
 
 const VALIDITY: &str = "self-signed-cert-validity";
-const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+const YEAR: Duration = Duration::from_hours(365 * 24);
 
 /// Whether `--trusted-ca-file` alone makes a client certificate mandatory. Such a certificate names no user.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

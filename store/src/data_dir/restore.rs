@@ -212,7 +212,7 @@ pub fn status(file: &Path, verify: bool, keys: &[&str]) -> anyhow::Result<Backup
         let all = Bytes::from_static(b"\0");
         let all =
             RangeRequest { key: all.clone(), range_end: all, count_only: true, ..RangeRequest::default() };
-        let revoked = tree.as_ref().map(revocations::in_tree).unwrap_or_default();
+        let revoked = tree.as_ref().map_or_default(revocations::in_tree);
         let v2 = tree.map(|tree| {
             // The v2 tree stores the clients' keys under `/1`.
             let mut keys = 0;

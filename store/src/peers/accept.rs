@@ -96,7 +96,7 @@ impl Acceptor {
     /// Checks that the certificate belongs to the member that the hello names as its sender.
     fn check_certificate(&self, certificate: &CertificateDer<'_>, hello: &Hello) -> anyhow::Result<()> {
         let sender = self.members.links().into_iter().find(|link| link.id == hello.from);
-        tls::belongs_to(certificate, &sender.map(|link| link.urls).unwrap_or_default())
+        tls::belongs_to(certificate, &sender.map_or_default(|link| link.urls))
     }
 
     /// Checks that a hello is meant for this member, and comes from a member that may take part in the

@@ -107,6 +107,7 @@ impl From<io::Error> for LinkError {
 }
 
 /// Dials the member `to` at its URLs in order.
+#[expect(clippy::result_large_err, reason = "the success is nearly as large")]
 pub(super) async fn dial(
     to: u64,
     urls: &[Url],

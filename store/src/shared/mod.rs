@@ -255,7 +255,7 @@ impl SharedState {
     pub fn keyspace_usage(&self) -> ArchiveSize {
         let unwritten = self.unwritten.load(Ordering::Relaxed);
         let ArchiveSize { size, in_use } =
-            self.archive.lock().as_ref().map(|archive| archive.usage()).unwrap_or_default();
+            self.archive.lock().as_ref().map_or_default(|archive| archive.usage());
         let free = size.saturating_sub(in_use);
         let size = (size + unwritten).max(EMPTY_BYTES);
         ArchiveSize { size, in_use: size - free }

@@ -358,7 +358,7 @@ impl Machine {
 }
 
 fn encode(part: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(part).expect("postcard can encode every part of the state")
+    postcard::to_vec(part).expect("postcard can encode every part of the state")
 }
 
 fn set(path: String, value: String) -> TreeOp {

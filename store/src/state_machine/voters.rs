@@ -72,7 +72,7 @@ impl Voters {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("postcard can encode any set of ids")
+        postcard::to_vec(self).expect("postcard can encode any set of ids")
     }
 
     /// Decodes a configuration. Returns `None` if the bytes are malformed.

@@ -249,7 +249,7 @@ impl From<ArchiveError> for WriteFailure {
 
 fn write_record(to: &mut impl Write, buffer: &mut Vec<u8>, record: &impl Serialize) -> io::Result<()> {
     buffer.clear();
-    *buffer = postcard::to_extend(record, std::mem::take(buffer)).map_err(io::Error::other)?;
+    *buffer = postcard::serialize_with_flavor(record, std::mem::take(buffer)).map_err(io::Error::other)?;
     write_body(to, buffer)
 }
 

@@ -304,7 +304,7 @@ mod tests {
     use rustls::server::WebPkiClientVerifier;
     use rustls::version::{TLS12, TLS13};
     use rustls::{AlertDescription, ClientConfig, RootCertStore, SupportedProtocolVersion};
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex, split};
+    use tokio::io::{AsyncReadExt as _, DuplexStream, duplex, split};
     use tokio_rustls::TlsConnector;
 
     use super::*;

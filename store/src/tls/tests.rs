@@ -105,8 +105,7 @@ fn connect(
             }
         }
     }
-    let error_text =
-        |error: Option<rustls::Error>| error.map(|error| describe_tls(&error)).unwrap_or_default();
+    let error_text = |error: Option<rustls::Error>| error.map_or_default(|error| describe_tls(&error));
     if client_error.is_some() || server_error.is_some() {
         return Err((error_text(client_error), error_text(server_error)));
     }

@@ -177,7 +177,7 @@ const INITIAL_CAPACITY: usize = 256;
 
 /// Returns the approximate size of a part of a command in the log.
 pub fn encoded_len(part: &impl Serialize) -> usize {
-    postcard::experimental::serialized_size(part).expect("postcard can encode any command")
+    postcard::serialized_size(part).expect("postcard can encode any command")
 }
 
 impl CommandWithId {
@@ -194,7 +194,7 @@ impl CommandWithId {
 
         let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
         bytes.push(POSTCARD);
-        postcard::to_extend(self, bytes).expect("postcard can encode any command")
+        postcard::serialize_with_flavor(self, bytes).expect("postcard can encode any command")
     }
 
     /// Whether the data of an entry is a request to the v3 keyspace.

@@ -62,7 +62,7 @@ fn max_parts(max_txn_ops: usize) -> usize {
 /// Returns [`InvalidRequest::TooManyParts`].
 pub fn parsed_bytes(path: &str, request: &[u8], max_txn_ops: usize) -> Result<usize, InvalidRequest> {
     let limit = max_parts(max_txn_ops);
-    let Some(method) = Some(path).filter(|_| request.len() > SMALL_BYTES).and_then(method) else {
+    let Some(method) = (request.len() > SMALL_BYTES).then_some(path).and_then(method) else {
         return Ok(0);
     };
     let left =

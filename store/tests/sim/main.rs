@@ -166,12 +166,10 @@ fn run(plan: Plan) -> Result<SimReport, String> {
     let trace = |world: &World| world.trace().collect::<Vec<_>>().join("\n");
     let at = world.as_ref().map_or(0, |world| world.now);
     match result {
-        Ok(()) => Ok(world.map(|world| world.report).unwrap_or_default()),
-        Err(violation) => Err(format!(
-            "{}\nat {}: {violation}",
-            world.as_ref().map(trace).unwrap_or_default(),
-            time::show(at)
-        )),
+        Ok(()) => Ok(world.map_or_default(|world| world.report)),
+        Err(violation) => {
+            Err(format!("{}\nat {}: {violation}", world.as_ref().map_or_default(trace), time::show(at)))
+        }
     }
 }
 

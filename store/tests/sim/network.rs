@@ -103,7 +103,7 @@ impl SimNetwork {
 
     /// Returns what a slow link has carried since the last call.
     pub(crate) fn take_traffic(&mut self, from: u64, to: u64) -> Traffic {
-        self.slow_links.get_mut(&(from, to)).map(|link| std::mem::take(&mut link.traffic)).unwrap_or_default()
+        self.slow_links.get_mut(&(from, to)).map_or_default(|link| std::mem::take(&mut link.traffic))
     }
 
     pub(crate) fn heal(&mut self) {

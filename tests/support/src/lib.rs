@@ -21,3 +21,6 @@ pub mod linear;
 pub mod process;
 pub mod programs;
 pub mod wait;
+
+// `Cargo.toml` says why the crate depends on these.
+use {either as _, fnv as _, log as _, prost_reflect as _, regex as _, tokio as _};

@@ -65,7 +65,7 @@ impl Process {
 
     /// Returns the log so far, including the output of earlier processes that used the same file.
     pub fn log(&self) -> String {
-        std::fs::read(&self.log).map(|b| String::from_utf8_lossy(&b).into_owned()).unwrap_or_default()
+        std::fs::read(&self.log).map_or_default(|b| String::from_utf8_lossy(&b).into_owned())
     }
 
     /// Returns the last lines of the log, for error messages.

@@ -299,10 +299,7 @@ async fn handle_request(
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use std::{
-        fs::Permissions,
-        os::unix::fs::{MetadataExt as _, PermissionsExt as _},
-    };
+    use std::{fs::Permissions, os::unix::fs::PermissionsExt as _};
 
     use super::*;
 

@@ -215,11 +215,8 @@ impl DesiredNetwork {
         let mut labels = replaced.and_then(|network| network.labels.clone()).unwrap_or_default();
         labels.remove(OUTSIDE_LABEL);
         labels.extend(self.is_outside.then(|| (OUTSIDE_LABEL.to_owned(), String::new())));
-        labels.insert(
-            BINDING_LABEL.to_owned(),
-            self.binding.map(|address| address.to_string()).unwrap_or_default(),
-        );
-        let mut options = replaced.map(Network::foreign_options).unwrap_or_default();
+        labels.insert(BINDING_LABEL.to_owned(), self.binding.map_or_default(|address| address.to_string()));
+        let mut options = replaced.map_or_default(Network::foreign_options);
         options.insert(MTU_OPTION, self.mtu.to_string());
         options.extend(self.binding.map(|address| (BINDING_OPTION, address.to_string())));
         if !self.is_outside {

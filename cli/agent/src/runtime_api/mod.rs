@@ -97,7 +97,7 @@ impl<'a> Api<'a> {
     ) -> Result<Vec<u8>, ApiError> {
         let request = Request::builder().method(method).uri(path).header(header::HOST, "localhost");
         let request = request.header(header::CONTENT_TYPE, "application/json");
-        let request = request.body(body.map(ToString::to_string).unwrap_or_default().into());
+        let request = request.body(body.map_or_default(ToString::to_string).into());
         let request = request.expect("paths are made of constants, numbers and checked IDs");
 
         let exchange = async {

@@ -353,7 +353,7 @@ async fn inspect(
 async fn podman_database(runtime: Runtime, api: &Api<'_>, version: ApiVersion) -> Vec<PathBuf> {
     let info =
         if runtime == Runtime::Podman { api.get(&format!("/v{version}/info")).await.ok() } else { None };
-    info.map(|info| engine::podman_database(&info)).unwrap_or_default()
+    info.map_or_default(|info| engine::podman_database(&info))
 }
 
 /// Polls the modification times of files, for changes that cause no event.

@@ -130,13 +130,13 @@ async fn run_async(args: &WatchContainersArgs) -> Result<Infallible> {
         async move { follow(RUNTIMES[index], &path, &report).await }
     };
     tokio::select! {
-        never = follow(0, &args.podman) => Ok(never),
-        never = follow(1, &args.docker) => Ok(never),
-        never = follow(2, &args.cni_state) => Ok(never),
-        never = network::reconcile_while_enabled(Path::new(&args.docker)) => Ok(never),
-        never = ingress::follow(reporter) => Ok(never),
-        never = backups::follow(backups_sender) => Ok(never),
-        never = report_progress() => Ok(never),
+        never = follow(0, &args.podman) => never,
+        never = follow(1, &args.docker) => never,
+        never = follow(2, &args.cni_state) => never,
+        never = network::reconcile_while_enabled(Path::new(&args.docker)) => never,
+        never = ingress::follow(reporter) => never,
+        never = backups::follow(backups_sender) => never,
+        never = report_progress() => never,
         written = write(writer, LabelSharing::new(Path::new(&args.settings)), states, reports, backups) => {
             written.with_context(failed)
         }
@@ -155,12 +155,11 @@ async fn report_progress() -> Infallible {
 async fn follow(runtime: Runtime, path: &Path, report: &dyn Fn(RuntimeState)) -> Infallible {
     if path.as_os_str().is_empty() {
         report(RuntimeState::default());
-        std::future::pending().await
+        std::future::pending().await;
     } else if runtime == Runtime::Cni {
-        cni::follow(path, report).await
-    } else {
-        engine::follow(runtime, path, report).await
+        cni::follow(path, report).await;
     }
+    engine::follow(runtime, path, report).await
 }
 
 async fn write(

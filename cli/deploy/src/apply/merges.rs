@@ -280,7 +280,7 @@ impl Item {
     fn describe_conflict(&self, host: &str, summary: &Summary) -> String {
         let entry =
             summary.conflict_path.iter().filter_map(|entry| entry.to_str()).find(|entry| !entry.is_empty());
-        let example = entry.map(|entry| format!(", such as {},", output::name(entry))).unwrap_or_default();
+        let example = entry.map_or_default(|entry| format!(", such as {},", output::name(entry)));
         format!(
             "{} has also changed on {host}, so this machine's version is not deployed. Copy the files that \
              differ{example} to or from {} there",

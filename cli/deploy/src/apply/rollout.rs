@@ -278,7 +278,7 @@ impl<'a> Rollout<'a> {
             .world
             .replicas(name)
             .any(|(_, container)| container.is_ready() && container.revision != service.revision);
-        let mut listening = model.map(|model| model.listening.clone()).unwrap_or_default();
+        let mut listening = model.map_or_default(|model| model.listening.clone());
 
         // In a shared namespace, another container may listen on the ports.
         let is_joined = self.release.services.values().any(|other| other.joins.contains(name));
@@ -294,7 +294,7 @@ impl<'a> Rollout<'a> {
             may_be_job: service.may_be_job && !was_serving && listening.is_empty(),
             listening,
             routed,
-            exposed: model.map(|model| model.exposed.clone()).unwrap_or_default(),
+            exposed: model.map_or_default(|model| model.exposed.clone()),
             port_timeout: self.timing.port_timeout,
             may_restart: !is_new || !was_serving,
             is_job: service.is_job,

@@ -65,8 +65,7 @@ pub(super) async fn run(ssh: &Ssh, args: &PsArgs) -> Result<Exit> {
         print_stderr(format_args!("the store cannot be read, so the wanted replicas are not known: {why}"));
     }
 
-    let deployments =
-        cluster.registry.as_ref().map(|registry| registry.deployments.clone()).unwrap_or_default();
+    let deployments = cluster.registry.as_ref().map_or_default(|registry| registry.deployments.clone());
     let containers = found.replicas.iter().map(|(host, container)| (host.name(), container));
     let one_offs = one_offs.replicas.iter().map(|(host, container)| (host.name(), container));
     let mut services = statuses(containers, one_offs, &deployments, |host| found.down.contains_key(host));

@@ -45,7 +45,7 @@ pub(crate) fn dependents(names: &Names, world: &World) -> Names {
 }
 
 fn layers(world: &World) -> Vec<&str> {
-    world.current.as_ref().map(Release::layers).unwrap_or_default().concat()
+    world.current.as_ref().map_or_default(Release::layers).concat()
 }
 
 /// Returns whether a service runs, or may run on a host that does not respond.

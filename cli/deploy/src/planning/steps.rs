@@ -53,7 +53,7 @@ pub(crate) fn compute(release: &Release, world: &World, purpose: Purpose<'_>) ->
     };
     let orphans: Vec<_> = world.containers().filter(|(_, container)| is_orphan(container)).collect();
     // Clients stop before the services that they depend on.
-    let layers = world.current.as_ref().map(Release::layers).unwrap_or_default();
+    let layers = world.current.as_ref().map_or_default(Release::layers);
     let in_stages = |orphans: Vec<(&String, &Container)>| {
         let mut stages: BTreeMap<_, Stage> = BTreeMap::new();
         for (host, container) in orphans {

@@ -275,7 +275,7 @@ mod tests {
             json!({"/data": {"dump": ["hunter2"], "restore": "a"}}),
             json!({"/data": {"dump": "hunter2", "restore": "a", "user": "root"}}),
         ] {
-            let error = backup(&setting).err().map(|error| error.to_string()).unwrap_or_default();
+            let error = backup(&setting).err().map_or_default(|error| error.to_string());
             assert!(error.contains("is invalid: write") && !error.contains("hunter2"), "{setting}: {error}");
         }
     }

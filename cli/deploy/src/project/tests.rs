@@ -203,7 +203,7 @@ fn checkout_without_deployed_files_is_refused() {
     let (file, directory) = (deployed(Some("./conf"), false), deployed(None, true));
     let problem = |checkout: &Checkout, services: Value, existing: &Existing| {
         let source = Source::resolved(checkout.path(""), json!({"services": services}), &json!({}));
-        load(&source, existing).err().map(|error| format!("{error:#}")).unwrap_or_default()
+        load(&source, existing).err().map_or_default(|error| format!("{error:#}"))
     };
 
     let [fresh, used, cloned, touched, emptied] = std::array::from_fn(|_| Checkout::new(&[]));

@@ -308,7 +308,7 @@ fn print_drops(out: &mut dyn Write, total: &Snapshot) -> io::Result<()> {
     let name_width = reasons.iter().map(|(name, _)| name.len()).max().unwrap_or_default();
     let width = reasons.iter().map(|(_, packets)| packets.to_string().len()).max().unwrap_or_default();
     for (name, packets) in reasons {
-        let hint = DropReason::from_name(name).map(DropReason::hint).unwrap_or_default();
+        let hint = DropReason::from_name(name).map_or_default(DropReason::hint);
         let line = format!("    {name:<name_width$}  {packets:>width$}  {hint}");
         writeln!(out, "{}", line.trim_end())?;
     }

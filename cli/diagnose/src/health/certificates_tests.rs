@@ -23,7 +23,7 @@ fn issued() -> BTreeMap<&'static str, Vec<u8>> {
     let spec = ClusterSpec {
         hosts: vec![Host::parse("10.0.0.1").unwrap(), Host::parse("10.0.0.2").unwrap()],
         key: KeySpec::new("ecdsa", 256).unwrap(),
-        expiry: std::time::Duration::from_secs(100 * 86_400),
+        expiry: std::time::Duration::from_hours(100 * 24),
     };
     let (ca, authority) = make_ca(&spec, made).unwrap();
     let leaves = make_leaves(&spec, &authority, made).unwrap();
@@ -42,7 +42,7 @@ fn api_server_certificate(authority: &Authority) -> Vec<u8> {
         r#"{"CN":"kube-apiserver","hosts":["kubernetes.default","10.96.0.1"],"names":[{"O":"Example"}]}"#;
     let request = CertRequest::parse("", json.as_bytes()).unwrap();
     let key = PrivateKey::generate(request.key).unwrap();
-    let profile = Profile { expiry: std::time::Duration::from_secs(50 * 86_400), ..Profile::default() };
+    let profile = Profile { expiry: std::time::Duration::from_hours(50 * 24), ..Profile::default() };
     let issued = authority.issue(&request, &profile, &key, Serial::random().unwrap(), VALID_FROM + BACKDATE);
     issued.unwrap().cert_pem.into_bytes()
 }

@@ -206,7 +206,7 @@ async fn check_once(client: &Client, member: Member) -> MemberCheck {
                 )
             };
             check.failures.push((url, why));
-            check.healthy_instead = Some(other).filter(|_| health.healthy);
+            check.healthy_instead = health.healthy.then_some(other);
             continue;
         }
         check.peer_certificate = identity.peer_certificate;

@@ -85,7 +85,7 @@ impl Requirements {
     /// Returns whether `value` is allowed for the placeholder `kind` in `command`.
     fn allows(&self, kind: &str, value: &str, command: &str) -> bool {
         // In a sysctl key, a dot in an interface name is written as a slash.
-        let dotted = || Some(value.replace('/', ".")).filter(|_| !value.contains('.'));
+        let dotted = || (!value.contains('.')).then_some(value.replace('/', "."));
         match kind {
             "name" => is_safe_name(value),
             "number" => parse_canonical::<u32>(value).is_some(),

@@ -113,8 +113,7 @@ impl Mesh {
         }
         problems.add_each(self.nodes.iter().filter_map(|node| {
             let hostname = node.hostname.as_ref().filter(|_| !node.is_named);
-            let hostname =
-                hostname.map(|hostname| format!("{} at ", output::name(hostname))).unwrap_or_default();
+            let hostname = hostname.map_or_default(|hostname| format!("{} at ", output::name(hostname)));
             let code = if node.has_exited() { Code::OverlaydStopped } else { Code::NoReport };
             Some((hostname + &node.full_name(), code, node.no_report.as_ref()?.to_string()))
         }));

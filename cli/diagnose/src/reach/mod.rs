@@ -258,7 +258,7 @@ impl Verdict {
 
 impl Endpoint {
     fn describe(&self) -> String {
-        let on = self.host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();
+        let on = self.host.as_ref().map_or_default(|host| format!(" on {host}"));
         let address = self.address.to_string();
         if self.name == address { address + &on } else { format!("{} ({address}{on})", self.name) }
     }

@@ -78,7 +78,7 @@ pub fn etcdutl(argv: &[OsString]) -> ExitCode {
         }
         Ok(Etcdutl { command: EtcdutlCommand::Version, options }) => run(EtcdctlCommand::Version, &options),
         Ok(Etcdutl { command: EtcdutlCommand::Other(argv), .. }) => {
-            let name = argv.first().map(|name| name.to_string_lossy()).unwrap_or_default();
+            let name = argv.first().map_or_default(|name| name.to_string_lossy());
             print_stderr(format_args!(
                 "Error: etcdutl {name} is not supported: {}",
                 etcdutl_alternative(&name)

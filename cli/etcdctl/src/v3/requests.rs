@@ -193,7 +193,7 @@ pub(super) fn range(args: RangeArgs, missing: &str) -> Result<(Vec<u8>, Vec<u8>)
             let end = end_of_prefix(&key);
             Ok((key, end))
         }
-        range_end => Ok((key, range_end.map(OsString::into_vec).unwrap_or_default())),
+        range_end => Ok((key, range_end.map_or_default(OsString::into_vec))),
     }
 }
 

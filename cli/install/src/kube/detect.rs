@@ -361,7 +361,7 @@ impl Manager {
 /// Returns the Helm values that make a chart use the images of `template`. flannel's chart has used two keys
 /// for the plugin image, and ignores the one that it does not know, so both are set.
 pub(super) fn helm_values(set: &Value, template: &Value) -> Vec<String> {
-    let image = daemon_index(template).map(|at| text(&containers(template)[at]["image"])).unwrap_or_default();
+    let image = daemon_index(template).map_or_default(|at| text(&containers(template)[at]["image"]));
     if set["metadata"]["labels"]["app.kubernetes.io/name"] == "weft" {
         return vec![format!("image={image}")];
     }

@@ -269,7 +269,7 @@ fn describe_settings(container: &Value) -> Vec<String> {
 }
 
 fn list_mut<'a>(object: &'a mut Value, key: &str) -> &'a mut [Value] {
-    object.get_mut(key).and_then(Value::as_array_mut).map(Vec::as_mut_slice).unwrap_or_default()
+    object.get_mut(key).and_then(Value::as_array_mut).map_or_default(Vec::as_mut_slice)
 }
 
 /// Removes `item` from the list at `path`, and then any list or object along the path that has become empty.

@@ -111,10 +111,8 @@ impl Session<'_> {
         }
         if was_on && !is_on {
             // In the pod template, the acknowledgement reaches each Node together with the downgrade.
-            let existing = detect::settings(installed.container())?
-                .kube
-                .map(|kube| kube.acknowledged)
-                .unwrap_or_default();
+            let existing =
+                detect::settings(installed.container())?.kube.map_or_default(|kube| kube.acknowledged);
             let acknowledged =
                 protection::issue(existing, &self.nodes().await?, &[Protection::NetworkPolicy].into());
             wanted.set_variable(installed.daemon_index, ACKNOWLEDGED_VARIABLE, &acknowledged);

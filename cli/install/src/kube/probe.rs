@@ -257,7 +257,7 @@ impl<'a> Probes<'a> {
                 return Ok(Err(outcome));
             }
             if Instant::now() > deadline {
-                let why = self.last_event(&pod).await.map(|why| format!(": {why}")).unwrap_or_default();
+                let why = self.last_event(&pod).await.map_or_default(|why| format!(": {why}"));
                 return Ok(Err(Outcome::NoPod(format!(
                     "a new pod has not run there within {} s{why}",
                     self.pod_timeout.as_secs()

@@ -60,7 +60,7 @@ impl Session<'_> {
         {
             self.print(&installed.describe());
             let network = self.network(&installed, &*detect::settings(installed.container())?).await?;
-            let mut enabled = network.as_ref().map(Protection::in_config).unwrap_or_default();
+            let mut enabled = network.as_ref().map_or_default(Protection::in_config);
             enabled
                 .extend(installed.enforces_policies(&installed.current).then_some(Protection::NetworkPolicy));
             if let Some(protection) = enabled.intersection(ended).next() {

@@ -24,7 +24,7 @@ pub const LOCKED: &str = "another `cli cluster` command is running on this host"
 /// The timeout for one step on a host. It allows for an installation on a slow disk.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for saving or restoring a backup.
-pub const BACKUP_TIMEOUT: Duration = Duration::from_secs(1800);
+pub const BACKUP_TIMEOUT: Duration = Duration::from_mins(30);
 
 /// A report that a host can produce for the operator.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

@@ -39,7 +39,7 @@ impl Identity {
         let birth = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         Self {
             inode: metadata.ino(),
-            birth: birth.map(|time| time.as_nanos().to_string()).unwrap_or_default(),
+            birth: birth.map_or_default(|time| time.as_nanos().to_string()),
             change: format!("{}.{}", metadata.ctime(), metadata.ctime_nsec()),
         }
     }

@@ -155,7 +155,7 @@ impl Tree {
     }
 
     pub fn origin(&self) -> Origin {
-        self.root.canonicalize().map(|root| origin_of(&root)).unwrap_or_default()
+        self.root.canonicalize().map_or_default(|root| origin_of(&root))
     }
 
     /// Lists all entries with their contents.

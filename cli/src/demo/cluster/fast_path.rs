@@ -67,7 +67,7 @@ impl Overlayd<'_> {
         let Report { fast_path, engine, .. } = self.report()?;
         Ok(match fast_path {
             Some(fast_path) => (!is_on_or_busy(&fast_path)).then_some(fast_path.reason),
-            None => Some(engine.map(|engine| engine.tier.reason).unwrap_or_default()),
+            None => Some(engine.map_or_default(|engine| engine.tier.reason)),
         })
     }
 

@@ -9,7 +9,7 @@ use std::os::fd::RawFd;
 use anyhow::{Context, Result, bail};
 use futures_util::TryStreamExt;
 use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkInfo, LinkMessage};
-use rtnetlink::{AddressMessageBuilder, Handle, LinkBridge, LinkUnspec, RouteMessageBuilder};
+use rtnetlink::{Handle, LinkBridge, LinkUnspec, RouteMessageBuilder};
 
 use super::namespace::DemoNamespace;
 
@@ -52,7 +52,7 @@ impl DemoNamespace {
     /// Fails if the kernel refuses.
     pub(crate) fn add_bridge(&self, device: &str, mtu: u32) -> Result<()> {
         self.netlink(async |handle| {
-            let mut bridge = LinkBridge::new(device);
+            let mut bridge = LinkBridge::new(device).up();
             if mtu != 0 {
                 bridge = bridge.mtu(mtu);
             }
@@ -109,13 +109,7 @@ impl DemoNamespace {
     pub(crate) fn add_address(&self, device: &str, cidr: Cidr) -> Result<()> {
         self.netlink(async |handle| {
             let index = index_of(&handle, device).await?;
-            let message = AddressMessageBuilder::<Ipv4Addr>::new()
-                .index(index)
-                .address(cidr.address, cidr.prefix_len)
-                .build();
-            let mut request = handle.address().add(index, cidr.address.into(), cidr.prefix_len);
-            *request.message_mut() = message;
-            Ok(request.execute().await?)
+            Ok(handle.address().add_ip(index, cidr.address.into(), cidr.prefix_len).execute().await?)
         })
         .with_context(|| format!("{}: cannot add the address {cidr} to {device}", self.name()))
     }
@@ -126,7 +120,7 @@ impl DemoNamespace {
     /// Fails if no device reaches the gateway, or there is a default route already.
     pub(crate) fn add_default_route(&self, gateway: Ipv4Addr) -> Result<()> {
         self.netlink(async |handle| {
-            let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).build();
+            let route = RouteMessageBuilder::<Ipv4Addr>::new_static().gateway(gateway).build();
             Ok(handle.route().add(route).execute().await?)
         })
         .with_context(|| format!("{}: cannot add a default route through {gateway}", self.name()))
@@ -144,13 +138,13 @@ fn veth(port_name: &str, peer_name: &str, peer_namespace: RawFd, mtu: u32) -> Li
     let mut message = end(port_name).build();
     message.attributes.push(LinkAttribute::LinkInfo(vec![
         LinkInfo::Kind(InfoKind::Veth),
-        LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(peer))),
+        LinkInfo::Data(InfoData::Veth(vec![InfoVeth::Peer(peer)])),
     ]));
     message
 }
 
 async fn index_of(handle: &Handle, device: &str) -> Result<u32> {
-    let mut links = handle.link().get().match_name(device.to_owned()).execute();
+    let mut links = handle.link().dump().match_name(device.to_owned()).execute();
     match links.try_next().await {
         Ok(Some(link)) => Ok(link.header.index),
         Ok(None) => bail!("there is no device {device}"),

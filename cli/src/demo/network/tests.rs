@@ -139,9 +139,9 @@ struct KernelDevice {
 /// The devices of a namespace in the kernel's order.
 fn devices(net: &DemoNamespace) -> Vec<KernelDevice> {
     net.netlink(async |handle| {
-        let links: Vec<LinkMessage> = handle.link().get().execute().try_collect().await?;
+        let links: Vec<LinkMessage> = handle.link().dump().execute().try_collect().await?;
         let mut devices: Vec<KernelDevice> = links.iter().map(read_device).collect();
-        let addresses: Vec<_> = handle.address().get().execute().try_collect().await?;
+        let addresses: Vec<_> = handle.address().dump().execute().try_collect().await?;
         for message in addresses {
             let prefix_len = message.header.prefix_len;
             let local = message.attributes.iter().find_map(|attribute| match attribute {

@@ -248,7 +248,7 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
     let mut labels = labels.unwrap_or_default();
     let ports = exposed_ports.iter().chain(network_settings.iter().flat_map(|settings| &settings.ports));
     let ports = ports.flatten().filter_map(|(port, _)| port.parse().ok()).collect();
-    let host_ports = network_settings.as_ref().map(NetworkSettings::host_ports).unwrap_or_default();
+    let host_ports = network_settings.as_ref().map_or_default(NetworkSettings::host_ports);
     let metadata = Arc::new(Metadata { created, health, labels: labels.clone(), ports });
     let name = name.trim_start_matches('/');
     let compose = compose(&labels);

@@ -163,12 +163,10 @@ fn only_a_replica_has_the_name_of_its_service() {
 #[test]
 fn only_explicit_hostnames_and_links_become_local_names() {
     let local = |response: &[u8]| {
-        json!(
-            parse_inspect(response, Runtime::Docker)
-                .unwrap()
-                .map(|inspected| LocalNames { checked_names: BTreeMap::new(), ..inspected.container.local })
-                .unwrap_or_default()
-        )
+        json!(parse_inspect(response, Runtime::Docker).unwrap().map_or_default(|inspected| LocalNames {
+            checked_names: BTreeMap::new(),
+            ..inspected.container.local
+        }))
     };
     for response in [DOCKER_20, DOCKER_28, PODMAN_4, PODMAN_5]
         .into_iter()

@@ -61,8 +61,9 @@ impl Query {
         // An error reply is only a header. It keeps the query's ID, opcode and RD flag (mask 0x79), and sets
         // the QR flag (0x80).
         let error_reply = |code: RCODE| {
+            let [_, code] = u16::from(code).to_be_bytes();
             let mut header = vec![0; HEADER_BYTES];
-            header[..4].copy_from_slice(&[bytes[0], bytes[1], bytes[2] & 0x79 | 0x80, code as u8]);
+            header[..4].copy_from_slice(&[bytes[0], bytes[1], bytes[2] & 0x79 | 0x80, code]);
             Some(header)
         };
         if header_buffer::opcode_unchecked(bytes) != OPCODE::StandardQuery {
@@ -234,6 +235,7 @@ impl Query {
             opt_codes: Vec::new(),
             udp_packet_size: EDNS_UDP_BYTES,
             version: 0,
+            flags: 0,
         });
         packet.questions.push(Question::new(
             self.original_name.clone(),

@@ -68,7 +68,7 @@ pub async fn change_drain(
     let key = drain::key(lease);
     loop {
         let stored = list(client, &format!("{dir}{key}")).await?.0.remove("");
-        let mut drain = stored.as_deref().map(Drain::parse).unwrap_or_default();
+        let mut drain = stored.as_deref().map_or_default(Drain::parse);
         change(&mut drain);
         if replace(client, &dir, (key.clone(), drain.value()), stored).await? {
             return Ok(());

@@ -121,15 +121,15 @@ pub fn for_host(lease: &LeaseName, hostname: &str, list: Option<&List>) -> Recor
         has_list: list.is_some(),
         version,
         containers: version.map(|_| records.len()),
-        unreachable: list.map(|list| list.unreachable.clone()).unwrap_or_default(),
+        unreachable: list.map_or_default(|list| list.unreachable.clone()),
         left_out: list.map_or(0, |list| list.left_out),
         has_wide_range: list.is_some_and(|list| list.has_wide_range),
-        services: list.map(|list| list.services.clone()).unwrap_or_default(),
-        restarting: list.map(|list| list.restarting.clone()).unwrap_or_default(),
-        answered: list.map(|list| list.answered.clone()).unwrap_or_default(),
+        services: list.map_or_default(|list| list.services.clone()),
+        restarting: list.map_or_default(|list| list.restarting.clone()),
+        answered: list.map_or_default(|list| list.answered.clone()),
         discovery: list.and_then(summary),
         ingress: list.and_then(|list| list.ingress.clone()),
-        backups: list.map(|list| list.backups.clone()).unwrap_or_default(),
+        backups: list.map_or_default(|list| list.backups.clone()),
     };
     records.insert(lease.to_string(), json(&host));
     records

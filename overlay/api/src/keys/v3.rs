@@ -88,7 +88,7 @@ pub(super) async fn put(
     {
         let _ = client.lease_revoke(LeaseRevokeRequest { id: lease }).await;
     }
-    Ok(written?.map(|kv| node(&kv, ttl)).unwrap_or_default())
+    Ok(written?.map_or_default(|kv| node(&kv, ttl)))
 }
 
 /// Renews `lease`, or replaces it if it has expired, and writes the key with it.

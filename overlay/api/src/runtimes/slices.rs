@@ -210,7 +210,7 @@ mod tests {
     fn divided(subnet: &str, runtimes: Runtimes) -> Option<[String; 3]> {
         let Slices { docker0, docker, podman } = Slices::divide(subnet.parse().unwrap(), runtimes)?;
         let all = [docker0, docker.map(|slice| slice.subnet), podman.map(|slice| slice.subnet)];
-        Some(all.map(|slice| slice.map(|slice| slice.to_string()).unwrap_or_default()))
+        Some(all.map(|slice| slice.map_or_default(|slice| slice.to_string())))
     }
 
     #[test]

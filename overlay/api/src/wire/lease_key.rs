@@ -36,7 +36,7 @@ pub struct LeaseName {
 impl LeaseName {
     /// Creates the name for a host with `subnet` and an optional additional IPv6 subnet.
     pub fn new(subnet: Subnet, ipv6: Option<Subnet>) -> Self {
-        Self { subnet, rest: ipv6.map(|ipv6| format!("&{}", subnet_key(ipv6))).unwrap_or_default() }
+        Self { subnet, rest: ipv6.map_or_default(|ipv6| format!("&{}", subnet_key(ipv6))) }
     }
 
     /// Parses a full key or its last component. Returns `None` if it is not a valid lease name.

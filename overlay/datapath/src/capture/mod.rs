@@ -166,7 +166,7 @@ impl QueueLevel {
 
     fn try_reserve(&self, bytes: usize) -> bool {
         let more = |queued: usize| queued.checked_add(bytes).filter(|all| *all <= QUEUE_BYTES);
-        self.queued.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
+        self.queued.try_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
     }
 }
 

@@ -5,7 +5,7 @@
 //! runs as the same user or as root.
 
 use std::io::{self, ErrorKind, IoSlice};
-use std::os::fd::{AsFd as _, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd as _, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::sync::Arc;
@@ -81,11 +81,6 @@ pub fn send_files(client: &UnixStream, files: &[OwnedFd]) -> nix::Result<usize> 
 /// Fails if `socket` is not a socket, or its read timeout expires.
 pub fn receive_files(socket: BorrowedFd<'_>) -> io::Result<Vec<OwnedFd>> {
     sys::receive_files(socket)
-}
-
-/// Converts a descriptor to a socket type that does not implement `From<OwnedFd>`.
-pub fn into_socket<T: FromRawFd>(file: OwnedFd) -> T {
-    sys::from_owned(file)
 }
 
 /// Closes descriptors in the background, so that slow ones do not delay this process or its exit.

@@ -119,11 +119,6 @@ pub(super) fn receive_files(socket: BorrowedFd<'_>) -> io::Result<Vec<OwnedFd>> 
     Ok(files)
 }
 
-pub(super) fn from_owned<T: FromRawFd>(file: OwnedFd) -> T {
-    // SAFETY: the descriptor is open, and its only owner gives it up here.
-    unsafe { T::from_raw_fd(file.into_raw_fd()) }
-}
-
 /// Returns the descriptors that the service manager has passed to this process, with their names. Later calls
 /// return none.
 pub(super) fn inherited_files() -> io::Result<Vec<(OwnedFd, String)>> {

@@ -28,11 +28,11 @@ impl Sum {
     pub fn add(self, data: &[u8]) -> Sum {
         let (rounds, rest) = data.split_at(data.len() - data.len() % ROUND);
         let mut sum = if rounds.is_empty() { 0 } else { sum_wide(rounds) };
-        let mut words = rest.chunks_exact(4);
-        for word in &mut words {
-            sum += u64::from(u32::from_ne_bytes([word[0], word[1], word[2], word[3]]));
+        let (words, remainder) = rest.as_chunks();
+        for word in words {
+            sum += u64::from(u32::from_ne_bytes(*word));
         }
-        sum += u64::from(match *words.remainder() {
+        sum += u64::from(match *remainder {
             [] => 0,
             [a] => u32::from_ne_bytes([a, 0, 0, 0]),
             [a, b] => u32::from_ne_bytes([a, b, 0, 0]),
@@ -92,9 +92,9 @@ fn add_halves(sum: u64) -> u64 {
 /// registers; a lane has 32 bits to spare, enough for 2^32 rounds.
 fn sum_wide(rounds: &[u8]) -> u64 {
     let mut lanes = [0u64; ROUND / 4];
-    for round in rounds.chunks_exact(ROUND) {
-        for (lane, word) in lanes.iter_mut().zip(round.chunks_exact(4)) {
-            *lane += u64::from(u32::from_ne_bytes([word[0], word[1], word[2], word[3]]));
+    for round in rounds.as_chunks::<ROUND>().0 {
+        for (lane, word) in lanes.iter_mut().zip(round.as_chunks().0) {
+            *lane += u64::from(u32::from_ne_bytes(*word));
         }
     }
     lanes.into_iter().map(add_halves).sum()

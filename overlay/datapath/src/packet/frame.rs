@@ -240,7 +240,7 @@ fn ethernet(frame: &[u8]) -> Option<(u16, usize)> {
 /// multiplication propagates bits only upwards, so the high bits are folded down after each one.
 fn hash(seed: u32, bytes: &[u8]) -> u32 {
     let mut state = u64::from(seed) ^ 0x9e37_79b9_7f4a_7c15;
-    for chunk in bytes.chunks_exact(4) {
+    for chunk in bytes.as_chunks::<4>().0 {
         state = (state ^ u64::from(be32(chunk, 0))).wrapping_mul(0xff51_afd7_ed55_8ccd);
         state ^= state >> 32;
     }

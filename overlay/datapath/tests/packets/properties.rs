@@ -263,7 +263,7 @@ pub fn decap(mut data: &[u8]) {
             buffer.extend(bytes);
             last.bytes = buffer.len();
         } else {
-            let segment = Some(u16::from_le_bytes([low, high])).filter(|_| kind & 16 == 16);
+            let segment = (kind & 16 == 16).then_some(u16::from_le_bytes([low, high]));
             let from = SocketAddr::new(underlay(2 + (kind >> 7)), 5000);
             let buffer = u32::try_from(buffers.len()).unwrap();
             metadata.push(Datagram { buffer, bytes: bytes.len(), from, segment, ecn: ecn & 3 });

@@ -424,8 +424,9 @@ impl Reconciler {
     fn prefixes(&self, family: Family) -> Prefixes {
         let prefix = |subnet: Subnet| Prefix::new(subnet.base(), subnet.len());
         let config = self.families.iter().find(|config| config.network.family() == family);
-        config
-            .map(|config| Prefixes { network: prefix(config.network), local: prefix(config.subnet) })
-            .unwrap_or_default()
+        config.map_or_default(|config| Prefixes {
+            network: prefix(config.network),
+            local: prefix(config.subnet),
+        })
     }
 }

@@ -61,7 +61,7 @@ pub(super) struct Switch {
 
 /// Returns the time of the monotonic clock, which the programs also read.
 fn now() -> Duration {
-    clock_gettime(ClockId::CLOCK_MONOTONIC).map(Duration::from).unwrap_or_default()
+    clock_gettime(ClockId::CLOCK_MONOTONIC).map_or_default(Duration::from)
 }
 
 impl Switch {

@@ -65,7 +65,7 @@ struct KernelStatus {
 impl Source for KernelStatus {
     fn report(&self) -> Report {
         let tunnel = lock(&self.tunnel);
-        let peers = tunnel.as_ref().map(TunnelCounters::report).unwrap_or_default();
+        let peers = tunnel.as_ref().map_or_default(TunnelCounters::report);
         let report = self.device.report();
         let (Kind::Rust, Some(tunnel)) = (self.kind, tunnel.as_ref()) else {
             return Report { traffic: peers, ..report };

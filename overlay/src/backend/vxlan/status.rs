@@ -57,7 +57,7 @@ impl QueueDrops {
 impl Workers {
     fn totals(&self) -> Vec<Snapshot> {
         let mut all = self.past.clone();
-        let counters = self.engine.as_ref().map(Engine::counters).unwrap_or_default();
+        let counters = self.engine.as_ref().map_or_default(Engine::counters);
         all.resize(all.len().max(counters.len()), Snapshot::default());
         for (sum, counters) in all.iter_mut().zip(counters) {
             sum.add(&counters.snapshot());
@@ -105,7 +105,7 @@ impl EngineStatus {
     pub(super) fn stop(&self) -> Vec<Queue> {
         let mut workers = lock(&self.workers);
         workers.past = workers.totals();
-        workers.engine.take().map(|mut engine| engine.stop()).unwrap_or_default()
+        workers.engine.take().map_or_default(|mut engine| engine.stop())
     }
 
     /// Whether an engine runs with all its workers.

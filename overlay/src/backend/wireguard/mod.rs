@@ -226,7 +226,7 @@ impl Source for Status {
     fn report(&self) -> Report {
         let report = self.device.report();
         let state = wireguard::read(self.name).unwrap_or_default();
-        let relayed = self.relays.as_ref().map(|relays| lock(relays).relayed_subnets()).unwrap_or_default();
+        let relayed = self.relays.as_ref().map_or_default(|relays| lock(relays).relayed_subnets());
         let peer = |(key, peer): (&WireGuardKey, &wireguard::PeerState)| {
             Some(PeerReport {
                 // WireGuard counts per peer, not per subnet, so report a peer with two subnets only once.

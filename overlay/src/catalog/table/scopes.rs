@@ -94,8 +94,7 @@ impl Table {
     /// Returns the containers that share a logical network with the client, and have this name or unqualified
     /// service name.
     fn in_shared_networks(&self, name: &str, client: IpAddr) -> Vec<&Target> {
-        let own =
-            self.local_container(client).map(|target| allow::networks(&target.container)).unwrap_or_default();
+        let own = self.local_container(client).map_or_default(|target| allow::networks(&target.container));
         if own.is_empty() {
             return Vec::new();
         }

@@ -29,7 +29,7 @@ pub(super) fn headers(
     // The signed headers must be in alphabetical order.
     let mut headers = vec![
         ("content-type", "application/x-www-form-urlencoded".to_owned()),
-        ("host", uri.authority().map(ToString::to_string).unwrap_or_default()),
+        ("host", uri.authority().map_or_default(ToString::to_string)),
         ("x-amz-date", timestamp.clone()),
         ("x-amz-security-token", credentials.token.clone()),
     ];

@@ -69,7 +69,7 @@ impl Gce {
         )?;
         let token = self.token_provider.token().await?;
         let headers = [("authorization", &*format!("Bearer {token}")), ("content-type", "application/json")];
-        let body = body.map(|body| body.to_string()).unwrap_or_default();
+        let body = body.map_or_default(|body| body.to_string());
         let response = api.request(method, &format!("/{path}"), &headers, body).await?;
         let json: Value = serde_json::from_str(&response.text).unwrap_or_default();
         if !json.is_object() {

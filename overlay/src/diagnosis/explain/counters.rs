@@ -16,7 +16,7 @@ impl Counts {
     /// prefixed with the protocol.
     pub(crate) fn add_protocols(&mut self, text: &str) {
         let lines: Vec<&str> = text.lines().collect();
-        for pair in lines.chunks_exact(2) {
+        for pair in lines.as_chunks::<2>().0 {
             let protocol = pair[0].split(':').next().unwrap_or_default();
             let columns = pair[0].split(' ').zip(pair[1].split(' ')).skip(1);
             let counts =

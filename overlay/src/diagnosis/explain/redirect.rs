@@ -9,7 +9,7 @@ use overlay_api::wire::problem::Code;
 /// output of `iptables -S` or `nft list`.
 pub(crate) fn fault(port: u16, target: SocketAddr, rules: &str) -> Fault {
     let rule = rules.lines().find(|rule| redirects(rule, port, target));
-    let rule = rule.map(|rule| format!(": `{}`", rule.trim().trim_start_matches("-A "))).unwrap_or_default();
+    let rule = rule.map_or_default(|rule| format!(": `{}`", rule.trim().trim_start_matches("-A ")));
     let what = format!("DNAT on this host redirects the tunnel's UDP port {port} to {target}{rule}");
     let family = if target.is_ipv6() { " -f ipv6" } else { "" };
     let fix = format!(

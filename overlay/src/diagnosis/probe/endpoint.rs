@@ -420,7 +420,7 @@ impl ProbeEndpoint {
                 sleep(POLL_INTERVAL).await;
             }
         }
-        self.with_state(|state| state.bursts.remove(&id)).map(BurstTest::finish).unwrap_or_default()
+        self.with_state(|state| state.bursts.remove(&id)).map_or_default(BurstTest::finish)
     }
 
     /// [Probes](Self::probe) as a container does, with packets of up to `mtu` bytes.
@@ -465,8 +465,7 @@ impl ProbeEndpoint {
             }
             self.wait_until(next, is_complete).await;
         }
-        let found =
-            self.with_state(|state| state.rounds.remove(&id)).map(PathMtuProbe::finish).unwrap_or_default();
+        let found = self.with_state(|state| state.rounds.remove(&id)).map_or_default(PathMtuProbe::finish);
         remotes.iter().filter_map(|(subnet, remote)| Some((*subnet, *found.get(remote)?))).collect()
     }
 

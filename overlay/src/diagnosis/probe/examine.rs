@@ -364,7 +364,7 @@ impl Prober {
         let Ok(netlink) = self.me.netlink() else { return String::new() };
         let bridges = netlink.bridges().await.unwrap_or_default();
         let bridge = Bridge::for_subnet(&bridges, self.me.subnet);
-        bridge.map(|bridge| bridge.name.clone()).unwrap_or_default()
+        bridge.map_or_default(|bridge| bridge.name.clone())
     }
 
     /// Checks for devices that are down, forwarding that is off, and foreign routes to these peers.

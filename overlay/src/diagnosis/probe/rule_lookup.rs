@@ -189,6 +189,7 @@ pub(crate) async fn nat_rules(target: IpAddr) -> String {
 ///
 /// # Errors
 /// Returns the fault to report if legacy rules may exist but cannot be read.
+#[expect(clippy::result_large_err, reason = "it runs a program, which costs far more than a copy")]
 pub(crate) async fn legacy_counters(family: Family) -> Result<String, Fault> {
     let IptablesNames { programs: [_, legacy, _], legacy_tables, .. } = names(family);
     let rules =

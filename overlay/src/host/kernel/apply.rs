@@ -50,30 +50,27 @@ impl Netlink {
             }
             Change::DeleteLink(_) => {
                 self.keep_masqueraded(index).await?;
-                self.handle.link().del(index).execute().await
+                self.handle.link().del_ifindex(index).execute().await
             }
             Change::SetMac(mac) => {
-                link(LinkUnspec::new_with_index(index).address(mac.octets().to_vec()).build()).await
+                link(LinkUnspec::new_with_ifindex(index).address(mac.octets().to_vec()).build()).await
             }
             Change::SetMtu(mtu) => {
-                link(LinkUnspec::new_with_index(index).mtu(mtu.get().into()).build()).await
+                link(LinkUnspec::new_with_ifindex(index).mtu(mtu.get().into()).build()).await
             }
             Change::SetQueueLength(length) => {
-                link(LinkUnspec::new_with_index(index).txqueuelen(*length).build()).await
+                link(LinkUnspec::new_with_ifindex(index).txqueuelen(*length).build()).await
             }
-            Change::SetUp => link(LinkUnspec::new_with_index(index).up().build()).await,
+            Change::SetUp => link(LinkUnspec::new_with_ifindex(index).up().build()).await,
             Change::AddAddress(ip) => {
                 // flannel sends no broadcast address; the library would, for anything but a /32.
-                let mut request = self.handle.address().add(index, *ip, Subnet::host(*ip).len());
+                let mut request = self.handle.address().add_ip(index, *ip, Subnet::host(*ip).len());
                 // Skip duplicate address detection: no other host can have the address, and the check would
                 // take a second.
-                request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
+                request.message_mut().header.flags |= AddressHeaderFlags::NoDad;
                 request.execute().await
             }
-            Change::RemoveAddress(ip, len) => {
-                let message = self.handle.address().add(index, *ip, *len).message_mut().clone();
-                self.handle.address().del(message).execute().await
-            }
+            Change::RemoveAddress(ip, len) => self.handle.address().del_ip(index, *ip, *len).execute().await,
             _ => {
                 return self.apply_entries(&spec.name, index, std::slice::from_ref(change)).await;
             }

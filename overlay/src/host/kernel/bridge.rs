@@ -119,7 +119,7 @@ impl Netlink {
         let gone =
             || NetlinkError::Other { what: name.to_owned(), why: "the device no longer exists".to_owned() };
         let index = self.link(name).await?.ok_or_else(gone)?.index;
-        let adding = self.handle.address().add(index, address, subnet.len());
+        let adding = self.handle.address().add_ip(index, address, subnet.len());
         adding.execute().await.map_err(failed(format!("{name}: add the address {address}")))
     }
 
@@ -136,8 +136,8 @@ impl Netlink {
         let link = self.link(name).await?.ok_or_else(|| gone(name))?;
         // A bridge inherits the lowest MTU and the lowest MAC address of its ports. Set both before attaching
         // our port, so that it changes neither.
-        let own = LinkUnspec::new_with_index(link.index).mtu(bridge.mtu).address(mac.to_vec()).build();
-        let port = LinkUnspec::new_with_index(link.index).controller(bridge.index).up().build();
+        let own = LinkUnspec::new_with_ifindex(link.index).mtu(bridge.mtu).address(mac.to_vec()).build();
+        let port = LinkUnspec::new_with_ifindex(link.index).controller(bridge.index).up().build();
         for change in [own, port] {
             let what = format!("{name}: make it a port of {}", bridge.name);
             self.handle.link().change(change).execute().await.map_err(failed(what))?;

@@ -8,7 +8,7 @@ use std::io;
 use std::net::IpAddr;
 
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_ROUTE;
+use nix::libc::NETLINK_ROUTE;
 use nix::libc::{EACCES, EINVAL, ENODEV, IFF_LOOPBACK, IFF_UP};
 use overlay_types::{Family, Subnet};
 
@@ -95,7 +95,7 @@ impl BridgeEndpoints {
     /// Fails if a netlink request fails. Querying other namespaces requires Linux 4.20.
     pub(crate) fn read(own: &[Subnet], before: &Self) -> io::Result<Self> {
         let socket = Socket::new(NETLINK_ROUTE)?;
-        socket.set_netlink_get_strict_chk(true)?;
+        socket.set_netlink_strict_chk(true)?;
         let is_own = |address: &IpAddr| own.iter().any(|subnet| subnet.contains(*address));
         let mut links = query(&socket, LINKS, 0, &[0; 12], |body| parse_link(body, own))?;
         links.sort_by_key(|link| link.index);
@@ -211,7 +211,7 @@ impl BridgeEndpoints {
 /// Fails if a netlink request fails.
 pub(super) fn addresses_by_namespace() -> io::Result<Vec<(IpAddr, Option<u32>)>> {
     let socket = Socket::new(NETLINK_ROUTE)?;
-    socket.set_netlink_get_strict_chk(true)?;
+    socket.set_netlink_strict_chk(true)?;
     let others = query(&socket, LINKS, 0, &[0; 12], |body| parse_link(body, &[])?.namespace)?;
     let others: BTreeSet<u32> = others.into_iter().collect();
 
@@ -233,7 +233,7 @@ pub(super) fn addresses_by_namespace() -> io::Result<Vec<(IpAddr, Option<u32>)>>
 /// Fails if a netlink request fails.
 pub(super) fn has_only_devices_to_host(namespace: u32) -> io::Result<bool> {
     let socket = Socket::new(NETLINK_ROUTE)?;
-    socket.set_netlink_get_strict_chk(true)?;
+    socket.set_netlink_strict_chk(true)?;
     let peer_inside = |link: Link| link.peer.filter(|_| link.namespace == Some(namespace));
     let peers = query(&socket, LINKS, 0, &[0; 12], |body| peer_inside(parse_link(body, &[])?))?;
 
@@ -306,7 +306,7 @@ fn mac_addresses(socket: &Socket, namespace: u32) -> io::Result<Vec<(u32, [u8; 6
 /// index.
 fn addresses(socket: &Socket, namespace: Option<u32>) -> io::Result<Vec<(u32, IpAddr)>> {
     // Attribute 10 is `IFA_TARGET_NETNSID`.
-    let target = namespace.map(|id| attribute(10, &id.to_ne_bytes())).unwrap_or_default();
+    let target = namespace.map_or_default(|id| attribute(10, &id.to_ne_bytes()));
     query(socket, ADDRESSES, 0, &[&[0; 4], &target[..]].concat(), |body| {
         // If `IFA_LOCAL` is present, `IFA_ADDRESS` is the address of the remote end.
         let own = responses::attribute(body, 8, 2).or(responses::attribute(body, 8, 1))?;

@@ -8,10 +8,10 @@
 use std::io::ErrorKind;
 use std::sync::{Arc, Mutex};
 
-use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
 use nix::errno::Errno;
 use nix::libc::MSG_DONTWAIT;
+use nix::libc::NETLINK_ROUTE;
 use nix::sys::socket::{setsockopt, sockopt};
 use overlay_types::Family;
 
@@ -35,7 +35,7 @@ pub(super) struct BulkSocket(Arc<Mutex<Socket>>);
 
 impl BulkSocket {
     pub(super) fn open() -> std::io::Result<Self> {
-        let mut socket = Socket::new(NETLINK_ROUTE)?;
+        let socket = Socket::new(NETLINK_ROUTE)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
         // Without `NETLINK_CAP_ACK`, each error response would echo the whole request.
@@ -72,11 +72,11 @@ impl BulkSocket {
             let socket = lock(&socket);
             socket.send(&list.request(DUMP_SEQUENCE, family), 0)?;
             let mut found = Vec::new();
-            let mut buffer = Vec::with_capacity(RESPONSE_BYTES);
+            let mut buffer = vec![0; RESPONSE_BYTES];
             loop {
-                buffer.clear();
-                socket.recv(&mut buffer, 0)?;
-                for message in messages(&buffer).filter(|message| message.sequence == DUMP_SEQUENCE) {
+                let length = socket.recv(&mut buffer, 0)?;
+                for message in messages(&buffer[..length]).filter(|message| message.sequence == DUMP_SEQUENCE)
+                {
                     match message.kind {
                         DONE if message.error() == 0 => return Ok(found),
                         // A dump that fails midway reports its error in `NLMSG_DONE`.
@@ -123,12 +123,11 @@ pub(super) fn send_query<T>(
 ) -> std::io::Result<Vec<T>> {
     socket.send_to(request, &SocketAddr::new(0, 0), 0)?;
     let mut found = Vec::new();
-    let mut buffer = Vec::with_capacity(RESPONSE_BYTES);
+    let mut buffer = vec![0; RESPONSE_BYTES];
     loop {
-        buffer.clear();
-        socket.recv(&mut buffer, 0)?;
-        messages(&buffer).next().ok_or(ErrorKind::InvalidData)?;
-        for message in messages(&buffer) {
+        let length = socket.recv(&mut buffer, 0)?;
+        messages(&buffer[..length]).next().ok_or(ErrorKind::InvalidData)?;
+        for message in messages(&buffer[..length]) {
             if matches!(message.kind, DONE | ERROR) {
                 return match message.error() {
                     0 => Ok(found),
@@ -147,13 +146,12 @@ pub(super) fn enlarge_receive_buffer(socket: &Socket, bytes: usize) -> nix::Resu
 }
 
 fn read_errors(socket: &Socket, refused: &mut Vec<(u32, Errno)>) -> std::io::Result<()> {
-    let mut buffer = Vec::with_capacity(4096);
+    let mut buffer = [0; 4096];
     loop {
-        buffer.clear();
         match socket.recv(&mut buffer, MSG_DONTWAIT) {
-            Ok(_) => {
-                let errors =
-                    messages(&buffer).filter(|message| message.kind == ERROR && message.error() != 0);
+            Ok(length) => {
+                let errors = messages(&buffer[..length])
+                    .filter(|message| message.kind == ERROR && message.error() != 0);
                 refused.extend(errors.map(|message| (message.sequence, Errno::from_raw(message.error()))));
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),

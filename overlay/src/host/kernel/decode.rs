@@ -6,12 +6,11 @@ use std::net::IpAddr;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::link::{
-    InfoData, InfoIpTunnel, InfoTun, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+    InfoData, InfoIpTunnel, InfoTun, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, TunType,
 };
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage};
 use overlay_types::{Family, Subnet, VtepMac};
 use rtnetlink::RouteMessageBuilder;
-use rtnetlink::packet_core::Nla;
 
 use super::state::{KindState, LinkState, Route, TapState, VxlanState};
 use crate::host::underlay::iface::Interface;
@@ -59,7 +58,7 @@ pub(super) fn link_state(link: &LinkMessage) -> LinkState {
                         LinkInfo::Data(InfoData::Tun(options)) => state.kind = tun_state(options),
                         LinkInfo::Data(InfoData::IpTunnel(options)) if state.kind.name() == "ipip" => {
                             state.kind = KindState::IpIp(options.iter().find_map(|option| match option {
-                                InfoIpTunnel::Local(ip) if !ip.is_unspecified() => Some(*ip),
+                                InfoIpTunnel::Local(ip) if !ip.is_unspecified() => Some(IpAddr::from(*ip)),
                                 _ => None,
                             }));
                         }
@@ -76,30 +75,19 @@ pub(super) fn link_state(link: &LinkMessage) -> LinkState {
     state
 }
 
-/// Decodes the `IFLA_TUN_*` attributes from `linux/if_link.h`, which kernels report since 4.17. The queue
-/// counts have 32 bits, and the other values have 8.
+/// Decodes the options of a TUN or TAP device, which kernels report since 4.17.
 fn tun_state(options: &[InfoTun]) -> KindState {
-    const TYPE: u16 = 3;
-    const VNET_HDR: u16 = 5;
-    const PERSIST: u16 = 6;
-    const MULTI_QUEUE: u16 = 7;
-    const NUM_QUEUES: u16 = 8;
-    const NUM_DISABLED_QUEUES: u16 = 9;
-    const IFF_TAP: u8 = 2; // of linux/if_tun.h
-
     let mut tap = TapState::default();
     let mut is_tap = false;
     for option in options {
-        let mut value = vec![0; option.value_len()];
-        option.emit_value(&mut value);
-        let first = value.first().copied().unwrap_or_default();
-        let number = <[u8; 4]>::try_from(value).map_or(0, u32::from_ne_bytes);
-        match option.kind() {
-            TYPE => is_tap = first == IFF_TAP,
-            VNET_HDR => tap.vnet_hdr = first != 0,
-            PERSIST => tap.persist = first != 0,
-            MULTI_QUEUE => tap.multi_queue = first != 0,
-            NUM_QUEUES | NUM_DISABLED_QUEUES => tap.queues = tap.queues.saturating_add(number),
+        match *option {
+            InfoTun::Type(kind) => is_tap = kind == TunType::Tap,
+            InfoTun::VnetHdr(is_on) => tap.vnet_hdr = is_on,
+            InfoTun::Persist(is_on) => tap.persist = is_on,
+            InfoTun::MultiQueue(is_on) => tap.multi_queue = is_on,
+            InfoTun::NumQueues(count) | InfoTun::NumDisabledQueues(count) => {
+                tap.queues = tap.queues.saturating_add(count);
+            }
             _ => {}
         }
     }
@@ -143,7 +131,7 @@ pub(super) fn local_address(message: &AddressMessage) -> Option<(IpAddr, u8)> {
 /// have failed duplicate address detection.
 pub(super) fn stable_address(message: &AddressMessage) -> Option<(IpAddr, u8)> {
     // For IPv6, the `Secondary` bit means `IFA_F_TEMPORARY`.
-    let unstable = AddressHeaderFlags::Secondary | AddressHeaderFlags::Dadfailed;
+    let unstable = AddressHeaderFlags::Secondary | AddressHeaderFlags::DadFailed;
     local_address(message).filter(|(ip, _)| ip.is_ipv4() || !message.header.flags.intersects(unstable))
 }
 
@@ -156,10 +144,9 @@ pub(super) fn is_main(route: &RouteMessage) -> bool {
     table.unwrap_or(route.header.table.into()) == u32::from(RouteHeader::RT_TABLE_MAIN)
 }
 
-/// Starts building a route to `network`.
+/// Starts building a unicast route to `network` in the main table.
 pub(super) fn route_to(network: Subnet) -> RouteMessageBuilder<IpAddr> {
-    let to = RouteMessageBuilder::<IpAddr>::new().destination_prefix(network.base(), network.len());
-    to.expect("a prefix is never longer than an address")
+    RouteMessageBuilder::<IpAddr>::new_static().destination_prefix(network.base(), network.len())
 }
 
 pub(super) fn output_interface(route: &RouteMessage) -> Option<u32> {
@@ -188,7 +175,7 @@ pub(super) fn route(message: &RouteMessage) -> Option<Route> {
             _ => {}
         }
     }
-    let onlink = message.header.flags.contains(RouteFlags::Onlink);
+    let onlink = message.header.flags.contains(RouteFlags::OnLink);
     let to = Subnet::new(to, message.header.destination_prefix_length)?;
     let tos = message.header.tos;
     Some(Route { to, gateway, onlink, next_hop, tos })
@@ -197,25 +184,29 @@ pub(super) fn route(message: &RouteMessage) -> Option<Route> {
 #[cfg(test)]
 mod tests {
     use netlink_packet_route::link::InfoKind;
-    use rtnetlink::packet_core::DefaultNla;
 
     use super::*;
 
-    fn tun(options: &[(u16, &[u8])]) -> KindState {
-        let data = options.iter().map(|(kind, value)| InfoTun::Other(DefaultNla::new(*kind, value.to_vec())));
+    fn tun(options: &[InfoTun]) -> KindState {
         let mut link = LinkMessage::default();
         link.attributes.push(LinkAttribute::LinkInfo(vec![
             LinkInfo::Kind(InfoKind::Tun),
-            LinkInfo::Data(InfoData::Tun(data.collect())),
+            LinkInfo::Data(InfoData::Tun(options.to_vec())),
         ]));
         link_state(&link).kind
     }
 
     #[test]
     fn tap_devices_are_distinguished_from_tun_devices() {
-        let queues = |n: u32| n.to_ne_bytes();
-        let tap =
-            tun(&[(3, &[2]), (4, &[0]), (5, &[1]), (6, &[1]), (7, &[1]), (8, &queues(2)), (9, &queues(1))]);
+        let tap = tun(&[
+            InfoTun::Type(TunType::Tap),
+            InfoTun::Pi(false),
+            InfoTun::VnetHdr(true),
+            InfoTun::Persist(true),
+            InfoTun::MultiQueue(true),
+            InfoTun::NumQueues(2),
+            InfoTun::NumDisabledQueues(1),
+        ]);
         assert_eq!(
             tap,
             KindState::Tap(TapState {
@@ -226,8 +217,11 @@ mod tests {
                 ..TapState::default()
             })
         );
-        assert_eq!(tun(&[(3, &[2]), (8, &[1])]), KindState::Tap(TapState::default()));
-        assert_eq!(tun(&[(3, &[1]), (7, &[1])]), KindState::Other("tun".into()));
-        assert_eq!(tun(&[(3, &[])]), KindState::Other("tun".into()));
+        assert_eq!(tun(&[InfoTun::Type(TunType::Tap)]), KindState::Tap(TapState::default()));
+        assert_eq!(
+            tun(&[InfoTun::Type(TunType::Tun), InfoTun::MultiQueue(true)]),
+            KindState::Other("tun".into())
+        );
+        assert_eq!(tun(&[]), KindState::Other("tun".into()));
     }
 }

@@ -182,7 +182,7 @@ pub(super) fn kind(link: &LinkMessage) -> Option<&InfoKind> {
 
 /// Returns the output interfaces of a route. For a multipath route, skips the next hops that are down.
 fn live_interfaces(route: &RouteMessage) -> Vec<u32> {
-    let down = RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown;
+    let down = RouteNextHopFlags::Dead | RouteNextHopFlags::LinkDown;
     let hops = route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::MultiPath(hops) => Some(hops),
         _ => None,

@@ -10,8 +10,8 @@ use std::path::Path;
 use std::{fs, io};
 
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 use nix::libc;
+use nix::libc::NETLINK_SOCK_DIAG;
 use overlay_api::wire::mesh::reach::Protocol;
 use overlay_datapath::kernel::socket_holder::{SocketHolder, of_inode};
 use overlay_types::Family;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 
-use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, Socket, SocketAddr, TokioSocket};
+use nix::libc::NETLINK_ROUTE;
 use nix::libc::{NDA_DST, NTF_USE, RTM_GETNEIGH, RTM_NEWNEIGH, RTMGRP_NEIGH};
 use overlay_types::{Family, Octets};
 
@@ -45,8 +45,8 @@ pub(crate) struct NeighbourChanges(TokioSocket);
 
 impl NeighbourChanges {
     pub(crate) fn open() -> io::Result<Self> {
-        let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
-        socket.socket_mut().bind(&SocketAddr::new(0, RTMGRP_NEIGH.cast_unsigned()))?;
+        let socket = TokioSocket::new(NETLINK_ROUTE)?;
+        socket.socket_ref().bind(&SocketAddr::new(0, RTMGRP_NEIGH.cast_unsigned()))?;
         Ok(Self(socket))
     }
 

@@ -4,22 +4,20 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
+use futures_util::{Stream, TryStreamExt};
 use netlink_packet_route::AddressFamily;
-use netlink_packet_route::address::AddressMessage;
+use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage, Stats64};
 use netlink_packet_route::route::RouteMessage;
 use nix::errno::Errno;
 use overlay_types::{Family, Subnet, VtepMac};
 use rtnetlink::packet_core::Parseable;
-use rtnetlink::{AddressGetRequest, Handle, LinkUnspec};
+use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 use tokio::task::spawn_blocking;
 use tracing::debug;
 
 use super::bulk::BulkSocket;
-use super::decode::{
-    interface, link_state, local_address, output_interface, route, route_to, stable_address,
-};
+use super::decode::{interface, link_state, local_address, output_interface, route, stable_address};
 use super::requests::DumpKind;
 use super::state::{KindState, LinkState, Observed};
 use super::{conntrack, responses, sysctl};
@@ -82,14 +80,25 @@ impl NetlinkError {
 pub(super) fn failed(what: impl Into<String>) -> impl FnOnce(rtnetlink::Error) -> NetlinkError {
     move |error| match error {
         rtnetlink::Error::NetlinkError(message) => {
-            NetlinkError::Kernel { what: what.into(), errno: Errno::from_raw(-message.raw_code()) }
+            NetlinkError::Kernel { what: what.into(), errno: Errno::from_raw(-message.code) }
         }
         other => NetlinkError::Other { what: what.into(), why: other.to_string() },
     }
 }
 
-pub(super) async fn list_addresses(request: AddressGetRequest) -> Result<Vec<AddressMessage>, NetlinkError> {
-    request.execute().try_collect().await.map_err(failed("list addresses"))
+/// Collects a dump, and repeats it if a concurrent change may have made the kernel skip an entry.
+async fn dump<T, S>(what: &str, start: impl Fn() -> S) -> Result<Vec<T>, NetlinkError>
+where
+    S: Stream<Item = Result<T, rtnetlink::Error>>,
+{
+    const ATTEMPTS: u32 = 50;
+    for _ in 1..ATTEMPTS {
+        match start().try_collect().await {
+            Err(rtnetlink::Error::IncompleteDump) => {}
+            listed => return listed.map_err(failed(what)),
+        }
+    }
+    start().try_collect().await.map_err(failed(what))
 }
 
 /// An rtnetlink client for the network namespace in which it was opened. Its queries apply to one address
@@ -133,17 +142,25 @@ impl Netlink {
     }
 
     pub(super) async fn links(&self) -> Result<Vec<LinkMessage>, NetlinkError> {
-        self.handle.link().get().execute().try_collect().await.map_err(failed("list links"))
+        dump("list links", || self.handle.link().dump().execute()).await
     }
 
     /// Lists the addresses of all interfaces, in both families.
     pub(super) async fn addresses(&self) -> Result<Vec<AddressMessage>, NetlinkError> {
-        list_addresses(self.handle.address().get()).await
+        dump("list addresses", || self.handle.address().dump().execute()).await
     }
 
     /// Lists the addresses of one interface, in both families.
     pub(super) async fn addresses_of(&self, interface: u32) -> Result<Vec<AddressMessage>, NetlinkError> {
-        list_addresses(self.handle.address().get().set_link_index_filter(interface)).await
+        dump("list addresses", || self.handle.address().dump().match_ifindex(interface).execute()).await
+    }
+
+    /// Lists the assignments of this address to interfaces.
+    pub(super) async fn assignments(&self, address: IpAddr) -> Result<Vec<AddressMessage>, NetlinkError> {
+        let names = [AddressAttribute::Address(address), AddressAttribute::Local(address)];
+        let mut all = self.addresses().await?;
+        all.retain(|message| names.iter().any(|name| message.attributes.contains(name)));
+        Ok(all)
     }
 
     /// Lists all interfaces with their addresses.
@@ -175,9 +192,11 @@ impl Netlink {
 
     /// Looks up the route to `address`, like `ip route get`.
     pub(super) async fn lookup_route(&self, address: IpAddr) -> Result<Option<RouteMessage>, NetlinkError> {
-        let query = route_to(Subnet::host(address)).build();
+        let length = Subnet::host(address).len();
+        let query = RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, length).build();
         let what = format!("route to {address}");
-        match self.handle.route().get(query).execute().try_next().await.map_err(failed(what)) {
+        let lookup = self.handle.route().lookup(query).map_err(failed(&what))?;
+        match lookup.execute().try_next().await.map_err(failed(what)) {
             Ok(route) => Ok(route),
             Err(e) if e.errno().is_some() => Ok(None),
             Err(e) => Err(e),
@@ -240,7 +259,7 @@ impl Netlink {
     /// # Errors
     /// Fails if a netlink request fails.
     pub async fn has_address(&self, address: IpAddr) -> Result<bool, NetlinkError> {
-        Ok(!list_addresses(self.handle.address().get().set_address_filter(address)).await?.is_empty())
+        Ok(!self.assignments(address).await?.is_empty())
     }
 
     /// Whether any table has a route to exactly this network.
@@ -273,7 +292,7 @@ impl Netlink {
 
     async fn find(&self, name: &str) -> Result<Option<LinkMessage>, NetlinkError> {
         let what = format!("look up {name}");
-        let mut links = self.handle.link().get().match_name(name).execute();
+        let mut links = self.handle.link().dump().match_name(name).execute();
         match links.try_next().await.map_err(failed(what)) {
             Err(e) if e.errno() == Some(Errno::ENODEV) => Ok(None),
             result => result,
@@ -285,7 +304,7 @@ impl Netlink {
     /// # Errors
     /// Fails if a netlink request fails.
     pub async fn has_link(&self, index: u32) -> Result<bool, NetlinkError> {
-        let mut links = self.handle.link().get().match_index(index).execute();
+        let mut links = self.handle.link().dump().match_ifindex(index).execute();
         match links.try_next().await.map_err(failed(format!("look up interface {index}"))) {
             Ok(link) => Ok(link.is_some()),
             Err(e) if e.errno() == Some(Errno::ENODEV) => Ok(false),
@@ -299,7 +318,14 @@ impl Netlink {
     /// Fails if the kernel rejects the request.
     pub async fn delete_link(&self, name: &str) -> Result<(), NetlinkError> {
         let Some(link) = self.link(name).await? else { return Ok(()) };
-        match self.handle.link().del(link.index).execute().await.map_err(failed(format!("delete {name}"))) {
+        match self
+            .handle
+            .link()
+            .del_ifindex(link.index)
+            .execute()
+            .await
+            .map_err(failed(format!("delete {name}")))
+        {
             Err(error) if error.errno() == Some(Errno::ENODEV) => Ok(()),
             deleted => deleted,
         }
@@ -323,7 +349,7 @@ impl Netlink {
     pub async fn take_down(&self, name: &str) -> Result<(), NetlinkError> {
         let Some(link) = self.link(name).await? else { return Ok(()) };
         self.keep_masqueraded(link.index).await?;
-        let down = LinkUnspec::new_with_index(link.index).down().build();
+        let down = LinkUnspec::new_with_ifindex(link.index).down().build();
         self.handle.link().change(down).execute().await.map_err(failed(format!("take down {name}")))
     }
 
@@ -376,12 +402,11 @@ impl Netlink {
     }
 
     pub(super) async fn routes(&self) -> Result<Vec<RouteMessage>, NetlinkError> {
-        let mut query = RouteMessage::default();
-        query.header.address_family = match self.family {
+        let family = match self.family {
             Family::V4 => AddressFamily::Inet,
             Family::V6 => AddressFamily::Inet6,
         };
-        self.handle.route().get(query).execute().try_collect().await.map_err(failed("list routes"))
+        dump("list routes", || self.handle.route().dump().match_family(family).execute()).await
     }
 }
 

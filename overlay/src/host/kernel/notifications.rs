@@ -4,9 +4,9 @@
 use std::io;
 
 use futures_util::StreamExt;
-use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSocket};
 use nix::libc;
+use nix::libc::NETLINK_ROUTE;
 use nix::net::if_::if_nametoindex;
 use overlay_api::wire::problem::Code;
 use rtnetlink::MulticastGroup;
@@ -43,7 +43,7 @@ pub(crate) async fn watch_kernel(devices: [String; 2], changed: Sender<()>) {
         |index: i32| if_nametoindex(devices[0].as_str()).is_ok_and(|own| i32::try_from(own) == Ok(index));
     // The connection is polled here instead of being spawned, so that it ends together with this function.
     let listen = async {
-        while let Some((message, _)) = messages.next().await {
+        while let Some(Ok((message, _))) = messages.next().await {
             let message = match message.payload {
                 NetlinkPayload::InnerMessage(message) => message,
                 // Notifications were lost.
@@ -56,8 +56,9 @@ pub(crate) async fn watch_kernel(devices: [String; 2], changed: Sender<()>) {
                     devices.contains(&interface(link).name)
                 }
                 RouteNetlinkMessage::NewAddress(_) | RouteNetlinkMessage::DelAddress(_) => true,
-                RouteNetlinkMessage::DelQueueDiscipline(filter)
-                | RouteNetlinkMessage::DelTrafficFilter(filter) => is_ours(filter.header.index),
+                RouteNetlinkMessage::DelQdisc(filter) | RouteNetlinkMessage::DelFilter(filter) => {
+                    is_ours(filter.header.index)
+                }
                 _ => false,
             };
             if concerns_us && !notify(&changed) {
@@ -65,7 +66,7 @@ pub(crate) async fn watch_kernel(devices: [String; 2], changed: Sender<()>) {
             }
         }
     };
-    tokio::select! { () = connection => {}, () = listen => {} }
+    tokio::select! { _ = connection => {}, () = listen => {} }
 }
 
 /// A subscription to changes of links, addresses, qdiscs and tc filters. The notifications are not parsed,
@@ -78,20 +79,20 @@ impl TopologyChanges {
     pub(crate) fn open() -> io::Result<Self> {
         let groups =
             libc::RTMGRP_LINK | libc::RTMGRP_TC | libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR;
-        let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
-        socket.socket_mut().bind(&SocketAddr::new(0, groups.cast_unsigned()))?;
+        let socket = TokioSocket::new(NETLINK_ROUTE)?;
+        socket.socket_ref().bind(&SocketAddr::new(0, groups.cast_unsigned()))?;
         Ok(Self(socket))
     }
 
     /// Waits for a change. This method is cancel safe.
     pub(crate) async fn next(&self) {
         // An error means that notifications were lost, which also indicates a change.
-        let _ = self.0.recv_from(&mut Vec::with_capacity(16)).await;
+        let _ = self.0.recv_from(&mut [0; 16]).await;
     }
 
     /// Discards all pending notifications.
     pub(crate) fn drain(&self) {
-        while self.0.socket_ref().recv(&mut Vec::with_capacity(16), libc::MSG_DONTWAIT).is_ok() {}
+        while self.0.socket_ref().recv(&mut [0; 16], libc::MSG_DONTWAIT).is_ok() {}
     }
 }
 

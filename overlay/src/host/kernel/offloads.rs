@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_GENERIC;
+use nix::libc::NETLINK_GENERIC;
 
 use super::bulk::{REQUEST_DUMP, query};
 use super::requests::{NESTED, append};

@@ -12,7 +12,7 @@ use nix::errno::Errno;
 use overlay_types::{Family, Subnet};
 
 use super::decode::{is_main, output_interface, route, route_to};
-use super::netlink::{Netlink, NetlinkError, failed, list_addresses};
+use super::netlink::{Netlink, NetlinkError, failed};
 use super::route_tags::{PROTOCOL, SERVICE_METRIC};
 use super::state::Route;
 
@@ -55,7 +55,7 @@ impl OwnRoute {
                 let mut message = route(subnet).output_interface(device).build();
                 message.attributes.push(RouteAttribute::Gateway(host.into()));
                 if onlink {
-                    message.header.flags |= RouteFlags::Onlink;
+                    message.header.flags |= RouteFlags::OnLink;
                 }
                 message
             }
@@ -133,7 +133,7 @@ impl Netlink {
     /// # Errors
     /// Fails if a netlink request fails.
     pub async fn receives_at(&self, address: IpAddr) -> Result<bool, NetlinkError> {
-        let holders = list_addresses(self.handle.address().get().set_address_filter(address)).await?;
+        let holders = self.assignments(address).await?;
         if holders.is_empty() {
             // A lookup would find the bridge's anycast route to the same IPv6 address first.
             let routes = self.for_family(Family::of(address)).routes().await?;
@@ -216,7 +216,7 @@ impl Netlink {
     pub async fn add_routes(&self, routes: &BTreeSet<OwnRoute>) -> Result<(), NetlinkError> {
         let mut refused = Vec::new();
         for route in routes {
-            let request = self.handle.route().add(route.message()).replace().execute().await;
+            let request = self.handle.route().replace(route.message()).execute().await;
             if let Err(error) = request.map_err(failed(route.to_string())) {
                 refused.push((format!("set {route}"), error.errno().unwrap_or(Errno::EIO)));
             }

@@ -63,9 +63,9 @@ impl AsRawFd for QueueSocket {
 
 impl QueueSocket {
     pub(crate) fn open() -> io::Result<Self> {
-        let mut socket = Socket::new(PROTOCOL)?;
+        let socket = Socket::new(PROTOCOL)?;
         socket.bind_auto()?;
-        socket.set_non_blocking(true)?;
+        socket.set_nonblocking(true)?;
         socket.set_no_enobufs(true)?;
         enlarge_receive_buffer(&socket, BUFFER_BYTES)?;
         Ok(Self(socket))
@@ -109,8 +109,9 @@ impl QueueSocket {
     }
 
     fn next_datagram(&self, flags: i32) -> Option<Vec<u8>> {
-        let mut datagram = Vec::with_capacity(2048);
-        self.0.recv(&mut datagram, flags).ok().map(|_| datagram)
+        let mut datagram = [0; 2048];
+        let length = self.0.recv(&mut datagram, flags).ok()?;
+        Some(datagram[..length].to_vec())
     }
 
     fn send(&self, kind: u16, queue: u16, attributes: &[u8]) -> io::Result<()> {

@@ -33,8 +33,8 @@ pub(super) struct ProbeTable {
 
 impl ProbeTable {
     pub(super) fn open(name: &str) -> io::Result<Self> {
-        let mut socket = TokioSocket::new(PROTOCOL)?;
-        socket.socket_mut().bind_auto()?;
+        let socket = TokioSocket::new(PROTOCOL)?;
+        socket.socket_ref().bind_auto()?;
         let table = Self { socket, table: format!("{PROBE_TABLE_PREFIX}{name}"), families: BTreeSet::new() };
         for family in [INET, BRIDGE, ARP, NETDEV] {
             let _ = table.change(&[message(DELETE_TABLE, family, &[text(1, &table.table)])]);

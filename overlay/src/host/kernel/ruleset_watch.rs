@@ -29,9 +29,9 @@ pub(crate) async fn watch(changed: Sender<()>) {
 }
 
 async fn listen(changed: &Sender<()>) -> io::Result<()> {
-    let mut socket = TokioSocket::new(PROTOCOL)?;
-    socket.socket_mut().bind(&SocketAddr::new(0, 0))?;
-    socket.socket_mut().add_membership(CHANGES)?;
+    let socket = TokioSocket::new(PROTOCOL)?;
+    socket.socket_ref().bind(&SocketAddr::new(0, 0))?;
+    socket.socket_ref().add_membership(CHANGES)?;
     loop {
         let has_changed = match socket.recv_from_full().await {
             Ok((bytes, _)) => messages(&bytes).any(is_change),

@@ -39,7 +39,7 @@ impl Netlink {
                 .build()
         };
         for &(range, device) in wanted.difference(&found) {
-            let request = self.handle.route().add(message(range, device)).replace();
+            let request = self.handle.route().replace(message(range, device));
             request.execute().await.map_err(failed(format!("set the route to {range}")))?;
         }
         for (range, device) in found.into_iter().filter(|old| wanted.iter().all(|new| new.0 != old.0)) {

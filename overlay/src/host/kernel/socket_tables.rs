@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::libc::ESRCH;
+use nix::libc::NETLINK_ROUTE;
 use overlay_types::sockets;
 
 use super::bulk::{REQUEST_ACK, query};

@@ -9,7 +9,7 @@ use std::io;
 use std::net::IpAddr;
 
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_ROUTE;
+use nix::libc::NETLINK_ROUTE;
 use nix::libc::{ENODEV, ENOENT, NUD_NOARP, NUD_PERMANENT};
 use overlay_api::wire::mesh::probe_address;
 use overlay_types::{Octets, Subnet};

@@ -100,7 +100,7 @@ impl Tracing {
                 debug!(family, hook, device, "cannot trace packets at this hook: {error}");
             }
         }
-        let socket = table.socket.socket_mut();
+        let socket = table.socket.socket_ref();
         enlarge_receive_buffer(socket, QUEUE_BYTES)?;
         socket.add_membership(GROUP)?;
         Ok(self)
@@ -139,7 +139,7 @@ impl Tracing {
             }
         };
         // Unsubscribe so that no new events arrive, then drain the queued ones.
-        if socket.socket_mut().drop_membership(GROUP).is_ok() {
+        if socket.socket_ref().drop_membership(GROUP).is_ok() {
             while collect_events(socket.socket_ref().recv_from_full()) {}
         }
         (outcome, events)
@@ -148,7 +148,7 @@ impl Tracing {
 
 impl Drop for Tracing {
     fn drop(&mut self) {
-        let _ = self.table.socket.socket_mut().drop_membership(GROUP);
+        let _ = self.table.socket.socket_ref().drop_membership(GROUP);
     }
 }
 

@@ -32,7 +32,7 @@ impl TcHook {
 
     fn parent(self) -> TcHandle {
         let minor = if self == Self::Egress { TcHandle::MIN_EGRESS } else { TcHandle::MIN_INGRESS };
-        TcHandle { major: 0xffff, minor }
+        TcHandle::new(0xffff, minor)
     }
 }
 
@@ -79,8 +79,8 @@ fn tc_message(device: u32, parent: TcHandle, handle: TcHandle, kind: &str) -> Tc
 
 /// Builds the request that adds the `clsact` qdisc, which holds filters and does not queue packets.
 fn new_clsact_qdisc(device: u32) -> RouteNetlinkMessage {
-    let handle = TcHandle { major: 0xffff, minor: 0 };
-    RouteNetlinkMessage::NewQueueDiscipline(tc_message(device, TcHandle::CLSACT, handle, "clsact"))
+    let handle = TcHandle::new(0xffff, 0);
+    RouteNetlinkMessage::NewQdisc(tc_message(device, TcHandle::CLSACT, handle, "clsact"))
 }
 
 /// Builds the message that identifies one of our BPF filters.
@@ -98,7 +98,7 @@ fn filter(mut filter: TcMessage, program: BorrowedFd<'_>) -> RouteNetlinkMessage
         TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
     ];
     filter.attributes.push(TcAttribute::Options(options.map(TcOption::Bpf).to_vec()));
-    RouteNetlinkMessage::NewTrafficFilter(filter)
+    RouteNetlinkMessage::NewFilter(filter)
 }
 
 impl Netlink {
@@ -161,8 +161,7 @@ impl Netlink {
     /// # Errors
     /// Fails if there is no filter in this slot.
     pub async fn remove_filter(&self, device: u32, hook: TcHook, slot: Slot) -> Result<(), NetlinkError> {
-        self.send_tc_request(RouteNetlinkMessage::DelTrafficFilter(filter_message(device, hook, slot)), 0)
-            .await
+        self.send_tc_request(RouteNetlinkMessage::DelFilter(filter_message(device, hook, slot)), 0).await
     }
 
     /// Lists the slots of all filters on a hook, whatever their kind.
@@ -189,9 +188,11 @@ impl Netlink {
         let failed = || failed("change the BPF programs on the device");
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;
-        let mut answers = self.handle.clone().request(request).map_err(failed())?;
+        let mut answers = self.handle.request(request).map_err(failed())?;
         while let Some(answer) = answers.next().await {
-            if let NetlinkPayload::Error(error) = answer.payload {
+            if let NetlinkPayload::Error(error) = answer.map_err(failed())?.payload
+                && !error.is_ack()
+            {
                 return Err(failed()(rtnetlink::Error::NetlinkError(error)));
             }
         }

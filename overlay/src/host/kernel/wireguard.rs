@@ -8,6 +8,10 @@ use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use netlink_packet_core::{
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkMessage, NetlinkPayload,
+    NetlinkSerializable,
+};
 use netlink_packet_generic::GenlMessage;
 use netlink_packet_generic::ctrl::nlas::GenlCtrlAttrs;
 use netlink_packet_generic::ctrl::{GenlCtrl, GenlCtrlCmd};
@@ -16,13 +20,9 @@ use netlink_packet_wireguard::{
     WireguardMessage, WireguardPeer, WireguardPeerAttribute, WireguardPeerFlags,
 };
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_GENERIC;
+use nix::libc::NETLINK_GENERIC;
 use overlay_types::{Family, Subnet, WireGuardKey};
 use overlay_wireguard::process::{handle_timeout, socket_path};
-use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkMessage, NetlinkPayload,
-    NetlinkSerializable,
-};
 
 /// The number of peers per netlink message. The attribute that holds them is limited to 64 KiB.
 const PEERS_PER_MESSAGE: usize = 200;
@@ -282,7 +282,7 @@ where
     message.finalize();
     let mut bytes = vec![0; message.buffer_len()];
     message.serialize(&mut bytes);
-    let mut socket = Socket::new(NETLINK_GENERIC)?;
+    let socket = Socket::new(NETLINK_GENERIC)?;
     socket.bind_auto()?;
     socket.connect(&netlink_sys::SocketAddr::new(0, 0))?;
     socket.send(&bytes, 0)?;
@@ -463,7 +463,7 @@ mod tests {
         assert_eq!(messages("flannel-wg", &change).len(), 1 + 3);
         assert!(messages("flannel-wg", &DeviceChange::default()).is_empty());
         let largest =
-            messages("flannel-wg", &change).iter().map(rtnetlink::packet_core::Emitable::buffer_len).max();
+            messages("flannel-wg", &change).iter().map(netlink_packet_core::Emitable::buffer_len).max();
         assert!(largest.unwrap() < 60_000, "{largest:?}");
     }
 }

@@ -10,7 +10,7 @@ use nix::time::ClockId;
 /// Wall-clock time is unsuitable: if the host stalled for seconds during `work`, the task would sleep for
 /// minutes afterwards.
 pub(crate) fn measure_cpu_time<T>(work: impl FnOnce() -> T) -> (T, Duration) {
-    let used = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from).unwrap_or_default();
+    let used = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().map_or_default(Duration::from);
     let before = used();
     let outcome = work();
     (outcome, used().saturating_sub(before))

@@ -18,9 +18,9 @@ impl FileWatch {
     }
 
     pub(crate) fn has_changed(&mut self) -> bool {
-        let stamp = fs::metadata(&self.path)
-            .map(|metadata| (metadata.ino(), metadata.len(), metadata.ctime(), metadata.ctime_nsec()))
-            .unwrap_or_default();
+        let stamp = fs::metadata(&self.path).map_or_default(|metadata| {
+            (metadata.ino(), metadata.len(), metadata.ctime(), metadata.ctime_nsec())
+        });
         self.stamp.replace(stamp) != Some(stamp)
     }
 }

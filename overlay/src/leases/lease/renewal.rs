@@ -119,7 +119,7 @@ impl LeaseMachine {
             && held.expires.is_none_or(|expires| now < expires)
             && self.has_address;
         let Some(host) = self.duplicate_host(&value).filter(|_| is_takeover) else {
-            let data = value.backend_data.map(|d| d.to_string()).unwrap_or_default();
+            let data = value.backend_data.map_or_default(|d| d.to_string());
             return self.lose(LeaseLoss::Taken { subnet, public_ip, data });
         };
         if self.provisional_until.replace(now + RECLAIM_PERIOD).is_some_and(|until| until <= now) {

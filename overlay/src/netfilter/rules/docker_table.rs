@@ -137,7 +137,7 @@ fn devices(wanted: &FirewallConfig) -> Vec<String> {
 
 fn rule_comment(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
     let FirewallConfig { network, subnet, .. } = wanted;
-    let marked = mark.map(|Mark { value, mask }| format!(", mark {value}/{mask}")).unwrap_or_default();
+    let marked = mark.map_or_default(|Mark { value, mask }| format!(", mark {value}/{mask}"));
     let bridges = if wanted.is_divided { " and bridges" } else { "" };
     let devices: Vec<String> = wanted.ingress_devices().map(|device| device.to_string()).collect();
     let text = format!("from {network} to {subnet} by {}{bridges}{marked}", devices.join(" and "));

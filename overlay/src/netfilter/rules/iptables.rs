@@ -56,7 +56,7 @@ impl<'a> RuleListing<'a> {
     /// Returns the rules of a chain without the `-A CHAIN` prefix, or an empty list if there is no such
     /// chain.
     pub(crate) fn rules(&self, chain: &str) -> &[&'a str] {
-        self.0.get(chain).map(Vec::as_slice).unwrap_or_default()
+        self.0.get(chain).map_or_default(Vec::as_slice)
     }
 
     /// Returns the index of the chain's first catch-all rule, which drops or returns every packet that

@@ -162,7 +162,7 @@ fn add_ports(layout: &mut Layout, translations: &Translations) {
 /// replica would need only one rule, but not every version of `nft` can load its listing.
 fn add_replicas(chain: &mut Chain, pool: &Pool, port: Option<(Protocol, u16)>) {
     let (protocol, port) = port.unzip();
-    let port_text = port.map(|port| format!(" port {port}")).unwrap_or_default();
+    let port_text = port.map_or_default(|port| format!(" port {port}"));
     for (later, replica) in pool.eligible.iter().enumerate().rev() {
         let remaining = u32::try_from(later + 1).unwrap_or(u32::MAX);
         let is_chosen = (later > 0).then(|| Is(Field::Random(remaining), vec![0; 4]));

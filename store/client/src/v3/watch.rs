@@ -170,7 +170,7 @@ impl Watch {
     fn handle_response(&mut self, mut response: WatchResponse) -> Result<Option<WatchResponse>, ClientError> {
         if response.canceled {
             let endpoint = self.stream.take().map(|stream| &self.client.http.endpoints[stream.endpoint]);
-            let endpoint = endpoint.map(|endpoint| endpoint.url.clone()).unwrap_or_default();
+            let endpoint = endpoint.map_or_default(|endpoint| endpoint.url.clone());
             let (code, message) = cancellation_error(&response);
             return Err(ClientError::Rpc { code, message, endpoint });
         }

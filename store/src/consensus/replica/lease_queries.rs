@@ -195,7 +195,7 @@ pub(super) fn decode_answers(context: &[u8]) -> Option<LeaseAnswers> {
 }
 
 pub(super) fn encode(prefix: &[u8], value: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(value, prefix.to_vec()).expect("postcard can encode integers and strings")
+    postcard::serialize_with_flavor(value, prefix.to_vec()).expect("postcard can encode integers and strings")
 }
 
 /// Decodes a context that begins with `prefix`. Ignores the suffix that a leader adds to make it unique.

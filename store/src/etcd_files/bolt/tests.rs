@@ -94,7 +94,7 @@ fn intact_meta_page_is_used_if_the_other_is_corrupt() {
     for damaged in [20, 4096 + 20] {
         let file = write_database(&[("a", elements.clone())]);
         file.write_all_at(b"xx", damaged).unwrap();
-        assert!(read(&Bolt::open(file).unwrap(), "a").unwrap().as_ref() == Some(&elements));
+        assert_eq!(read(&Bolt::open(file).unwrap(), "a").unwrap().as_ref(), Some(&elements));
     }
     let file = tempfile::tempfile().unwrap();
     assert!(matches!(Bolt::open(file), Err(BoltError::NotBolt)));

@@ -146,7 +146,7 @@ impl Replay {
             return Ok(());
         }
         // All other requests were authorized before they went into the log.
-        let user = Some(user).filter(|_| affects_keys || matches!(op, V3Op::Users(_)));
+        let user = (affects_keys || matches!(op, V3Op::Users(_))).then_some(user);
         let before = keyspace.users().revision;
         drop(keyspace.apply(V3Request { user, ..V3Request::internal(0, op) })?);
         // Enabling authentication does not advance etcd's auth revision.

@@ -51,7 +51,7 @@ pub(super) struct LatestVersion {
 /// The changes of one key, oldest first.
 #[derive(Debug, Clone, Default)]
 pub struct KeyHistory {
-    versions: SmallVec<[KeyVersion; 1]>,
+    versions: SmallVec<KeyVersion, 1>,
     /// The create revision. This field, `puts` (the key's version) and `lease` come from the last put.
     created: i64,
     puts: i64,
@@ -327,7 +327,7 @@ impl KeyIndex {
         let keys = self.pruning.is_some().then(|| self.keys.values());
         let unreadable = move |history: &KeyHistory| {
             let versions = &history.versions[..history.unreadable(compacted)];
-            versions.iter().map(|version| version.at()).collect::<SmallVec<[Revision; 4]>>()
+            versions.iter().map(|version| version.at()).collect::<SmallVec<Revision, 4>>()
         };
         keys.into_iter().flatten().flat_map(unreadable)
     }

@@ -113,7 +113,7 @@ async fn by_directory(
     let mut last_logged_count = 0;
     loop {
         let list = match directory.get(&dir, GetOptions::default()).await {
-            Ok(list) => list.node.map(|node| node.nodes).unwrap_or_default(),
+            Ok(list) => list.node.map_or_default(|node| node.nodes),
             Err(error) => {
                 wait_before_retry(url, &error).await;
                 continue;
@@ -121,7 +121,7 @@ async fn by_directory(
         };
         let registration = |node: Node| Registration { key: node.key, value: node.value.unwrap_or_default() };
         let members: Vec<_> = first_registered(list, size).into_iter().map(registration).collect();
-        match next_step(Some(&own).filter(|_| !config.proxy.is_on), &members, size)? {
+        match next_step((!config.proxy.is_on).then_some(&own), &members, size)? {
             NextStep::Start(found, cluster) => return Ok((found, cluster)),
             NextStep::Register if !has_written => {
                 let value = Some(own.value.clone());

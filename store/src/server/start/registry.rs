@@ -41,7 +41,7 @@ pub(super) async fn members(
         let registration = |kv: &KeyValue| Registration { key: text(&kv.key), value: text(&kv.value) };
         let keys = first_registered(call_with_retry(&store, || store.range(list.clone())).await?.kvs, size);
         let members: Vec<_> = keys.iter().map(registration).collect();
-        match next_step(Some(&own).filter(|_| !config.proxy.is_on), &members, size)? {
+        match next_step((!config.proxy.is_on).then_some(&own), &members, size)? {
             NextStep::Start(outcome, cluster) => return Ok((outcome, cluster)),
             NextStep::Register => {
                 let Registration { key, value } = own.clone();

@@ -19,7 +19,7 @@ use crate::shared::watch_outbox::StreamOutbox;
 use crate::state_machine::Machine;
 
 /// The interval of progress notifications when they are disabled, which effectively means never.
-const YEAR: Duration = Duration::from_secs(365 * 86_400);
+const YEAR: Duration = Duration::from_hours(365 * 24);
 /// The maximum number of changes in one read from the history. Such a read blocks writes.
 const MAX_HISTORY_BATCH: usize = 256;
 

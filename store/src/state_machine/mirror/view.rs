@@ -237,7 +237,7 @@ impl SyncRecord {
     /// Formats the record as the index, the revision and, if the v2 key has one, its expiry time.
     pub(super) fn encode(&self) -> String {
         let SyncRecord { index, revision, expires_ns } = self;
-        let expires = expires_ns.map(|at| format!(" {at}")).unwrap_or_default();
+        let expires = expires_ns.map_or_default(|at| format!(" {at}"));
         format!("{index} {revision}{expires}")
     }
 

@@ -17,6 +17,7 @@ use std::io::{self, BufWriter, Read as _, Seek as _, SeekFrom, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use postcard::{SerializerError, ser_flavors::Flavor};
 use weft_common::alarm::DISK_FULL;
 
 use super::files::{file_error, missing};
@@ -140,12 +141,15 @@ impl ChangesFile {
     fn append(&self, record: &RecordRef<'_>, budget: u64) -> io::Result<u64> {
         let mut file = &self.file;
         file.write_all(&[0; HEADER_BYTES])?;
-        let body = RecordWriter { file, length: 0, budget, hasher: Hasher::default(), io_error: None };
+        let body = RecordWriter { file, length: 0, budget, hasher: Hasher::default() };
         let mut writer = BufWriter::with_capacity(BUFFER_BYTES, body);
-        let written = postcard::to_io(record, &mut writer).map_err(io::Error::other);
-        let written = written.and_then(Write::flush);
+        let written = postcard::serialize_with_flavor(record, Output(&mut writer));
+        // Dropping the writer would repeat a failed write.
         let (body, _) = writer.into_parts();
-        written.map_err(|error| body.io_error.unwrap_or(error))?;
+        written.map_err(|error| match error {
+            SerializerError::PushError(error) | SerializerError::FinalizeError(error) => error,
+            other => io::Error::other(other),
+        })?;
         let length = u32::try_from(body.length).map_err(io::Error::other)?;
         let head = [length.to_be_bytes().as_slice(), &body.hasher.finish().bytes()].concat();
         self.file.write_all_at(&head, self.length)?;
@@ -173,21 +177,14 @@ struct RecordWriter<'a> {
     /// The largest allowed length.
     budget: u64,
     hasher: Hasher,
-    /// The underlying I/O error, saved here because postcard discards it.
-    io_error: Option<io::Error>,
 }
 
 impl Write for RecordWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let within_budget = self.length + bytes.len() as u64 <= self.budget;
-        let written = if within_budget { self.file.write(bytes) } else { Err(no_space_error()) };
-        let written = match written {
-            Err(error) if error.kind() != io::ErrorKind::Interrupted => {
-                self.io_error = Some(error);
-                return Err(io::ErrorKind::Other.into());
-            }
-            written => written?,
-        };
+        if self.length + bytes.len() as u64 > self.budget {
+            return Err(no_space_error());
+        }
+        let written = self.file.write(bytes)?;
         self.hasher.write(&bytes[..written]);
         self.length += written as u64;
         Ok(written)
@@ -195,6 +192,27 @@ impl Write for RecordWriter<'_> {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// Lets postcard serialize into a writer.
+struct Output<W>(W);
+
+impl<W: Write> Flavor for Output<W> {
+    type Output = ();
+    type PushError = io::Error;
+    type FinalizeError = io::Error;
+
+    fn try_push(&mut self, byte: u8) -> io::Result<()> {
+        self.0.write_all(&[byte])
+    }
+
+    fn try_extend(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.0.write_all(bytes)
+    }
+
+    fn finalize(mut self) -> io::Result<()> {
+        self.0.flush()
     }
 }
 

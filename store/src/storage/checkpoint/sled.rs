@@ -462,7 +462,7 @@ fn event_key(index: u64) -> Vec<u8> {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("postcard can encode all stored types")
+    postcard::to_vec(value).expect("postcard can encode all stored types")
 }
 
 #[cfg(test)]

@@ -376,7 +376,7 @@ impl<D: Disk> LogStore for EngineLog<D> {
         hard_state: Option<&HardState>,
         sync: bool,
     ) -> Result<(), LogError> {
-        let hard_state = hard_state.or(Some(&self.hard_state).filter(|_| self.hard_state_dirty)).cloned();
+        let hard_state = hard_state.or(self.hard_state_dirty.then_some(&self.hard_state)).cloned();
         if entries.is_empty() && !sync {
             self.hard_state_dirty |= hard_state.is_some();
         } else {
@@ -408,7 +408,7 @@ impl<D: Disk> LogStore for EngineLog<D> {
         // The install marker is overwritten with an empty value rather than deleted, because a deletion can
         // be lost and the old value would then reappear (see the module's documentation).
         let value = position.map(encode_position).as_ref().map_or(&[][..], |bytes| bytes).to_vec();
-        let hard_state = Some(self.hard_state.clone()).filter(|_| self.hard_state_dirty);
+        let hard_state = self.hard_state_dirty.then_some(self.hard_state.clone());
         self.write(|batch| {
             batch.put(generation, KEY_INSTALLING.to_vec(), value.clone())?;
             let Some(hard_state) = &hard_state else { return Ok(()) };
@@ -452,7 +452,7 @@ impl<D: Disk> LogStore for EngineLog<D> {
         }
         let position = Position { index, term };
         let generation = self.generation;
-        let hard_state = Some(self.hard_state.clone()).filter(|_| self.hard_state_dirty);
+        let hard_state = self.hard_state_dirty.then_some(self.hard_state.clone());
         self.write(|batch| {
             batch.put(generation, KEY_TRUNCATED.to_vec(), encode_position(position).to_vec())?;
             batch.add_command(generation, Command::Compact { index: index + 1 });

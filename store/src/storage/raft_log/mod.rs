@@ -77,7 +77,7 @@ pub enum LogError {
 }
 
 fn format_offset(offset: Option<u64>) -> String {
-    offset.map(|offset| format!(" at byte {offset}")).unwrap_or_default()
+    offset.map_or_default(|offset| format!(" at byte {offset}"))
 }
 
 /// Stores the entries and the hard state of one member durably.

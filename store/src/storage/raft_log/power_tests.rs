@@ -127,7 +127,7 @@ pub(super) fn workload(seed: u64, length: usize) -> Vec<LogOperation> {
                 let entry = |index| Entry { index, term, data: vec![b'v'; size].into(), ..Entry::default() };
                 let entries: Vec<Entry> = (from..=from + rng.below(3)).map(entry).collect();
                 let hard_state = HardState { term, commit: from - 1, ..HardState::default() };
-                LogOperation::Append(entries, Some(hard_state).filter(|_| rng.below(2) == 0), true)
+                LogOperation::Append(entries, (rng.below(2) == 0).then_some(hard_state), true)
             }
         };
         model.apply(&call);

@@ -122,7 +122,7 @@ impl FrameBuffer {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("postcard can encode integers")
+    postcard::to_vec(value).expect("postcard can encode integers")
 }
 
 /// Reads the frames of a segment file, with configurable read-ahead.

@@ -159,7 +159,7 @@ fn written_records_survive_garbage_collection_and_reopening() {
     result.unwrap();
     assert!(records == before.0, "a view has changed");
     fixture.write().unwrap();
-    assert!(recovered_content(dir.path()).unwrap() == fixture.content());
+    assert_eq!(recovered_content(dir.path()).unwrap(), fixture.content());
     // After a compaction at the current revision, only the current keys remain.
     let revision = fixture.keyspace.revision();
     fixture.apply(V3Op::Compact(CompactionRequest { revision, physical: false }));
@@ -225,12 +225,12 @@ fn a_full_disk_loses_nothing() {
         disk.set_free_bytes((rng.below(2) == 0).then(|| rng.below(9000)));
         failed += u32::from(fixture.write().is_err_and(|error| error.is_full()));
         let _ = fixture.archive.collect_garbage();
-        assert!(fixture.content() == before);
+        assert_eq!(fixture.content(), before);
     }
     assert!(failed > 20);
     disk.set_free_bytes(None);
     fixture.write().unwrap();
-    assert!(recovered_content(dir.path()).unwrap() == fixture.content());
+    assert_eq!(recovered_content(dir.path()).unwrap(), fixture.content());
 }
 
 /// After a failed sync the state on disk is unknown, so the segment is rewritten.
@@ -252,7 +252,7 @@ fn segment_is_rewritten_after_a_failed_sync() {
     fixture.archive.sync().unwrap();
     let recovered_dir = temp_dir();
     disk.simulate_power_loss(disk.calls(), recovered_dir.path(), &mut || false);
-    assert!(recovered_content(recovered_dir.path()).unwrap() == fixture.content());
+    assert_eq!(recovered_content(recovered_dir.path()).unwrap(), fixture.content());
 }
 
 #[test]
@@ -280,7 +280,7 @@ fn corruption_errors_name_the_file() {
     let error = open_error();
     assert!(error.contains("2-2.keys: missing"), "{error}");
     std::fs::write(&second, &bytes).unwrap();
-    assert!(recovered_content(dir.path()).unwrap() == original);
+    assert_eq!(recovered_content(dir.path()).unwrap(), original);
     // A crash may truncate the last segment, so this is not an error. Only the Raft log can show whether data
     // is lost.
     let truncated_len = std::fs::metadata(&last).unwrap().len() - 5;
@@ -291,7 +291,7 @@ fn corruption_errors_name_the_file() {
     let mut fixture = TestArchive::with(archive, keyspace, summary.index);
     fixture.put(59, 500);
     fixture.write().unwrap();
-    assert!(recovered_content(dir.path()).unwrap() == fixture.content());
+    assert_eq!(recovered_content(dir.path()).unwrap(), fixture.content());
 }
 
 #[test]

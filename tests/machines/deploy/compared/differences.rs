@@ -131,7 +131,7 @@ impl Comparison<'_> {
 
         for path in reference.files.keys().chain(actual.files.keys()).collect::<BTreeSet<_>>() {
             let entries = [reference.files.get(path), actual.files.get(path)];
-            let written = entries.map(|entry| entry.map(Entry::written_lines).unwrap_or_default());
+            let written = entries.map(|entry| entry.map_or_default(Entry::written_lines));
             self.counts.add(counts::FILES);
             if !written[0].is_empty() {
                 self.counts.add(counts::WRITTEN);

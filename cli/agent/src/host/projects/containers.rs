@@ -63,7 +63,7 @@ async fn select(docker: &Docker<'_>, filter: &str) -> Result<Vec<Container>> {
 
 /// Returns the query that selects the objects of one Compose project or of all.
 pub(super) fn project_filter(project: Option<&Name>) -> String {
-    let value = project.map(|name| format!("={name}")).unwrap_or_default();
+    let value = project.map_or_default(|name| format!("={name}"));
     filter("label", &format!("com.docker.compose.project{value}"))
 }
 
@@ -119,7 +119,7 @@ fn describe(inspected: &InspectedContainer, processes: &Processes) -> Option<Con
             .health
             .as_ref()
             .is_some_and(|health| health.status.as_deref() == Some("starting")),
-        health_output: last_check.map(|check| check.output.clone()).unwrap_or_default(),
+        health_output: last_check.map_or_default(|check| check.output.clone()),
         restarts: inspected.restart_count,
         uptime_ms: uptime.map_or(0, |uptime| uptime.as_millis().try_into().unwrap_or(u64::MAX)),
         mounts: own.iter().copied().filter_map(mount).collect(),

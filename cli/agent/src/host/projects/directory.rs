@@ -199,7 +199,7 @@ impl Directory {
     /// Returns the settings of a service in one of its revisions, or null if that revision is not saved.
     pub(super) fn settings(&self, service: &str, revision: &Revision) -> Value {
         let document = self.definition(service, revision).ok().and_then(|saved| read::<Value>(&saved.file));
-        document.map(|document| document["services"][service].clone()).unwrap_or_default()
+        document.map_or_default(|document| document["services"][service].clone())
     }
 
     /// Saves a definition that is needed only until [`Self::end_builds`].

@@ -64,7 +64,7 @@ pub(super) fn require_revision(call: &Lock, history: &History) -> Result<()> {
     );
     if call.project.as_str() == INGRESS {
         let has_relay = history.services().any(|(name, _)| name == RELAY);
-        let options = Files::of_host().settings()?.map(|settings| settings.options).unwrap_or_default();
+        let options = Files::of_host().settings()?.map_or_default(|settings| settings.options);
         let has_options = !options.certificates.is_empty() || !options.trusted_proxies.is_empty();
         ensure!(
             !has_relay && !has_options,
@@ -145,7 +145,7 @@ pub(super) async fn check(docker: &Docker<'_>, call: &CheckDomains) -> Result<BT
     // The next `cli health` must not report an older state than this.
     files.touch(now.into())?;
 
-    let options = files.settings()?.map(|settings| settings.options).unwrap_or_default();
+    let options = files.settings()?.map_or_default(|settings| settings.options);
     for (_, status) in statuses.iter_mut().filter(|(domain, _)| options.certificate_for(domain).is_none()) {
         if issuer.is_none() && *status == Status::Pending {
             let text = format!("is not served, because a container is down: see `cli ps {INGRESS}`");

@@ -95,7 +95,7 @@ fn list_copy(copy: &str, model: &Listing) -> Result<Listing> {
 
     let mut listing = Tree::new(copy.into()).list()?;
     for (path, entry) in &mut listing {
-        entry.origin = model.get(path).map(|entry| entry.origin.clone()).unwrap_or_default();
+        entry.origin = model.get(path).map_or_default(|entry| entry.origin.clone());
     }
     Ok(listing)
 }

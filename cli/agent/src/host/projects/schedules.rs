@@ -100,7 +100,7 @@ pub(super) async fn assign(project: &Name, wanted: Option<&Assignment>) -> Resul
         let host = wanted.map(|wanted| wanted.host.clone().into());
         let mut status = Status { host, ..next_status(project, active(present.as_ref()), schedule) };
         status.failure = obstacle.clone().map(Into::into).or(status.failure);
-        files::write_status(project, Some(&status).filter(|_| has_schedule))?;
+        files::write_status(project, has_schedule.then_some(&status))?;
         files::write_assignment(project, wanted)?;
     }
 

@@ -59,7 +59,7 @@ impl Plan {
         let reused = known.find(|authority| !args.new_key && authority.server() == server.as_ref());
 
         let deployed = session.history.current.as_ref().and_then(|release| release.services.get(ISSUER));
-        let former_options = current.map(|settings| settings.options.clone()).unwrap_or_default();
+        let former_options = current.map_or_default(|settings| settings.options.clone());
         let mut options = former_options.clone();
         let image = kept_image(deployed.map(|service| service.image.name.as_str()), &options);
         options.image = args.image.clone().or(options.image);

@@ -166,7 +166,7 @@ fn text_row(snapshot: &Snapshot) -> [String; 6] {
     let [size, data, release] = match &snapshot.contents {
         None => Default::default(),
         Some(contents) => {
-            let deployed = contents.deployed_s.map(|time_s| format_time(time_s) + " ").unwrap_or_default();
+            let deployed = contents.deployed_s.map_or_default(|time_s| format_time(time_s) + " ");
             [format_size(contents.bytes), joined(&contents.data), deployed + &joined(&contents.images)]
         }
     };

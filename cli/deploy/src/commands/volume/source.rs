@@ -184,8 +184,7 @@ impl Source {
         let Contents::Snapshots(_, parts) = &self.contents else { return self.manifest.time.clone() };
         let is_saved = |item: &Item| item.host == saved.host && item.name == saved.name;
         let part = parts.iter().find(|part| part.taken.iter().any(is_saved));
-        part.map(|part| format!("{}, snapshot {}", part.manifest.time, part.snapshot.short_id()))
-            .unwrap_or_default()
+        part.map_or_default(|part| format!("{}, snapshot {}", part.manifest.time, part.snapshot.short_id()))
     }
 
     /// Fails if one of these hosts cannot read the backup.

@@ -36,7 +36,7 @@ use crate::cluster::{
 };
 
 /// How long an installer waits for the other hosts to be installed.
-const OTHER_HOSTS_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const OTHER_HOSTS_TIMEOUT: Duration = Duration::from_hours(24);
 /// The shell script at the start of an installer. It is followed by the `cli` binary, and then by the
 /// requests.
 const SCRIPT_HEADER: &str = "#!/bin/sh

@@ -156,7 +156,7 @@ async fn copy_from<R: Remote>(
         .tempfile_in(session.inventory.path.with_file_name("."))
         .or_else(|_| builder.tempfile())?;
     session.screen.progress(&format!("{name}: fetching the backup"));
-    let path = Some(Path::new(path)).filter(|_| !path.is_empty());
+    let path = (!path.is_empty()).then_some(Path::new(path));
     let path = session.remote.copy_backup(&machine.inspected, path, copy.path()).await?;
     Ok(Some((copy, format!("{name}:{path}"))))
 }

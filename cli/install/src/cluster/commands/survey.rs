@@ -224,7 +224,7 @@ fn elect_trusted_cas(machines: &[InspectedHost], listed: &[Host], named: &[Strin
         // Prefer a file with two CAs: it comes from an interrupted CA rotation.
         ((votes, trusted.count(), std::cmp::Reverse(index)), trusted)
     });
-    ranked.max_by_key(|(rank, _)| *rank).map(|(_, trusted)| trusted).unwrap_or_default()
+    ranked.max_by_key(|(rank, _)| *rank).map_or_default(|(_, trusted)| trusted)
 }
 
 /// Reads the store through each of these hosts. Returns the best response (quorum first, then highest

@@ -62,7 +62,7 @@ pub(crate) async fn run<R: Remote>(
     up: Option<&UpArgs>,
     departure: Option<Departure<'_>>,
 ) -> Result<Exit> {
-    let requested = &up.map(|up| up.network.to_options()).unwrap_or_default();
+    let requested = &up.map_or_default(|up| up.network.to_options());
     let desired = DesiredChange {
         may_add: true,
         departure,

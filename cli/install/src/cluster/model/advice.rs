@@ -119,6 +119,6 @@ impl Simulation {
             world.machines.iter().find(|machine| world.is_member(machine) && !machine.disk.is_data_stale);
         command
             .replace("root@NEW", &missed.join(" "))
-            .replace("HOST", &member.map(SimulatedMachine::destination).unwrap_or_default())
+            .replace("HOST", &member.map_or_default(SimulatedMachine::destination))
     }
 }

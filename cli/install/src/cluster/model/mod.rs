@@ -135,7 +135,7 @@ impl Simulation {
                 .leaving
                 .iter()
                 .find(|leaver| leaver.entry.host.name == name && roster.can_revoke(&leaver.entry));
-            leaver.map(|leaver| world.removals[&leaver.entry.id].clone()).unwrap_or_default()
+            leaver.map_or_default(|leaver| world.removals[&leaver.entry.id].clone())
         } else if let Some((name, _)) =
             line.split_once(" has only the permissions that overlayd needs. Its old key")
         {

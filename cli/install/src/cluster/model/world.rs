@@ -811,7 +811,11 @@ impl World {
             } else {
                 Acknowledgements::default()
             },
-            services: Some(self.store.services.clone()).filter(|_| has_quorum).unwrap_or_default(),
+            services: if has_quorum {
+                self.store.services.clone()
+            } else {
+                overlay_api::services::Registry::default()
+            },
             drains: None,
             is_network_v2: self.store.is_network_v2,
         })

@@ -318,7 +318,7 @@ mod tests {
     }
 
     fn settings(inspected: &InspectedHost) -> String {
-        let text = Work::new(inspected, Scope::Everywhere).settings.map(Settings::render).unwrap_or_default();
+        let text = Work::new(inspected, Scope::Everywhere).settings.map_or_default(Settings::render);
         text.lines().filter(|line| line.starts_with("WEFT_N")).collect::<Vec<_>>().join(" ")
     }
 

@@ -112,7 +112,7 @@ fn senders(layout: &Layout, target: &Target, port: Port) -> Vec<Host> {
         }
         senders.push(host.clone());
 
-        let others = layout.target(entry.id).map(other_sources).unwrap_or_default();
+        let others = layout.target(entry.id).map_or_default(other_sources);
         senders.extend(others.into_iter().map(|address| Host { address, ..host.clone() }));
     }
     senders

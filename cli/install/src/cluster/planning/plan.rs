@@ -120,7 +120,7 @@ fn restart_work(layout: &Layout, target: &Target) -> Work {
     let Target { id, machine, .. } = target;
     let initial_members_of = |inspected: &InspectedHost| {
         let machine = layout.survey.machines.iter().find(|machine| machine.inspected.ssh == inspected.ssh);
-        machine.map(Machine::initial_members).unwrap_or_default()
+        machine.map_or_default(Machine::initial_members)
     };
 
     // All initial members get their settings before the first one starts, so an interrupted bootstrap can
@@ -176,7 +176,7 @@ fn completion_work(
 
     let may_get_new_key = (can_revoke && gets_features) || !credentials.has("overlay");
     let restrict = restrict_workers && is_overprivileged(layout, target) && may_get_new_key;
-    let keys = layout.roster.entry(*id).map(|entry| entry.keys.clone()).unwrap_or_default();
+    let keys = layout.roster.entry(*id).map_or_default(|entry| entry.keys.clone());
     let has_old_keys = if restrict {
         !keys.is_empty()
     } else {

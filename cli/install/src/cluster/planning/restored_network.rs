@@ -105,7 +105,7 @@ pub(crate) fn describe(running: Option<&str>, backup: Option<&str>, chosen: Opti
         return "  use the backup's network config, which may have neither encryption nor isolation\n"
             .to_owned();
     };
-    let mut text = running.map(|running| describe_differences(running, chosen)).unwrap_or_default();
+    let mut text = running.map_or_default(|running| describe_differences(running, chosen));
     let since_backup = backup.and_then(|backup| network_config::between(backup, chosen).ok());
     if let Some(edited) = since_backup.filter(|edited| !edited.changes.is_empty()) {
         text += "  keep these network changes since the backup (--restore-network-config would undo them):\n";

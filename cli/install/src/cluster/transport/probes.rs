@@ -130,7 +130,7 @@ pub(crate) async fn find_nat(hosts: &mut [(&mut InspectedHost, &mut Connection)]
                 .iter()
                 .all(|from| from.iter().any(|reached| reached.arrives && reached.target.address == *ip))
         };
-        hosts[index].0.nat = Some(public).filter(|_| !addresses.iter().any(is_reached));
+        hosts[index].0.nat = (!addresses.iter().any(is_reached)).then_some(public);
     }
     Ok(())
 }

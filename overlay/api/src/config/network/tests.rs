@@ -233,7 +233,7 @@ proptest! {
         base: u32, len in 1u8..=32, subnet_len in prop::option::of(0u8..40),
     ) {
         let network = Subnet::containing(Family::V4.address(base.into()), len).unwrap();
-        let rest = subnet_len.map(|l| format!(r#","SubnetLen":{l}"#)).unwrap_or_default();
+        let rest = subnet_len.map_or_default(|l| format!(r#","SubnetLen":{l}"#));
         if let Ok(config) = with_backend(&format!(r#""Network":"{network}"{rest}"#)) {
             let range = config.range;
             prop_assert!(range.min <= range.max);

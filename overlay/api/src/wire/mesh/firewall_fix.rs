@@ -56,7 +56,7 @@ impl Firewall {
             }
             Self::Nft { family, table, chain, is_policy, handle } => {
                 let verb = if *is_policy { "add" } else { "insert" };
-                let position = handle.map(|handle| format!(" position {handle}")).unwrap_or_default();
+                let position = handle.map_or_default(|handle| format!(" position {handle}"));
                 let accept =
                     |rule| format!("nft {verb} rule {family} {table} {chain}{position} {rule} accept");
                 packets.for_nft(family)?.into_iter().map(accept).collect()
@@ -98,9 +98,8 @@ impl Packets {
 
     fn for_nft(&self, table_family: &str) -> Option<Vec<String>> {
         let ip = |network: Subnet| if network.base().is_ipv4() { "ip" } else { "ip6" };
-        let source = |from: Option<_>| {
-            from.map(|network| format!("{} saddr {network} ", ip(network))).unwrap_or_default()
-        };
+        let source =
+            |from: Option<_>| from.map_or_default(|network| format!("{} saddr {network} ", ip(network)));
         Some(match *self {
             Self::Udp(from, port) => vec![format!("{}udp dport {port}", source(from))],
             Self::IpInIp(from) => vec![format!("{}meta l4proto 4", source(from))],
@@ -116,7 +115,7 @@ impl Packets {
     }
 
     fn for_iptables(&self) -> Option<Vec<String>> {
-        let source = |from: Option<Subnet>| from.map(|from| format!("-s {from} ")).unwrap_or_default();
+        let source = |from: Option<Subnet>| from.map_or_default(|from| format!("-s {from} "));
         Some(match *self {
             Self::Udp(from, port) => vec![format!("{}-p udp --dport {port}", source(from))],
             Self::IpInIp(from) => vec![format!("{}-p 4", source(from))],

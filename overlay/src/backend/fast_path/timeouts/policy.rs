@@ -36,9 +36,9 @@ const HOOKS: [(&str, Hook, i32); 2] =
     [("postrouting", Hook::SourceNat, -150), ("input", Hook::InputNat, -150)];
 /// The set that contains TCP while the exemptions count.
 const ACTIVE: &str = "fast_path";
-const EXEMPTION_LIFETIME: Duration = Duration::from_secs(15 * 60);
+const EXEMPTION_LIFETIME: Duration = Duration::from_mins(15);
 /// The remaining lifetime at which a fast path renews the element, and how often it looks.
-const RENEWAL_MARGIN: Duration = Duration::from_secs(10 * 60);
+const RENEWAL_MARGIN: Duration = Duration::from_mins(10);
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// How often a host without the fast path checks the table.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -30,14 +30,14 @@ pub(crate) fn commit(socket: &Socket, changes: &[u8]) -> io::Result<()> {
     // The kernel has processed the batch when `send_to` returns, and has queued any errors. Trace events may
     // be mixed in.
     let mut outcome = Ok(());
+    let mut buffer = [0; 8192];
     loop {
-        let mut answer = Vec::with_capacity(8192);
-        match socket.recv(&mut answer, 0) {
+        let answer = match socket.recv(&mut buffer, 0) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return outcome,
             Err(error) => return Err(error),
-            Ok(_) => {}
-        }
-        if let Some(refused) = messages(&answer).find(|answer| answer.kind == ERROR && answer.error() != 0) {
+            Ok(length) => &buffer[..length],
+        };
+        if let Some(refused) = messages(answer).find(|answer| answer.kind == ERROR && answer.error() != 0) {
             outcome = outcome.and(Err(io::Error::from_raw_os_error(refused.error())));
         }
     }

@@ -226,7 +226,7 @@ pub(super) const GOTO: i32 = -4;
 
 /// Encodes a verdict, as an attribute of a rule or of a map element.
 pub(super) fn verdict(code: i32, chain: Option<&str>) -> Vec<u8> {
-    let chain = chain.map(|chain| text(2, chain)).unwrap_or_default();
+    let chain = chain.map_or_default(|chain| text(2, chain));
     nested(2, &[nested(2, &[number(1, code.cast_unsigned()), chain])])
 }
 
@@ -392,11 +392,9 @@ pub(super) fn key_type(fields: &[Field]) -> Vec<u8> {
         (length, 0, parts.map(|parts| expression_user_data(13, parts.into_iter())))
     };
     let data_type = fields.iter().fold(0, |all, field| all << 6 | field.location().2);
-    let annotations = [
-        user_data(0, &byte_order.to_ne_bytes()),
-        type_of.map(|encoded| user_data(3, &encoded)).unwrap_or_default(),
-    ]
-    .concat();
+    let annotations =
+        [user_data(0, &byte_order.to_ne_bytes()), type_of.map_or_default(|encoded| user_data(3, &encoded))]
+            .concat();
     [number(4, data_type), number(5, length), attribute(13, &annotations)].concat()
 }
 

@@ -28,7 +28,7 @@ use super::bulk::{REQUEST_ACK, REQUEST_DUMP, query};
 use super::responses::{attribute, read_u32};
 
 /// `NETLINK_NETFILTER` of `linux/netlink.h`.
-pub(super) const PROTOCOL: isize = 12;
+pub(super) const PROTOCOL: i32 = 12;
 /// `NFNL_SUBSYS_NFTABLES` and `NFT_MSG_GETRULE`.
 const GET_RULE: u16 = (10 << 8) | 7;
 pub(super) const GET_TABLE: u16 = (10 << 8) | 1;

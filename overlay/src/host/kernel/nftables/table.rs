@@ -170,10 +170,10 @@ fn scratch_table(family: u8) -> io::Result<NetlinkTable> {
 }
 
 pub(crate) fn open_socket() -> io::Result<Socket> {
-    let mut socket = Socket::new(PROTOCOL)?;
+    let socket = Socket::new(PROTOCOL)?;
     socket.bind_auto()?;
     // The kernel responds synchronously during the system call, so there is never a need to block.
-    socket.set_non_blocking(true)?;
+    socket.set_nonblocking(true)?;
     socket.set_cap_ack(true)?;
     // `SO_SNDBUFFORCE` fails in a user namespace, which may not exceed the host's limit.
     setsockopt(&socket, sockopt::SndBufForce, &TRANSACTION_BYTES)
@@ -300,7 +300,7 @@ impl NetlinkTable {
         set: Option<&str>,
         read: impl Fn(&[u8]) -> Option<T>,
     ) -> io::Result<Vec<T>> {
-        let names = [text(TABLE, &self.name), set.map(|set| text(2, set)).unwrap_or_default()].concat();
+        let names = [text(TABLE, &self.name), set.map_or_default(|set| text(2, set))].concat();
         match query(&self.socket, request, self.family, &names, read) {
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(Vec::new()),
             found => found,
@@ -350,7 +350,7 @@ impl NetlinkTable {
             let chain = super::text(responses::attribute(rule, 4, 2)?);
             // Skip the type and length bytes of the user data.
             let comment = responses::attribute(rule, 4, 7).and_then(|notes| notes.get(2..));
-            let comment = comment.map(super::text).unwrap_or_default();
+            let comment = comment.map_or_default(super::text);
             Some(ListedRule { chain, comment, code, packets: expressions().find_map(packet_count) })
         })
     }
@@ -443,7 +443,7 @@ mod tests {
 
     #[test]
     fn chain_is_refilled_in_the_transaction_that_empties_it() -> io::Result<()> {
-        let socket = Arc::new(Socket::new(netlink_sys::protocols::NETLINK_ROUTE)?);
+        let socket = Arc::new(Socket::new(nix::libc::NETLINK_ROUTE)?);
         let table = NetlinkTable::with_socket(socket, INET, "t".to_owned());
         let refill = |chain| {
             let rule = move |_| TableChange::Rule { chain, expressions: vec![Expression::Drop], comment: "" };

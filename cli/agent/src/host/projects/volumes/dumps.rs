@@ -49,7 +49,7 @@ const ERROR_LINES: usize = 3;
 /// A database may quote a whole row in a message.
 const MAX_LINE_CHARACTERS: usize = 300;
 /// How long a dump may write nothing. One that waits for a table would otherwise keep the project locked.
-const MAX_SILENCE: Duration = Duration::from_secs(30 * 60);
+const MAX_SILENCE: Duration = Duration::from_mins(30);
 
 /// The scripts get the command as `$1`, and the marker as `$2`. Without `pipefail`, `pg_dump | gzip` would
 /// succeed although `pg_dump` fails.

@@ -98,7 +98,7 @@ pub(super) async fn save(
     let mut manifest = Manifest { items, excluded: schedule.excluded.clone(), policy, ..all };
     backup::inspect(here, &mut manifest, &world).await?;
     let writers = backup::find_writers(here, &manifest, &world).await?;
-    let turn = Some(turn).filter(|_| !writers.services().is_empty());
+    let turn = (!writers.services().is_empty()).then_some(turn);
 
     // The writers stop only when restic has its lock, so that no other host can make that in vain.
     let order = Order { schedule: schedule.created_s, ledger: world.ledger.version };

@@ -442,7 +442,7 @@ async fn changed_keys(
 }
 
 fn stats(response: &Response) -> KeyStats {
-    response.node.as_ref().map(KeyStats::from_node).unwrap_or_default()
+    response.node.as_ref().map_or_default(KeyStats::from_node)
 }
 
 /// Returns the lowest index among the old store's responses. All of them are complete up to that index.

@@ -71,7 +71,7 @@ impl Prefixes {
     /// Returns the deepest directory that contains all prefixes.
     pub(super) fn common_ancestor(&self) -> String {
         let mut paths = self.0.iter();
-        let mut common: Vec<&str> = paths.next().map(|path| components(path).collect()).unwrap_or_default();
+        let mut common: Vec<&str> = paths.next().map_or_default(|path| components(path).collect());
         for path in paths {
             let same = common.iter().zip(components(path)).take_while(|(one, other)| **one == *other).count();
             common.truncate(same);

@@ -22,7 +22,7 @@ fn read(machine: &InspectedHost) -> Record {
 }
 
 fn names_in(pem: &str) -> Vec<String> {
-    certificates(pem).into_iter().next().map(|certificate| certificate.names).unwrap_or_default()
+    certificates(pem).into_iter().next().map_or_default(|certificate| certificate.names)
 }
 
 /// Returns whether a certificate is from before the adoption. The new ones identify their host.
