@@ -4,8 +4,10 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
+use std::time::Duration;
 use std::vec;
 
+use parking_lot::RwLockWriteGuard;
 use raft::eraftpb::Entry;
 
 use super::checkpoint::Job;
@@ -17,6 +19,10 @@ use crate::shared::SharedState;
 use crate::shared::inputs::Input;
 use crate::shared::stats::OperationKind;
 use crate::state_machine::{CommandEffect, Comparison, revocations};
+
+/// The time with the state's lock after which waiting readers get it next. A backlog would starve them
+/// otherwise, but handing the lock over after every small batch would slow down the writes.
+const FAIR_UNLOCK_AFTER: Duration = Duration::from_millis(1);
 
 /// The capacity of the apply thread's queue, in batches of entries.
 pub const TASK_QUEUE: usize = 64;
@@ -90,7 +96,8 @@ impl Applier {
             let compacted = machine.keyspace.compacted();
 
             let mut members_changed = false;
-            let mut started = now();
+            let locked_at = now();
+            let mut started = locked_at;
             for entry in entries {
                 let Some(applied) = self.entry_applier.apply(&mut machine, &entry)? else { continue };
                 if let Ok(effect) = &applied.result {
@@ -121,7 +128,12 @@ impl Applier {
             }
             self.shared.publish_state(&machine);
             let is_compacted = machine.keyspace.compacted() != compacted;
-            (self.entry_applier.checkpoint_sync_due(&machine), checkpoint_write_due(&machine), is_compacted)
+            let sync_due = self.entry_applier.checkpoint_sync_due(&machine);
+            let write_due = checkpoint_write_due(&machine);
+            if now() - locked_at >= FAIR_UNLOCK_AFTER {
+                RwLockWriteGuard::unlock_fair(machine);
+            }
+            (sync_due, write_due, is_compacted)
         };
 
         if is_compacted {

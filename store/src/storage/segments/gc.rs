@@ -4,6 +4,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use parking_lot::MutexGuard;
+
 use super::frame::{FrameKind, FrameReader, HEADER_BYTES};
 use super::segment::{Segment, segment_containing, select_for_merge, select_for_quota};
 use super::{
@@ -68,6 +70,8 @@ impl<D: Disk> DiskArchive<D> {
                 self.sync_last(&mut writer)?;
                 self.rewrite(&mut writer, at..at + 1)?;
             }
+            // Otherwise this thread would take the lock again before a waiting write has woken up.
+            MutexGuard::unlock_fair(writer);
         }
     }
 

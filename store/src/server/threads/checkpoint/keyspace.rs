@@ -90,6 +90,8 @@ impl KeyspaceWriter {
                 if let Some(compaction) = &mut compaction {
                     compaction.step(begun, removed);
                 }
+                // Otherwise this thread would take the lock again before a waiting request has woken up.
+                parking_lot::RwLockWriteGuard::unlock_fair(machine);
                 continue;
             }
             drop(compaction.take());
