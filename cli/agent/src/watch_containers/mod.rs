@@ -153,13 +153,14 @@ async fn report_progress() -> Infallible {
 }
 
 async fn follow(runtime: Runtime, path: &Path, report: &dyn Fn(RuntimeState)) -> Infallible {
-    if path.as_os_str().is_empty() {
-        report(RuntimeState::default());
-        std::future::pending().await;
-    } else if runtime == Runtime::Cni {
-        cni::follow(path, report).await;
+    match runtime {
+        _ if path.as_os_str().is_empty() => {
+            report(RuntimeState::default());
+            std::future::pending::<Infallible>().await
+        }
+        Runtime::Cni => cni::follow(path, report).await,
+        _ => engine::follow(runtime, path, report).await,
     }
-    engine::follow(runtime, path, report).await
 }
 
 async fn write(
