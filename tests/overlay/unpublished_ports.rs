@@ -1,14 +1,15 @@
 //! Tests that `PublishedPortsOnly` keeps the LAN away from the containers' addresses.
 
+use std::fs;
 use std::net::{SocketAddr, UdpSocket};
 
 use anyhow::{Result, ensure};
 use weft_tests::fabric::{Fabric, HOSTS, ping};
 use weft_tests::flows::udp::UdpReceiver;
-use weft_tests::nodes::CONFIG_KEY;
+use weft_tests::nodes::{CONFIG_KEY, Overlay};
 use weft_tests::ns::Namespace;
 use weft_tests::testbed::{A, B, RUST, Testbed};
-use weft_tests::wait::{SOON, wait_for};
+use weft_tests::wait::{SOON, TIMEOUT, wait_for};
 
 use crate::direct_routing::DIRECT;
 
@@ -78,4 +79,31 @@ fn lan_reaches_only_published_ports_with_a_tunnel() -> Result<()> {
 #[test]
 fn lan_reaches_only_published_ports_with_direct_routes() -> Result<()> {
     check_lan_reaches_only_published_ports(DIRECT)
+}
+
+#[test]
+fn host_that_boots_without_the_store_is_closed() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let config = r#"{"Network": "172.17.0.0/16", "PublishedPortsOnly": true, "Backend": {"Type": "vxlan"}}"#;
+    let mut overlay = Overlay::new(&fabric, config)?;
+    let disk = overlay.file("disk");
+    fs::create_dir(&disk)?;
+    let mut node = overlay.node(A, &[&format!("-saved-subnet-file={}/", disk.display())])?;
+    let server = node.container("server")?;
+    wait_for("the saved state", TIMEOUT, || Ok(fs::metadata(disk.join("overlayd.snapshot.json"))?))?;
+
+    let [host, lan] = [A, B].map(|index| &fabric.hosts[index].ns);
+    overlay.store.members[0].kill9()?;
+    node.kill9()?;
+    host.sh("ip link delete flannel.1 && nft flush ruleset")?;
+    fs::remove_file(overlay.file(&format!("{}/subnet.env", HOSTS[A])))?;
+    node.spawn()?;
+    wait_for("the table", TIMEOUT, || host.nft(&format!("list table ip {TABLE}")))?;
+
+    lan.ip(&format!("route add {} via {}", server.address, HOSTS[A]))?;
+    send(lan, (server.address, 8080).into(), "unpublished")?;
+    wait_for("the drop", SOON, || {
+        ensure!(host.nft_packet_count(&format!("ip {TABLE}"))? > 0);
+        Ok(())
+    })
 }

@@ -13,7 +13,7 @@ use super::rules::unpublished::layout;
 use super::{FirewallConfig, ScopeChoice};
 use crate::host::kernel::nftables::family_number;
 use crate::host::kernel::nftables::layout::ManagedTable;
-use crate::host::kernel::nftables::table::NetlinkTable;
+use crate::host::kernel::nftables::table::{NetlinkTable, is_missing};
 
 pub(crate) const TABLE_PREFIX: &str = "overlayd-unpublished-";
 
@@ -76,11 +76,16 @@ impl Reconcile for UnpublishedPorts {
     }
 
     async fn check(&mut self, _is_notified: bool) {
-        // The previous run's table applies until the leases are listed.
-        let Some(targets) = self.settings.targets.borrow_and_update().clone() else { return };
+        let family = self.settings.firewall.subnet.family();
+        let targets = self.settings.targets.borrow_and_update().clone();
+        // The previous run's table applies until the leases are listed. After a reboot there is none, and the
+        // FORWARD rules do not wait for that listing.
+        if targets.is_none() && !is_missing(family, &table_name(self.settings.firewall.vni)) {
+            return;
+        }
 
-        let rules = format!("the rules of PublishedPortsOnly for {}", self.settings.firewall.subnet.family());
-        let result = self.update(&targets).map_err(|error| {
+        let rules = format!("the rules of PublishedPortsOnly for {family}");
+        let result = self.update(&targets.unwrap_or_default()).map_err(|error| {
             anyhow!(
                 "other machines may reach unpublished ports, because {rules} cannot be set: {error}; run \
                  `modprobe -a nf_tables nft_ct`, or `cli overlay config PublishedPortsOnly=false`"
