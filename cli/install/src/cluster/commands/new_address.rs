@@ -23,6 +23,8 @@ use crate::cluster::{
     args::ConsentArgs,
     authority::Authority,
     planning::{
+        change::NetworkOptions,
+        encryption,
         journal::Journal,
         layout::{Layout, Status},
         maintenance::overlayd_metrics_port,
@@ -53,6 +55,7 @@ pub(super) enum Next {
 pub(super) async fn run<R: Remote>(
     session: &Session<'_, R>,
     layout: &mut Layout,
+    network: Option<&NetworkOptions>,
     consent: &ConsentArgs,
 ) -> Result<Next> {
     if layout.findings.iter().any(|finding| finding.is_fatal) || Journal::find(&layout.survey).is_some() {
@@ -83,6 +86,7 @@ pub(super) async fn run<R: Remote>(
         hosts.retain(|host| host.conflict(layout).is_none());
     }
     let mut blockers = check_addresses(session, layout, &hosts).await?;
+    blockers.extend(encryption::check_moves(layout, &hosts, network));
     if is_stopped && blockers.is_empty() {
         blockers = moves::prepare_reconnection(layout, &mut hosts);
         session.args.drop_ignored(&mut blockers);

@@ -100,7 +100,7 @@ pub(crate) async fn run<R: Remote>(
         let Some(mut layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
         let state = (layout.status, layout.store.revision);
         if up.is_some() && !moved_in.contains(&state) {
-            match Box::pin(new_address::run(session, &mut layout, &args.consent)).await? {
+            match Box::pin(new_address::run(session, &mut layout, desired.network, &args.consent)).await? {
                 Next::Plan => {}
                 Next::InspectAgain => {
                     moved_in.push(state);

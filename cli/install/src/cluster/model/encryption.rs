@@ -84,6 +84,20 @@ fn public_host_joins_an_unencrypted_cluster_only_after_a_choice() {
 }
 
 #[test]
+fn host_moves_to_a_public_address_only_after_a_choice() {
+    for (flag, encrypting_hosts) in [("--encrypt", 3), ("--no-encrypt", 0)] {
+        let mut sim = Simulation::new(0, 3);
+        sim.expect(0, "up @1 @2 @3", Success, "");
+        sim.change_address(2);
+        sim.world().machines[2].address = [198, 51, 100, 3].into();
+
+        sim.expect(0, "up root@198.51.100.3", Unchanged, "either --encrypt or --no-encrypt");
+        sim.expect(0, &format!("up root@198.51.100.3 {flag}"), Success, "");
+        assert_eq!(count_encrypting_hosts(&sim), encrypting_hosts, "{flag}");
+    }
+}
+
+#[test]
 fn existing_cluster_stays_unencrypted() {
     let mut sim = with_public_host();
     sim.expect(0, "up @1 @2", Success, "");

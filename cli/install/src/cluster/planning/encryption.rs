@@ -9,6 +9,7 @@ use overlay_api::{protection::Protection, vpn::is_public};
 use super::{
     change::NetworkOptions,
     layout::{Layout, Status},
+    moves::Move,
     network, sites,
 };
 
@@ -45,11 +46,7 @@ fn choice(options: &NetworkOptions) -> Option<bool> {
 
 /// Reports the hosts with a public address that would join an unencrypted network without a choice.
 pub(crate) fn check(layout: &Layout) -> Vec<Finding> {
-    let is_unencrypted = match network::planned_config(layout) {
-        Some(config) => !Protection::in_text(config).contains(&Protection::Encryption),
-        None => layout.targets.iter().any(|target| !target.machine.tunnel_ports.is_encrypted),
-    };
-    if !is_unencrypted || layout.roster.choices.declines_encryption || layout.status == Status::Stopped {
+    if !lacks_choice(layout) || layout.status == Status::Stopped {
         return Vec::new();
     }
 
@@ -68,6 +65,40 @@ pub(crate) fn check(layout: &Layout) -> Vec<Finding> {
         }
     }
     findings
+}
+
+/// Reports the hosts that would move from a private to a public address in an unencrypted network without a
+/// choice.
+pub(crate) fn check_moves(
+    layout: &Layout,
+    moves: &[Move],
+    requested: Option<&NetworkOptions>,
+) -> Vec<Finding> {
+    if !lacks_choice(layout) || requested.and_then(choice).is_some() {
+        return Vec::new();
+    }
+
+    let mut findings = Vec::new();
+    for Move { old, target, .. } in moves {
+        if has_public_address(&target.host) && !has_public_address(old) {
+            let text = format!(
+                "its new address {} is public, so container traffic could be read in transit. Run the \
+                 command again with either --encrypt or --no-encrypt",
+                target.host.reached_at()
+            );
+            findings.push(Finding::problem("address", &old.name, text));
+        }
+    }
+    findings
+}
+
+/// Returns whether the network is unencrypted although the operator has never declined encryption.
+fn lacks_choice(layout: &Layout) -> bool {
+    let is_unencrypted = match network::planned_config(layout) {
+        Some(config) => !Protection::in_text(config).contains(&Protection::Encryption),
+        None => layout.targets.iter().any(|target| !target.machine.tunnel_ports.is_encrypted),
+    };
+    is_unencrypted && !layout.roster.choices.declines_encryption
 }
 
 /// Returns the [`default_reason`], if the cluster has never had a network.
