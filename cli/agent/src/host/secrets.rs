@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context as _, Result};
 use cli_common::output::with_causes;
 use cli_protocol::{
-    cluster::wire::PartialFailures,
+    cluster::{adoption::KUBECONFIG, wire::PartialFailures},
     projects::{ROOT, backups::files::SCHEDULES, project_dir},
 };
 use overlay_api::services::domains::INGRESS;
@@ -23,11 +23,12 @@ use crate::{
     runtime_api::docker::{Docker, SOCKET, filter},
 };
 
-/// Deletes the backups' credentials, Caddy with its keys, and the secrets of projects without containers.
+/// Deletes the backups' credentials, an adopted kubeconfig, Caddy with its keys, and the secrets of projects
+/// without containers.
 pub(super) async fn delete() -> Result<PartialFailures> {
     projects::remove_backup_timers().await?;
-    for directory in schedule_directories(Path::new(SCHEDULES)) {
-        remove_tree(&directory)?;
+    for secret in [SCHEDULES, KUBECONFIG] {
+        with_earlier_copies(Path::new(secret)).iter().try_for_each(|path| remove(path))?;
     }
 
     let PartialFailures(mut failures) = remove_caddy().await?;
@@ -47,8 +48,8 @@ pub(super) async fn delete() -> Result<PartialFailures> {
     Ok(PartialFailures(failures))
 }
 
-/// Returns the directory of the schedules, and its copies from the clusters that the host has left before.
-fn schedule_directories(current: &Path) -> Vec<PathBuf> {
+/// Returns an entry of `/etc/weft`, and its copies from the clusters that the host has left before.
+fn with_earlier_copies(current: &Path) -> Vec<PathBuf> {
     let Some((settings, name)) = current.parent().zip(current.file_name()) else { return Vec::new() };
     moved_aside(settings).iter().map(|aside| aside.join(name)).chain([current.to_owned()]).collect()
 }
@@ -68,7 +69,7 @@ pub(super) async fn remove_caddy() -> Result<PartialFailures> {
     }
 
     // A former entry host still has the certificates with their private keys.
-    remove_tree(Path::new(&project_dir(&INGRESS.parse()?)))?;
+    remove(Path::new(&project_dir(&INGRESS.parse()?)))?;
     Ok(PartialFailures(failures))
 }
 
@@ -80,8 +81,10 @@ async fn remove_containers(label: &str) -> Result<()> {
     Ok(())
 }
 
-fn remove_tree(path: &Path) -> Result<()> {
-    match fs::remove_dir_all(path) {
+/// Deletes a file or a directory, if it exists.
+fn remove(path: &Path) -> Result<()> {
+    let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+    match removed {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed.with_context(|| format!("cannot delete {}", path.display())),
     }
@@ -100,6 +103,6 @@ mod tests {
         for path in [&earlier, &current, &other] {
             fs::create_dir_all(path).unwrap();
         }
-        assert_eq!(schedule_directories(&current), [earlier, current]);
+        assert_eq!(with_earlier_copies(&current), [earlier, current]);
     }
 }
