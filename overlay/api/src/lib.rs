@@ -14,7 +14,7 @@
 //! | [`vpn`] | the interfaces and packet marks of mesh VPNs |
 //! | [`runtimes`] | how Docker, podman and CNI share a host's subnet |
 //! | [`wire`] | the formats of files, keys and messages |
-//! | [`http_client`] | a minimal HTTP client with TLS and proxy support |
+//! | [`http_client`] | the HTTP client for all servers other than the store |
 
 #![forbid(unsafe_code)]
 #![allow(clippy::missing_errors_doc, reason = "an internal crate, whose errors describe themselves")]

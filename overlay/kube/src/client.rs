@@ -247,8 +247,7 @@ impl Client {
             }
             let body = Full::new(Bytes::from(body.map_or_default(|(_, text)| text)));
             let request = request.body(body).map_err(|error| self.unreachable(&error))?;
-            let tls = connection::tls(&self.access, &login)?;
-            let sent = Box::pin(connection::send(&self.access, tls, request)).await;
+            let sent = connection::client(&self.access, &login)?.send(request).await;
             let (head, body) = sent.map_err(|error| self.unreachable(&*error))?.into_parts();
             if head.status.is_success() {
                 return Ok(body);

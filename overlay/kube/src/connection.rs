@@ -1,15 +1,9 @@
-//! Sends HTTP requests to the Kubernetes API server, each on a new connection. Requests are rare, and this
-//! way each one uses the current certificates.
+//! Sets up the HTTP client for the Kubernetes API server. Each request gets a new one, so that it uses the
+//! current certificates.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use http_body_util::Full;
-use hyper::body::{Bytes, Incoming};
-use hyper::client::conn::http2;
-use hyper::{Request, Response};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use overlay_api::http_client::{CONNECT_TIMEOUT, Failure, Tls, connect, send_http1};
+use overlay_api::http_client::{Client, HTTP2, Tls};
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::verify_server_name;
 use rustls::server::ParsedCertificate;
@@ -19,13 +13,19 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use store_client::trust::{self, CertificateRole};
 use store_client::{AnyCertificate, ServerCheck, ServerVerifier, pem};
-use tokio::time::timeout;
 
 use crate::access::{Access, AccessError, Credential, Login};
 
-/// The interval and the timeout of HTTP/2 pings. Without pings, a watch cannot detect a dead server.
-const PING_INTERVAL: Duration = Duration::from_secs(10);
-const HTTP2: &[u8] = b"h2";
+/// Returns a client with the certificates that the files have now.
+pub(crate) fn client(access: &Access, login: &Login) -> Result<Client, AccessError> {
+    let name = access.server_name.clone();
+    Ok(Client {
+        tls: tls(access, login)?.map(|config| Tls { config: Arc::new(config), name }),
+        proxy: access.proxy.clone(),
+        // Unlike the URL of a request, this has the zone of a link-local address.
+        host: Some(access.server.address.host().to_owned()),
+    })
+}
 
 /// Builds the TLS configuration from the current files. Returns `None` for a server without TLS.
 pub(crate) fn tls(access: &Access, login: &Login) -> Result<Option<ClientConfig>, AccessError> {
@@ -117,32 +117,4 @@ impl ServerCheck for Trust {
         }
         verify_server_name(&ParsedCertificate::try_from(certificate)?, name)
     }
-}
-
-/// Sends a request that has an absolute URL, and returns once the response headers have arrived. The
-/// connection closes when the body ends.
-pub(crate) async fn send(
-    access: &Access,
-    tls: Option<ClientConfig>,
-    request: Request<Full<Bytes>>,
-) -> Result<Response<Incoming>, Failure> {
-    let address = &access.server.address;
-    let port = address.port().unwrap_or(if tls.is_some() { 443 } else { 80 });
-    let tls = tls.map(|config| Tls { config: Arc::new(config), name: access.server_name.clone() });
-    let tcp = connect(address.host(), port, access.proxy.as_ref(), tls.as_ref()).await?;
-    let Some(tls) = tls else { return send_http1(tcp, request).await };
-    let handshake = tls.handshake(address.host(), tcp);
-    let stream = timeout(CONNECT_TIMEOUT, handshake).await.map_err(|_| "the TLS handshake timed out")??;
-    if stream.get_ref().1.alpn_protocol() != Some(HTTP2) {
-        return send_http1(Box::new(stream), request).await;
-    }
-    let mut builder = http2::Builder::new(TokioExecutor::new());
-    builder
-        .timer(TokioTimer::new())
-        .keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_INTERVAL)
-        .keep_alive_while_idle(true);
-    let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection);
-    Ok(sender.send_request(request).await?)
 }

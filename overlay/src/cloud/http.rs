@@ -1,5 +1,5 @@
-//! A minimal HTTP client for the API and metadata service of AWS and GCE, with helpers that redact
-//! credentials from error messages.
+//! Sends requests to the API and the metadata service of AWS and GCE, and redacts credentials from their
+//! error messages.
 
 use std::time::Duration;
 
@@ -8,8 +8,7 @@ use hyper::body::Bytes;
 use hyper::header::{HeaderValue, USER_AGENT};
 use hyper::{Method, Request, Uri};
 use hyper_util::client::proxy::matcher::Matcher;
-use overlay_api::http_client::{Failure, Tls, connect, host_and_port, send_http1};
-use tokio::io::{AsyncRead, AsyncWrite};
+use overlay_api::http_client::{Client, Failure};
 use tokio::time::timeout;
 use weft_common::error::innermost;
 
@@ -111,27 +110,13 @@ impl Endpoint {
     }
 
     async fn send(&self, request: Request<Full<Bytes>>) -> Result<Response, Failure> {
-        let uri = request.uri().clone();
-        let (host, port) = host_and_port(&uri);
-        let proxy = (!self.is_metadata).then(|| Matcher::from_env().intercept(&uri)).flatten();
-        exchange(connect(host, port, proxy.as_ref(), None).await?, request).await
-    }
-}
+        let proxy = if self.is_metadata { None } else { Matcher::from_env().intercept(request.uri()) };
+        let response = Client { proxy, ..Client::default() }.send(request).await?;
 
-async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    request: Request<Full<Bytes>>,
-) -> Result<Response, Failure> {
-    let response = if request.uri().scheme_str() == Some("https") {
-        let stream =
-            Tls::with_system_roots().await?.handshake(host_and_port(request.uri()).0, stream).await?;
-        send_http1(Box::new(stream), request).await?
-    } else {
-        send_http1(Box::new(stream), request).await?
-    };
-    let status = response.status().as_u16();
-    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await?.to_bytes();
-    Ok(Response { status, text: String::from_utf8_lossy(&body).into_owned() })
+        let status = response.status().as_u16();
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await?.to_bytes();
+        Ok(Response { status, text: String::from_utf8_lossy(&body).into_owned() })
+    }
 }
 
 /// Returns the truncated first line of a cloud's message with `secrets` redacted, because some messages echo

@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt as _, Full};
 use hyper::{Request, Response, Uri, body::Incoming, header::USER_AGENT};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
-use overlay_api::http_client::{self, Failure, Stream, Tls};
+use overlay_api::http_client::{self, Connection, Failure, Tls};
 use rustls::{
     ClientConfig, RootCertStore,
     pki_types::{CertificateDer, pem::PemObject as _},
@@ -20,7 +20,7 @@ use tokio::time::timeout;
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 
 #[derive(Clone)]
-pub(super) struct Client(Tls);
+pub(super) struct Client(http_client::Client);
 
 impl Client {
     /// Returns a client that trusts these PEM certificates, or else the system's.
@@ -36,27 +36,18 @@ impl Client {
 
         let config =
             ClientConfig::builder_with_provider(pem::provider()).with_safe_default_protocol_versions()?;
-        Ok(Self(Tls {
-            config: Arc::new(config.with_root_certificates(store).with_no_client_auth()),
-            name: None,
-        }))
+        Ok(Self::with(config.with_root_certificates(store).with_no_client_auth(), None))
     }
 
-    /// Connects to the server in a URL, or to `address`, and completes the handshake.
-    async fn connect(&self, url: &Uri, address: Option<IpAddr>) -> Result<Box<dyn Stream>, Failure> {
-        let (host, port) = http_client::host_and_port(url);
-        let peer = address.map_or_else(|| host.to_owned(), |address| address.to_string());
-        let stream = self.0.handshake(host, http_client::connect(&peer, port, None, None).await?).await?;
-        Ok(Box::new(stream))
+    /// Returns a client that connects to the server in a request's URL, or to `address`.
+    fn with(config: ClientConfig, address: Option<IpAddr>) -> Self {
+        let tls = Some(Tls { config: Arc::new(config), name: None });
+        Self(http_client::Client { tls, proxy: None, host: address.map(|address| address.to_string()) })
     }
 
     async fn send(&self, mut request: Request<Full<Bytes>>) -> Result<Response<Incoming>, Failure> {
         request.headers_mut().insert(USER_AGENT, concat!("weft/", env!("CARGO_PKG_VERSION")).parse()?);
-        let sent = async {
-            let stream = self.connect(request.uri(), None).await?;
-            http_client::send_http1(stream, request).await
-        };
-        timeout(REQUEST_TIMEOUT, sent).await.map_err(|_| "the request has timed out")?
+        timeout(REQUEST_TIMEOUT, self.0.send(request)).await.map_err(|_| "the request has timed out")?
     }
 }
 
@@ -76,14 +67,12 @@ impl HttpClient for Client {
 }
 
 /// Connects to the proxy at this address, for the domain in a URL.
-pub(crate) async fn connect_to_proxy(proxy: IpAddr, url: &Uri) -> Result<Box<dyn Stream>, Failure> {
+pub(crate) async fn connect_to_proxy(proxy: IpAddr, url: &Uri) -> Result<Connection, Failure> {
     // The host need not know the root of a private CA.
     let config = ClientConfig::builder_with_provider(pem::provider())
         .with_safe_default_protocol_versions()?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AnyCertificate::new()));
-    let client = Client(Tls { config: Arc::new(config.with_no_client_auth()), name: None });
-    timeout(REQUEST_TIMEOUT, client.connect(url, Some(proxy)))
-        .await
-        .map_err(|_| "the proxy does not respond")?
+    let Client(client) = Client::with(config.with_no_client_auth(), Some(proxy));
+    timeout(REQUEST_TIMEOUT, client.connect(url)).await.map_err(|_| "the proxy does not respond")?
 }

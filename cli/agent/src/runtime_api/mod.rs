@@ -17,10 +17,9 @@ use bytes::Bytes;
 use cli_common::output::to_line;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
-use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::{Method, Request, Response, StatusCode, header};
-use hyper_util::rt::TokioIo;
 use overlay_api::containers::engine::InvalidResponse;
+use overlay_api::http_client::Connection;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
@@ -52,8 +51,6 @@ pub(crate) enum ApiError {
     #[error(transparent)]
     Connect(io::Error),
 }
-
-type Connection = SendRequest<Full<Bytes>>;
 
 pub(crate) struct Api<'a> {
     socket: &'a Path,
@@ -95,14 +92,14 @@ impl<'a> Api<'a> {
         body: Option<&serde_json::Value>,
         limit: Duration,
     ) -> Result<Vec<u8>, ApiError> {
-        let request = Request::builder().method(method).uri(path).header(header::HOST, "localhost");
+        let request = Request::builder().method(method).uri(format!("http://localhost{path}"));
         let request = request.header(header::CONTENT_TYPE, "application/json");
         let request = request.body(body.map_or_default(ToString::to_string).into());
         let request = request.expect("paths are made of constants, numbers and checked IDs");
 
         let exchange = async {
             let mut connection = self.connect().await?;
-            let response = connection.send_request(request).await.map_err(|_| ApiError::Closed)?;
+            let response = connection.send(request).await.map_err(|_| ApiError::Closed)?;
             let status = response.status();
 
             let (mut frames, mut body) = (response.into_body(), Vec::new());
@@ -141,11 +138,9 @@ impl<'a> Api<'a> {
                 None => self.connect().await?,
             };
 
-            let request = Request::get(path).header(header::HOST, "localhost").body(Full::default());
+            let request = Request::get(format!("http://localhost{path}")).body(Full::default());
             let request = request.expect("paths are made of constants, numbers and checked IDs");
-            if connection.ready().await.is_ok()
-                && let Ok(response) = connection.send_request(request).await
-            {
+            if let Ok(response) = connection.send(request).await {
                 return Ok((response, connection));
             }
 
@@ -165,10 +160,7 @@ impl<'a> Api<'a> {
             let is_absent = [ErrorKind::NotFound, ErrorKind::ConnectionRefused].contains(&error.kind());
             if is_absent { ApiError::Stopped } else { ApiError::Connect(error) }
         })?;
-        let (connection, driver) = handshake(TokioIo::new(stream)).await.map_err(|_| ApiError::Closed)?;
-        // The task exits when the connection is dropped.
-        tokio::spawn(driver);
-        Ok(connection)
+        Connection::http1(Box::new(stream)).await.map_err(|_| ApiError::Closed)
     }
 }
 

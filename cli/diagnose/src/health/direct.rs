@@ -6,28 +6,29 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use overlay_api::wire::mesh::node_report::TIME_METRIC;
-use time::OffsetDateTime;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    time::timeout,
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::Request;
+use overlay_api::{
+    http_client::{Client, Failure},
+    wire::mesh::node_report::TIME_METRIC,
 };
+use time::OffsetDateTime;
+use tokio::time::timeout;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// How much of the response is read. The time is the first metric.
-const MAX_BYTES: u64 = 1024;
+const MAX_BYTES: usize = 16 << 20;
 
 /// Returns the number of seconds by which the host's clock is ahead, or `None` if no overlayd answers.
 pub(super) async fn clock_offset(address: SocketAddr) -> Option<i64> {
-    let mut response = String::new();
-    let fetch = async {
-        let mut stream = TcpStream::connect(address).await?;
-        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
-        stream.take(MAX_BYTES).read_to_string(&mut response).await
-    };
-    timeout(TIMEOUT, fetch).await.ok()?.ok()?;
+    let response = timeout(TIMEOUT, metrics(address)).await.ok()?.ok()?;
     let time_s: i64 =
         response.lines().find_map(|line| line.strip_prefix(TIME_METRIC)?.trim().parse().ok())?;
     Some(time_s.saturating_sub(OffsetDateTime::now_utc().unix_timestamp()))
+}
+
+async fn metrics(address: SocketAddr) -> Result<String, Failure> {
+    let request = Request::get(format!("http://{address}/metrics")).body(Full::default())?;
+    let response = Client::default().send(request).await?;
+    let body = Limited::new(response.into_body(), MAX_BYTES).collect().await?.to_bytes();
+    Ok(String::from_utf8(body.into())?)
 }

@@ -98,8 +98,8 @@ async fn send_through_proxy(
     request: Request<Full<Bytes>>,
 ) -> Result<Response<Incoming>, Answer> {
     let unreachable = |why: http_client::Failure| Answer::Unreachable(why.to_string());
-    let stream = https::connect_to_proxy(proxy, request.uri()).await.map_err(unreachable)?;
-    let Ok(response) = timeout(https::REQUEST_TIMEOUT, http_client::send_http1(stream, request)).await else {
+    let mut connection = https::connect_to_proxy(proxy, request.uri()).await.map_err(unreachable)?;
+    let Ok(response) = timeout(https::REQUEST_TIMEOUT, connection.send(request)).await else {
         return Err(Answer::Silent("the request has timed out".to_owned()));
     };
     let response = response.map_err(unreachable)?;
