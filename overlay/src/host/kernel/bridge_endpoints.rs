@@ -14,7 +14,7 @@ use overlay_types::{Family, Subnet};
 
 use super::bulk::{REQUEST_ACK, REQUEST_DUMP, query};
 use super::netlink::is_ipv6_link_local;
-use super::nftables::batch::{self, attribute, nested, text};
+use super::nftables::batch::{attribute, nested, text};
 use super::nftables::expression::Expression;
 use super::nftables::table::try_rule;
 use super::nftables::{self, IPV4};
@@ -327,11 +327,6 @@ pub(crate) fn has_bridge_filter() -> bool {
 /// # Errors
 /// Fails if the kernel rejects a change. Use [`has_bridge_filter`] to check whether the module was loaded.
 pub(crate) fn load_bridge_filter(filter_all_bridges: bool) -> io::Result<()> {
-    // `struct xt_physdev_info` with `XT_PHYSDEV_OP_BRIDGED`.
-    let mut is_bridged = [0; 72];
-    is_bridged[65] = 4;
-    let physdev =
-        batch::expression("match", &[text(1, "physdev"), batch::number(2, 0), attribute(3, &is_bridged)]);
-    try_rule(IPV4, vec![Expression::Encoded(&physdev)])?;
+    try_rule(IPV4, vec![Expression::IsBridged])?;
     if filter_all_bridges { Ok(()) } else { sysctl::disable_global_bridge_netfilter() }
 }

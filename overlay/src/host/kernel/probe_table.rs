@@ -11,6 +11,7 @@ use netlink_sys::{AsyncSocket as _, TokioSocket};
 use super::nftables::batch::{
     DELETE_RULES, DELETE_TABLE, NEW_CHAIN, NEW_RULE, NEW_TABLE, commit, message, nested, number, text,
 };
+use super::nftables::expression::{Expression, encode_rule};
 use super::nftables::{ARP, BRIDGE, INET, NETDEV, PROBE_TABLE_PREFIX, PROTOCOL};
 
 /// The chain priority that runs before all other chains.
@@ -49,7 +50,7 @@ impl ProbeTable {
         family: u8,
         hook: u32,
         device: Option<&str>,
-        rules: &[Vec<u8>],
+        rules: &[Vec<Expression<'_>>],
     ) -> io::Result<()> {
         let chain = format!("hook{hook}{}", device.unwrap_or_default());
         // The attribute numbers are `NFTA_TABLE_*`, `NFTA_CHAIN_*`, `NFTA_HOOK_*` and `NFTA_RULE_*`.
@@ -60,9 +61,9 @@ impl ProbeTable {
             message(NEW_TABLE, family, std::slice::from_ref(&table)),
             message(NEW_CHAIN, family, &[table.clone(), text(3, &chain), hook, text(7, "filter")]),
         ];
-        let rule =
-            |rule: &Vec<u8>| message(NEW_RULE, family, &[table.clone(), text(2, &chain), rule.clone()]);
-        all.extend(rules.iter().map(rule));
+        for rule in rules {
+            all.push(message(NEW_RULE, family, &[table.clone(), text(2, &chain), encode_rule(rule)]));
+        }
         self.change(&all)?;
 
         self.families.insert(family);

@@ -16,11 +16,12 @@ use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr};
 use nix::libc;
 use overlay_api::wire::dns;
 use overlay_api::wire::mesh::{PORT, ip_header_bytes};
-use overlay_types::{Encapsulation, Family, Octets, Vni};
+use overlay_types::{Encapsulation, Family, Vni};
 use tracing::debug;
 
 use super::bulk::enlarge_receive_buffer;
-use super::nftables::batch::{attribute, equal, expression, load, match_protocol, meta, nested, number};
+use super::nftables::expression::Expression::{self, Is, IsUdp, Trace};
+use super::nftables::expression::{Field, bytes};
 use super::nftables::{ARP, BRIDGE, INET, NETDEV};
 use super::probe_table::{ARP_OUT, IN, OUT, ProbeTable};
 use super::responses::messages;
@@ -36,6 +37,8 @@ const GROUP: u32 = 9;
 const QUEUE_BYTES: usize = 16 << 20;
 /// How many events are kept at most.
 const MAX_EVENTS: usize = 20_000;
+
+type Rule = Vec<Expression<'static>>;
 
 /// Describes which packets to trace, and on which devices.
 #[derive(Debug)]
@@ -154,61 +157,66 @@ impl Drop for Tracing {
 
 /// Returns rules that trace UDP and TCP packets from or to the probe port, encapsulated UDP probes, and the
 /// ICMP errors with which containers respond to probes.
-fn ip_rules(family: Family, encapsulation: Encapsulation) -> Vec<Vec<u8>> {
+fn ip_rules(family: Family, encapsulation: Encapsulation) -> Vec<Rule> {
     let header = u32::from(ip_header_bytes(family));
-    let port = |at: u32, port: u16| [load(2, at, 2), equal(&port.to_be_bytes())].concat();
-    let inner = |at| match encapsulation {
-        // The outer UDP, VXLAN, Ethernet and inner IP headers precede the inner UDP header.
-        Encapsulation::Udp(tunnel) => {
-            Some([match_protocol(UDP), port(2, tunnel), port(8 + 8 + 14 + header + at, PORT)].concat())
+    let inner_port = |offset| is_port(Field::InnerPort(offset), PORT);
+
+    let mut rules = Vec::new();
+    for protocol in [UDP, TCP] {
+        for field in [Field::SourcePort, Field::DestinationPort] {
+            rules.push(vec![is_protocol(protocol), is_port(field, PORT), Trace]);
         }
-        Encapsulation::IpInIp => Some([match_protocol(IP_IN_IP), port(header + at, PORT)].concat()),
-        Encapsulation::Direct => None,
-    };
+    }
     // An ICMP error quotes the original packet, whose ports follow the 8-byte ICMP header and an IP header.
-    let error = [match_protocol(icmp(family)), port(8 + header, PORT)].concat();
-    let plain = |protocol, at| [match_protocol(protocol), port(at, PORT)].concat();
-    let all = [plain(UDP, 0), plain(UDP, 2), plain(TCP, 0), plain(TCP, 2), error].into_iter();
-    all.chain(inner(0)).chain(inner(2)).map(|conditions| rule(&conditions)).collect()
+    rules.push(vec![is_protocol(icmp(family)), inner_port(8 + header), Trace]);
+
+    // These are the offsets of the source port and the destination port.
+    for offset in [0, 2] {
+        match encapsulation {
+            // The outer UDP, VXLAN, Ethernet and inner IP headers precede the inner UDP header.
+            Encapsulation::Udp(tunnel) => rules.push(vec![
+                IsUdp,
+                is_port(Field::DestinationPort, tunnel),
+                inner_port(8 + 8 + 14 + header + offset),
+                Trace,
+            ]),
+            Encapsulation::IpInIp => {
+                rules.push(vec![is_protocol(IP_IN_IP), inner_port(header + offset), Trace])
+            }
+            Encapsulation::Direct => {}
+        }
+    }
+    rules
 }
 
 /// Returns a rule that traces the probe endpoint's DNS queries.
-fn dns_rule(probe_endpoint: IpAddr) -> Vec<u8> {
-    let source = if probe_endpoint.is_ipv4() { load(1, 12, 4) } else { load(1, 8, 16) };
-    let is_query = [match_protocol(UDP), load(2, 2, 2), equal(&dns::PORT.to_be_bytes())].concat();
-    rule(&[is_query, source, equal(&Octets::of(probe_endpoint))].concat())
+fn dns_rule(probe_endpoint: IpAddr) -> Rule {
+    let is_from_endpoint = Is(Field::Source(Family::of(probe_endpoint)), bytes(probe_endpoint));
+    vec![IsUdp, is_port(Field::DestinationPort, dns::PORT), is_from_endpoint, Trace]
 }
 
-/// Returns rules that trace ARP packets with the probe endpoint as sender (offset 14) or target (offset 24).
-fn arp_rules(probe_endpoint: Ipv4Addr) -> [Vec<u8>; 2] {
-    /// `NFT_META_PROTOCOL`.
-    const PROTOCOL: u32 = 1;
-    [14, 24].map(|at| {
-        let conditions = [
-            meta(PROTOCOL),
-            equal(&0x0806_u16.to_be_bytes()),
-            load(1, at, 4),
-            equal(&probe_endpoint.octets()),
-        ];
-        rule(&conditions.concat())
+/// Returns rules that trace ARP packets with the probe endpoint as their sender or target.
+fn arp_rules(probe_endpoint: Ipv4Addr) -> [Rule; 2] {
+    [Field::ArpSender, Field::ArpTarget].map(|field| {
+        let is_arp = Is(Field::PacketType, 0x0806_u16.to_be_bytes().to_vec());
+        vec![is_arp, Is(field, bytes(probe_endpoint.into())), Trace]
     })
 }
 
-/// Returns rules that trace IPv6 neighbour solicitations and advertisements for the probe endpoint. The
-/// target address is at offset 8.
-fn discovery_rules(probe_endpoint: Ipv6Addr) -> [Vec<u8>; 2] {
+/// Returns rules that trace IPv6 neighbour solicitations and advertisements for the probe endpoint.
+fn discovery_rules(probe_endpoint: Ipv6Addr) -> [Rule; 2] {
     NEIGHBOUR_DISCOVERY.map(|kind| {
-        let matches_target = [load(2, 0, 1), equal(&[kind]), load(2, 8, 16), equal(&probe_endpoint.octets())];
-        rule(&[match_protocol(icmp(Family::V6)), matches_target.concat()].concat())
+        let is_for_endpoint = Is(Field::NeighbourTarget, bytes(probe_endpoint.into()));
+        vec![is_protocol(icmp(Family::V6)), Is(Field::IcmpType, vec![kind]), is_for_endpoint, Trace]
     })
 }
 
-/// Encodes `NFTA_RULE_EXPRESSIONS` with these conditions, followed by `meta nftrace set 1`.
-fn rule(conditions: &[u8]) -> Vec<u8> {
-    const TRACE: u32 = 12;
-    let one = expression("immediate", &[number(1, 1), nested(2, &[attribute(1, &[1])])]);
-    let set = expression("meta", &[number(2, TRACE), number(3, 1)]);
-    nested(4, &[conditions.to_vec(), one, set])
+fn is_protocol(protocol: u8) -> Expression<'static> {
+    Is(Field::Protocol, vec![protocol])
+}
+
+fn is_port(field: Field, port: u16) -> Expression<'static> {
+    Is(field, port.to_be_bytes().to_vec())
 }
 
 #[cfg(test)]

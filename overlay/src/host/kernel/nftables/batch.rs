@@ -1,5 +1,4 @@
-//! Encodes the netlink messages, attributes and basic expressions that change nftables, and commits them as a
-//! transaction.
+//! Encodes the netlink messages and attributes that change nftables, and commits them as a transaction.
 
 use std::io;
 
@@ -41,31 +40,6 @@ pub(crate) fn commit(socket: &Socket, changes: &[u8]) -> io::Result<()> {
             outcome = outcome.and(Err(io::Error::from_raw_os_error(refused.error())));
         }
     }
-}
-
-/// Encodes a match on the transport protocol (`NFT_META_L4PROTO`).
-pub(crate) fn match_protocol(protocol: u8) -> Vec<u8> {
-    [meta(16), equal(&[protocol])].concat()
-}
-
-/// Encodes an expression that loads the packet metadata `key` into register 1.
-pub(crate) fn meta(key: u32) -> Vec<u8> {
-    expression("meta", &[number(1, 1), number(2, key)])
-}
-
-/// Encodes an expression that loads packet bytes into register 1. `base` is 1 for the network header and 2
-/// for the transport header.
-pub(crate) fn load(base: u32, at: u32, length: u32) -> Vec<u8> {
-    expression("payload", &[number(1, 1), number(2, base), number(3, at), number(4, length)])
-}
-
-/// Encodes an expression that matches if register 1 equals `value`.
-pub(crate) fn equal(value: &[u8]) -> Vec<u8> {
-    expression("cmp", &[number(1, 1), number(2, 0), nested(3, &[attribute(1, value)])])
-}
-
-pub(crate) fn expression(name: &str, data: &[Vec<u8>]) -> Vec<u8> {
-    nested(1, &[text(1, name), nested(2, data)])
 }
 
 /// Encodes `struct nlmsghdr` and `struct nfgenmsg`, followed by the attributes. No acknowledgement is

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use overlay_types::{Family, Octets, Subnet};
 
-use super::batch::{attribute, expression, match_protocol, nested, number, text};
+use super::batch::{attribute, nested, number, text};
 use crate::host::kernel::traced::UDP;
 
 /// `NFT_REG32_00`, the first of the 32-bit registers.
@@ -19,7 +19,11 @@ pub(crate) enum Field {
     Destination(Family),
     SourcePort,
     DestinationPort,
+    /// The port of an encapsulated or quoted packet, at this offset from the outer transport header.
+    InnerPort(u32),
     IcmpType,
+    /// The target address of an IPv6 neighbour solicitation or advertisement.
+    NeighbourTarget,
     TcpFlags,
     /// The VNI of a VXLAN datagram (RFC 7348 section 5).
     Vni,
@@ -31,6 +35,8 @@ pub(crate) enum Field {
     FrameType,
     /// The sender IP address of an ARP packet.
     ArpSender,
+    /// The target IP address of an ARP packet.
+    ArpTarget,
     /// The EtherType after a VLAN tag.
     PacketType,
     /// `NFPROTO_IPV4` or `NFPROTO_IPV6`.
@@ -96,6 +102,8 @@ pub(crate) enum Expression<'a> {
     IsUdp,
     /// A fragment of an IPv6 packet, other than the first.
     IsLaterFragment,
+    /// A packet that a bridge forwards. This is the `physdev` match of iptables.
+    IsBridged,
     Is(Field, Vec<u8>),
     IsNot(Field, Vec<u8>),
     /// Matches if the field lies in this inclusive range.
@@ -119,6 +127,8 @@ pub(crate) enum Expression<'a> {
     Queue(u16),
     /// Does the same with the `NFQUEUE` target of iptables, for kernels without `nft_queue`.
     XtablesQueue(u16),
+    /// Makes the kernel report the packet's way through the rules (`meta nftrace set 1`).
+    Trace,
     Accept,
     Drop,
     /// Rejects the packet with a TCP reset.
@@ -155,7 +165,9 @@ impl Field {
             Self::Destination(Family::V6) => (Location::Packet(1, 24), 16, 8),
             Self::SourcePort => (Location::Packet(2, 0), 2, 13),
             Self::DestinationPort => (Location::Packet(2, 2), 2, 13),
+            Self::InnerPort(offset) => (Location::Packet(2, offset), 2, 0),
             Self::IcmpType => (Location::Packet(2, 0), 1, 0),
+            Self::NeighbourTarget => (Location::Packet(2, 8), 16, 0),
             Self::TcpFlags => (Location::Packet(2, 13), 1, 0),
             Self::Vni => (Location::Packet(2, 8 + 4), 3, 4),
             Self::InnerSourceMac => (Location::Packet(2, 8 + 8 + 6), 6, 9),
@@ -163,6 +175,7 @@ impl Field {
             Self::DestinationMac => (Location::Packet(0, 0), 6, 9),
             Self::FrameType => (Location::Packet(0, 12), 2, 0),
             Self::ArpSender => (Location::Packet(1, 14), 4, 7),
+            Self::ArpTarget => (Location::Packet(1, 24), 4, 7),
             Self::PacketType => (Location::Meta(1), 2, 0),
             Self::Family => (Location::Meta(15), 1, 0),
             Self::Protocol => (Location::Meta(16), 1, 12),
@@ -254,12 +267,13 @@ impl Expression<'_> {
             [load(&[field]), expression("range", &bounds)].concat()
         };
         match self {
-            Self::IsUdp => match_protocol(UDP),
+            Self::IsUdp => Self::Is(Field::Protocol, vec![UDP]).encode(),
             Self::IsLaterFragment => {
                 // The upper 13 bits of bytes 2 and 3 in the extension header 44 (RFC 8200 section 4.5).
                 let offset = [number(1, REGISTER), attribute(2, &[44]), number(3, 2), number(4, 2)];
                 [expression("exthdr", &offset), has_any_bit(&[0xff, 0xf8])].concat()
             }
+            Self::IsBridged => is_bridged(),
             Self::Is(field, value) => [load(&[*field]), compare(false, value)].concat(),
             Self::IsNot(field, value) => [load(&[*field]), compare(true, value)].concat(),
             Self::In(fields, set) => [load(fields), look_up(false, set)].concat(),
@@ -291,6 +305,10 @@ impl Expression<'_> {
                 let info = [*queue, 1, 0, 0].map(u16::to_ne_bytes).concat();
                 expression("target", &[text(1, "NFQUEUE"), number(2, 3), attribute(3, &info)])
             }
+            // Key 12 is `NFT_META_NFTRACE`.
+            Self::Trace => {
+                [store(REGISTER, &[1]), expression("meta", &[number(2, 12), number(3, REGISTER)])].concat()
+            }
             Self::Accept => set_verdict(1, None),
             Self::Drop => set_verdict(0, None),
             Self::Reset => expression("reject", &[number(1, 1)]),
@@ -318,12 +336,30 @@ impl Expression<'_> {
     }
 }
 
+/// Encodes the expressions of a rule as `NFTA_RULE_EXPRESSIONS`.
+pub(crate) fn encode_rule(expressions: &[Expression<'_>]) -> Vec<u8> {
+    nested(4, &expressions.iter().map(Expression::encode).collect::<Vec<_>>())
+}
+
+fn expression(name: &str, data: &[Vec<u8>]) -> Vec<u8> {
+    nested(1, &[text(1, name), nested(2, data)])
+}
+
+/// Stores a constant in a register.
+fn store(register: u32, value: &[u8]) -> Vec<u8> {
+    expression("immediate", &[number(1, register), nested(2, &[attribute(1, value)])])
+}
+
+fn is_bridged() -> Vec<u8> {
+    // This is `struct xt_physdev_info` with `XT_PHYSDEV_OP_BRIDGED`.
+    let mut info = [0; 72];
+    info[65] = 4;
+    expression("match", &[text(1, "physdev"), number(2, 0), attribute(3, &info)])
+}
+
 /// Encodes a translation of the source (`kind` 0) or the destination (`kind` 1).
 fn nat(kind: u32, address: IpAddr, port: Option<u16>) -> Vec<u8> {
     const PORT_REGISTER: u32 = REGISTER + 4;
-    let store = |register, value: &[u8]| {
-        expression("immediate", &[number(1, register), nested(2, &[attribute(1, value)])])
-    };
     let family = super::family_number(Family::of(address));
     let mut code = store(REGISTER, &Octets::of(address));
     let mut settings = vec![number(1, kind), number(2, family.into()), number(3, REGISTER)];

@@ -15,7 +15,7 @@ use super::batch::{
     DELETE_CHAIN, DELETE_ELEMENTS, DELETE_OBJECT, DELETE_RULES, DELETE_SET, DELETE_TABLE, NEW_CHAIN,
     NEW_ELEMENTS, NEW_OBJECT, NEW_RULE, NEW_SET, NEW_TABLE, attribute, commit, message, nested, number, text,
 };
-use super::expression::{Expression, Field, GOTO, counter, key_type, user_data, verdict};
+use super::expression::{Expression, Field, GOTO, counter, encode_rule, key_type, user_data, verdict};
 use super::{
     GET_ELEMENTS, GET_OBJECT, GET_RULE, GET_TABLE, INET, PROBE_TABLE_PREFIX, PROTOCOL, REQUEST_ACK,
     REQUEST_DUMP, TABLE, TIMEOUT_POLICY, means_no_nftables, query,
@@ -267,10 +267,9 @@ impl NetlinkTable {
                 encode(NEW_SET, &[text(2, name), kind, key_type(key), number(10, 1)])
             }
             TableChange::Rule { chain, expressions, comment } => {
-                let expressions: Vec<Vec<u8>> = expressions.iter().map(Expression::encode).collect();
                 let comment = (!comment.is_empty())
                     .then(|| attribute(7, &user_data(0, &[comment.as_bytes(), &[0]].concat())));
-                encode(NEW_RULE, &[text(2, chain), nested(4, &expressions), comment.unwrap_or_default()])
+                encode(NEW_RULE, &[text(2, chain), encode_rule(expressions), comment.unwrap_or_default()])
             }
             TableChange::Add(set, elements) => return encode_elements(NEW_ELEMENTS, set, elements),
             TableChange::Remove(set, elements) => return encode_elements(DELETE_ELEMENTS, set, elements),
