@@ -129,9 +129,10 @@ fn bin_dir() -> Result<PathBuf> {
 /// Returns cargo's output directory for the running test's profile.
 fn profile_dir() -> Result<PathBuf> {
     let exe = std::env::current_exe().context("path of the running test")?;
-    let dir = exe.parent().context("directory of the running test")?;
-    let dir = if dir.file_name().is_some_and(|n| n == "deps") { dir.parent() } else { Some(dir) };
-    Ok(dir.context("target directory")?.to_owned())
+    // Cargo writes a test to `PROFILE/build/PACKAGE/HASH/out/NAME`.
+    let build = exe.ancestors().nth(4).filter(|directory| directory.ends_with("build"));
+    let dir = build.and_then(Path::parent);
+    Ok(dir.with_context(|| format!("{} is not in a target directory of cargo", exe.display()))?.to_owned())
 }
 
 /// Builds the binaries. `cargo test` does not, and stale binaries would give misleading results.
