@@ -3,7 +3,9 @@
 //!
 //! Source: `strconv.Quote` and `strconv.Unquote` of Go's standard library.
 
-use std::{ffi::OsString, fmt::Write as _, os::unix::ffi::OsStringExt as _};
+use std::{ffi::OsString, fmt::Write as _, os::unix::ffi::OsStringExt as _, sync::LazyLock};
+
+use regex::Regex;
 
 /// An error from parsing a quoted string.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -52,12 +54,13 @@ pub(super) fn quote(bytes: &[u8]) -> String {
 /// Returns whether Go prints the character unescaped: letters, marks, numbers, punctuation, symbols and the
 /// ASCII space.
 fn is_printable(c: char) -> bool {
+    static PRINTABLE: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"[\pL\pM\pN\pP\pS]").expect("the pattern is valid"));
+
     if c.is_ascii() {
         return c == ' ' || c.is_ascii_graphic();
     }
-    // Rust's standard library exposes this property only through `escape_debug`. Prepend a letter, because a
-    // combining mark is escaped at the start of a string.
-    format!("a{c}").escape_debug().count() == 2
+    PRINTABLE.is_match(c.encode_utf8(&mut [0; 4]))
 }
 
 /// Parses the quoted string at the start of `text`. Returns its bytes and the text after the closing quote.
