@@ -19,7 +19,7 @@ use cli_common::run::{SUBPROCESS_TIMEOUT, output, try_stdout};
 use cli_protocol::cluster::{
     files,
     files::{INSPECTED, SAVED_LEASE, sha256},
-    ports, settings,
+    ports,
     wire::{Address, Facts, Firewall, Installed, Tunnel},
 };
 use nix::sys::statvfs::statvfs;
@@ -101,7 +101,7 @@ pub(super) async fn facts() -> Result<Facts> {
         noexec_dir: prefix::noexec_dir(),
         systemd: try_stdout(&["systemctl", "--version"]).await.and_then(|text| systemd_version(&text)),
         has_vxlan: netlink.has_vxlan().await.unwrap_or(false),
-        has_wireguard: wireguard::is_in_kernel() || has_user_space_wireguard(&weft).await,
+        has_wireguard: wireguard::is_in_kernel() || tap::check().is_ok(),
         is_tun_closed: !wireguard::is_in_kernel() && is_tun_closed().await,
         is_entry_host: crate::ingress::Files::of_host().exist(),
         has_ipv6: has_ipv6(&netlink).await,
@@ -196,14 +196,6 @@ fn systemd_version(text: &str) -> Option<u32> {
     text.split_whitespace().nth(1)?.parse().ok()
 }
 
-/// Returns whether overlayd can encrypt without the kernel's module. Weft 0.3.0 needs wireguard-go for that.
-async fn has_user_space_wireguard(weft: &Installed) -> bool {
-    let [_, overlayd, _] = prefix::binaries();
-    let command = [overlayd.as_str(), "-wireguard-implementation=built-in", "-version"];
-    let has_flag = try_stdout(&command);
-    tap::check().is_ok() && (weft.needs_binaries() || has_program("wireguard-go") || has_flag.await.is_some())
-}
-
 /// Returns whether the user that systemd gives overlayd lacks the permission to open the TUN device.
 async fn is_tun_closed() -> bool {
     const TUN: &str = "/dev/net/tun";
@@ -272,7 +264,7 @@ fn fsync_latency_us(dir: &Path) -> std::io::Result<u64> {
 
 pub(super) async fn installed() -> Installed {
     let binaries = prefix::binaries();
-    let [store, overlayd, cli] = binaries.each_ref().map(String::as_str);
+    let [store, _, cli] = binaries.each_ref().map(String::as_str);
     let has_all_binaries = binaries.iter().all(|program| Path::new(program).exists());
     let version = if has_all_binaries { try_stdout(&[cli, "--version"]).await } else { None };
     let read = |path: &&str| Some(((*path).to_owned(), fs::read_to_string(path).ok()?));
@@ -312,14 +304,6 @@ pub(super) async fn installed() -> Installed {
         in_force,
         backup_timer: Some(timer.trim().to_owned())
             .filter(|state| !["", "not-found"].contains(&state.as_str())),
-        supports_dns: read_trimmed(&prefix::path(files::DOCKER_CONF)).contains(settings::FILE),
-        supports_discovery: has_all_binaries
-            && try_stdout(&[overlayd, "-discovery=", "-version"]).await.is_some(),
-        supports_reservation: has_all_binaries
-            && try_stdout(&[overlayd, "-reserve-subnet", "-version"]).await.is_some(),
-        supports_sites: has_all_binaries && try_stdout(&[overlayd, "-site=", "-version"]).await.is_some(),
-        supports_extra_peer_urls: has_all_binaries
-            && try_stdout(&[store, "--extra-peer-urls=", "--version"]).await.is_some(),
     }
 }
 

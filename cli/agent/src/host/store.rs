@@ -66,7 +66,7 @@ pub(super) fn client_with(tls: TlsFiles, endpoints: Vec<String>) -> Result<Clien
 pub(super) async fn diagnose(endpoints: &[String], diagnosis: Diagnosis) -> Result<Output> {
     let (args, is_json) = match diagnosis {
         Diagnosis::Health { is_json } => (&["health"][..], is_json),
-        Diagnosis::Mesh { is_json } => (&["ping-mesh"][..], is_json),
+        Diagnosis::Mesh => (&["ping-mesh"][..], true),
         Diagnosis::IfIsolated => (&["reach", "--if-isolated"][..], false),
         Diagnosis::StoreLog => {
             return Ok(Output {
@@ -158,8 +158,7 @@ async fn inspect(store: &Client, member: pb::Member, has_quorum: bool) -> Member
             Enforcement::Revocations(list.revoked.iter().filter_map(|one| one.parse().ok()).collect())
         }
         Ok(Ok(Some(_))) => Enforcement::Nothing,
-        Ok(Ok(None)) => Enforcement::TooOld,
-        Ok(Err(_)) | Err(_) => Enforcement::Unknown,
+        Ok(Ok(None) | Err(_)) | Err(_) => Enforcement::Unknown,
     };
     member
 }

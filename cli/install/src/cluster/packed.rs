@@ -4,7 +4,6 @@ use cli_common::{hosts::Host, output::OutputFormat};
 use cli_protocol::cluster::{
     files,
     packed::{DnsSetup, Planner},
-    settings::DNS_VARIABLE,
     wire::Facts,
 };
 use cli_ssh::screen::Screen;
@@ -32,10 +31,7 @@ impl Planner for PackedPlanner {
         let inspected = InspectedHost { facts, ..InspectedHost::default() };
         let work = dns::Work::new(&inspected, dns::Scope::Everywhere);
 
-        let mut variables = Vec::new();
-        if work.serve {
-            variables.push((DNS_VARIABLE, true.to_string()));
-        }
+        let mut variables = Vec::from_iter(work.variable(&inspected));
         variables.extend(inspected.cni_setting());
 
         DnsSetup {

@@ -19,11 +19,11 @@ const NETWORK: &str = "WEFT_NETWORK";
 const NAMES: &str = "WEFT_NAMES";
 const DYNAMIC_RANGE: &str = "WEFT_DYNAMIC_RANGE";
 
-/// The variable that makes overlayd publish its host's containers and serve DNS, in the spelling that
-/// `cli cluster` writes. Hosts with release 0.3.0 or earlier know only this one.
-pub const DNS_VARIABLE: &str = "FLANNELD_NAMES";
-/// Both spellings of [`DNS_VARIABLE`], in the order in which overlayd consults them.
-pub const DNS_VARIABLES: [&str; 2] = ["FLANNELD_DNS", DNS_VARIABLE];
+/// The variable that makes overlayd publish its host's containers and serve DNS.
+pub const DNS_VARIABLE: &str = "FLANNELD_DNS";
+/// Both spellings of [`DNS_VARIABLE`], in the order in which overlayd consults them. Releases up to 0.7.0
+/// wrote the second one to the hosts.
+pub const DNS_VARIABLES: [&str; 2] = [DNS_VARIABLE, "FLANNELD_NAMES"];
 /// The service that lists the host's containers for overlayd.
 pub const CONTAINER_LIST_UNIT: &str = "weft-containers";
 /// The systemd units for DNS and for the network `weft`.

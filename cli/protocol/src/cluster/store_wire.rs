@@ -32,7 +32,7 @@ pub struct StoreState {
     /// The service addresses, if there is a quorum.
     #[serde(default)]
     pub services: Registry,
-    /// The drain records, if there is a quorum. The agent of release 0.4.0 does not read them.
+    /// The drain records, if there is a quorum.
     pub drains: Option<Records>,
     /// Whether the network config is a v2 key. Worker hosts with restricted certificates can use only the v3
     /// API.
@@ -59,8 +59,6 @@ pub enum Enforcement {
     /// The member does not respond.
     #[default]
     Unknown,
-    /// The member's release supports neither revocations nor restricted worker certificates.
-    TooOld,
     /// The member serves clients without a certificate, so revocations have no effect.
     Nothing,
     Revocations(BTreeSet<Revocation>),
@@ -96,7 +94,7 @@ pub enum StoreChange {
     KeepServices {
         services: Registry,
         is_own_backup: bool,
-        /// The drain records, if they are known. The agent of release 0.4.0 ignores them.
+        /// The drain records, if they are known.
         drains: Option<Records>,
     },
     /// Saves the rollback point of a network change, unless one exists. `None` deletes it.
@@ -140,11 +138,6 @@ impl StoreState {
     /// Returns whether any member enforces this revocation.
     pub fn has_revoked(&self, revocation: &Revocation) -> bool {
         self.members.iter().any(|member| member.refuses(revocation))
-    }
-
-    /// Returns whether any member runs a release that does not support revocations.
-    pub fn has_old_member(&self) -> bool {
-        self.members.iter().any(|member| member.enforces == Enforcement::TooOld)
     }
 }
 

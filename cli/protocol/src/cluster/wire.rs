@@ -33,7 +33,7 @@ pub enum Diagnosis {
     /// The output of `cli health`.
     Health { is_json: bool },
     /// The output of `cli ping-mesh`.
-    Mesh { is_json: bool },
+    Mesh,
     /// The output of `cli reach --if-isolated`.
     IfIsolated,
     /// The last log line of the host's member.
@@ -134,7 +134,7 @@ pub struct Facts {
     /// Whether WireGuard needs /dev/net/tun, which overlayd's user may not open.
     #[serde(default)]
     pub is_tun_closed: bool,
-    /// Whether it has the key of `cli ingress`. Release 0.6.0 cannot report or delete it.
+    /// Whether it has the key of `cli ingress`.
     #[serde(default)]
     pub is_entry_host: bool,
     /// Whether other hosts can reach it by IPv6.
@@ -374,7 +374,6 @@ pub struct DockerOption {
 
 /// The state of Weft's installation on a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(clippy::struct_excessive_bools, reason = "each flag is an independent fact")]
 pub struct Installed {
     /// The output of `weft-cli --version` without the commit, if all binaries are installed.
     #[serde(default, deserialize_with = "checked::optional_line")]
@@ -387,21 +386,6 @@ pub struct Installed {
     /// The system package that owns the binaries.
     #[serde(default, deserialize_with = "checked::optional_word")]
     pub package: Option<String>,
-    /// Whether the release supports DNS and the network `weft`.
-    #[serde(rename = "has_names", default)]
-    pub supports_dns: bool,
-    /// Whether the installed store has the flag `--extra-peer-urls`.
-    #[serde(default)]
-    pub supports_extra_peer_urls: bool,
-    /// Whether the installed overlayd has the flag `-discovery`.
-    #[serde(default)]
-    pub supports_discovery: bool,
-    /// Whether the installed overlayd has the flag `-reserve-subnet`.
-    #[serde(default)]
-    pub supports_reservation: bool,
-    /// Whether the installed overlayd has the flag `-site`.
-    #[serde(default)]
-    pub supports_sites: bool,
     /// Whether the store has ever started here.
     pub has_data: bool,
     /// Weft's running services.
@@ -412,7 +396,7 @@ pub struct Installed {
     pub outdated: Vec<String>,
     /// The values of the variables in `files::WATCHED` with which the running services were started.
     pub in_force: BTreeMap<String, String>,
-    /// The output of `systemctl is-enabled` for the backup timer, or `None` if the release has no such timer.
+    /// The output of `systemctl is-enabled` for the backup timer, or `None` if it is not installed.
     #[serde(default, deserialize_with = "checked::optional_word")]
     pub backup_timer: Option<String>,
 }

@@ -146,7 +146,8 @@ async fn inspect(process: &Process, service: Service) -> Result<Daemon> {
     ensure!(process.0.ends_with(unit.get("MainPID")) && unit.get("Transient") != "yes", NO_UNIT);
 
     let version = process.version(service).await?;
-    let version = version.context("it is not Weft's binary: replace it first, as in `cli help migration`")?;
+    let version = version
+        .context("it is not Weft's binary, or is older than 0.7.0: replace it, as in `cli help migration`")?;
 
     let (own_unit, mut flags) = if name == service.name() {
         (None, flags_of_packaged_unit(process, service, &unit)?)

@@ -25,36 +25,17 @@ impl<R: Remote> Cluster<'_, R> {
     /// fail a successful command nor prevent the rollback of a harmful change.
     pub(super) async fn ping_mesh(&self) -> Result<Output> {
         self.screen.progress("testing whether the hosts reach each other");
-        // There is no report if the store was too slow.
-        let is_conclusive =
-            |output: &Output| report(output).is_some_and(|report| !report.is_worth_repeating());
-        self.repeat_until(Diagnosis::Mesh { is_json: true }, is_conclusive).await
-    }
-
-    /// Repeats a diagnosis until it succeeds, its failure is final, or the repeats are used up.
-    async fn repeat_until(&self, diagnosis: Diagnosis, is_final: impl Fn(&Output) -> bool) -> Result<Output> {
-        let mut output = self.diagnose(diagnosis).await?;
+        let mut output = self.diagnose(Diagnosis::Mesh).await?;
         for _ in 0..MAX_REPEATS {
-            if self.has_failed || output.code == Some(0) || is_final(&output) {
+            // There is no report if the store was too slow.
+            let is_conclusive = report(&output).is_some_and(|report| !report.is_worth_repeating());
+            if self.has_failed || output.code == Some(0) || is_conclusive {
                 break;
             }
             self.remote.pause().await;
-            output = self.diagnose(diagnosis).await?;
+            output = self.diagnose(Diagnosis::Mesh).await?;
         }
         Ok(output)
-    }
-
-    /// Converts the output of [`Self::ping_mesh`] to the text output of `cli ping-mesh`.
-    async fn mesh_as_text(&self, output: Output) -> Result<Output> {
-        let Some(report) = report(&output) else { return Ok(output) };
-        if let Some(text) = report.text {
-            return Ok(Output { stdout: text, ..output });
-        }
-
-        // Release 0.6.0 prints either JSON or text, so the text needs another run. A failure of that run is
-        // inconclusive if the first run has succeeded.
-        let has_failed_before = output.code != Some(0);
-        self.repeat_until(Diagnosis::Mesh { is_json: false }, |_| has_failed_before).await
     }
 
     /// Tests all paths between the hosts.
@@ -74,8 +55,8 @@ impl<R: Remote> Cluster<'_, R> {
         }
 
         let is_json = self.screen.is_json();
-        if !is_json {
-            output = self.mesh_as_text(output).await?;
+        if !is_json && let Some(report) = report(&output) {
+            output.stdout = report.text;
         }
 
         self.has_failed |= output.code != Some(0);

@@ -132,9 +132,6 @@ impl<R: Remote> Cluster<'_, R> {
             Enforcement::Unknown => {
                 format!("{name} does not answer: run `cli cluster up` when it is back, or replace it")
             }
-            Enforcement::TooOld => {
-                format!("{name} has an earlier release: run `cli cluster upgrade`, and then `cli cluster up`")
-            }
             Enforcement::Nothing => format!(
                 "{name} serves clients without a certificate: check ETCD_CLIENT_CERT_AUTH and the URLs in \
                  its {}, and run `cli cluster up`",

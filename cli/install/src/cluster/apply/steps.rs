@@ -13,7 +13,6 @@ use cli_common::{
 };
 use cli_protocol::cluster::{
     files,
-    settings::DNS_VARIABLE,
     store_wire::{StoreChange, StoreState},
     wire::{Diagnosis, Service},
 };
@@ -452,7 +451,7 @@ pub(crate) fn settings(
         machine.file(files::OVERLAYD_ENV).unwrap_or(include_str!("../../../../../packaging/overlayd.env"));
     let mut variables = vec![(files::ENDPOINTS, files::endpoints(all_hosts))];
     variables.extend(tunnel::settings(host, &machine.facts));
-    variables.extend(work.dns.serve.then(|| (DNS_VARIABLE, true.to_string())));
+    variables.extend(work.dns.variable(machine));
     variables.extend(machine.cni_setting());
     variables.extend(work.discovery.as_ref().map(Discovery::variable));
     variables.extend(work.maintenance.overlayd.iter().cloned());

@@ -28,6 +28,7 @@ use crate::cluster::{
         layout::{DesiredChange, Layout},
         plan::{self, OptionalFeatures},
         recognize::Survey,
+        releases,
     },
     remote::Adopting,
 };
@@ -115,6 +116,12 @@ async fn inspect<R: Adopting>(
         };
         let found = join_all(survey.machines.iter().map(|machine| find(&machine.inspected))).await;
         let candidates = found.into_iter().collect::<Result<Vec<_>>>()?;
+
+        let unsupported = releases::unsupported_for_adoption(&candidates);
+        if !unsupported.is_empty() {
+            session.screen.print_check_results(candidates.len(), &unsupported);
+            return Ok(Err(session.abort_on_problems()));
+        }
 
         let unfinished = candidates
             .iter()

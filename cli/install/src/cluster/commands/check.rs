@@ -12,6 +12,7 @@ use crate::cluster::{
         layout::{DesiredChange, Status},
         network,
         plan::{self, VERSION},
+        releases,
     },
     remote::Remote,
 };
@@ -19,6 +20,12 @@ use crate::cluster::{
 pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {
     let desired = DesiredChange { may_add: true, ..DesiredChange::default() };
     let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
+    // The remaining checks would run the hosts' `cli`, and would recommend commands that are refused.
+    if !releases::unsupported(&layout).is_empty() {
+        session.screen.print_check_results(layout.survey.machines.len(), &layout.findings);
+        return Ok(Exit::Failure);
+    }
+
     let mut findings = layout.findings.clone();
     findings.extend(checks::versions(&layout.machines(), VERSION, false));
     findings.extend(cluster_checks::lost_data(&layout));

@@ -19,6 +19,7 @@ use crate::cluster::{
         layout::{DesiredChange, Layout, NOT_IN_CLUSTER},
         plan,
         recognize::{Machine, has_host_address},
+        releases,
         target::Target,
     },
     remote::Remote,
@@ -128,8 +129,8 @@ fn describe_lost(lost: &[Host]) -> String {
     text
 }
 
-/// Returns the findings that matter for `down`. These concern only logins, because no other problem prevents
-/// a teardown.
+/// Returns the findings that matter for `down`. These concern only logins and unsupported releases, because
+/// no other problem prevents a teardown.
 fn findings(layout: &Layout, unreachable: &[Host]) -> Vec<Finding> {
     let is_relevant = |finding: &&Finding| {
         finding.check == "login"
@@ -149,7 +150,8 @@ fn findings(layout: &Layout, unreachable: &[Host]) -> Vec<Finding> {
             finding.clone()
         }
     };
-    layout.findings.iter().filter(is_relevant).map(reworded).chain(problems).chain(other_cluster).collect()
+    let logins = layout.findings.iter().filter(is_relevant).map(reworded).chain(problems);
+    logins.chain(other_cluster).chain(releases::unsupported(layout)).collect()
 }
 
 /// Returns the machines that have files of this cluster, including those that were joining or leaving.

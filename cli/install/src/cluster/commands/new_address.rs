@@ -28,7 +28,6 @@ use crate::cluster::{
         maintenance::overlayd_metrics_port,
         moves,
         moves::Move,
-        plan::VERSION,
         recognize::has_host_address,
         target::Target,
         tunnel,
@@ -84,7 +83,7 @@ pub(super) async fn run<R: Remote>(
     }
     let mut blockers = check_addresses(session, layout, &hosts).await?;
     if is_stopped && blockers.is_empty() {
-        blockers = moves::prepare_reconnection(layout, &mut hosts);
+        blockers.extend(moves::check_reconnection(layout, &hosts));
         session.args.drop_ignored(&mut blockers);
     }
     if !blockers.is_empty() {
@@ -195,11 +194,8 @@ async fn may_be_clone(remote: &impl Remote, layout: &Layout, host: &Move) -> Res
 fn describe(hosts: &[Move], is_stopped: bool) -> String {
     let mut text = String::new();
     for host in hosts {
-        let Target { host: Host { name, is_store, .. }, work, .. } = &host.target;
+        let Host { name, is_store, .. } = &host.target.host;
         let [old, address] = host.addresses();
-        if work.install {
-            let _ = writeln!(text, "  {name}: install Weft {VERSION}. A downgrade may not be possible");
-        }
         if address != old {
             let member = if *is_store { "its store member, and " } else { "" };
             let _ = writeln!(
@@ -251,7 +247,6 @@ async fn reconnect_members<R: Remote>(
     // quorum.
     cluster.roster = Roster::default();
     cluster.targets = members.iter().map(|member| member.target.clone()).collect();
-    cluster.install().await?;
     cluster.issue_certificates(authority, |_| true).await?;
     let urls = [(files::EXTRA_PEER_URLS, moves::extra_peer_urls(members))];
     let restart = async |target: &mut Target| {

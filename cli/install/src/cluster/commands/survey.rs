@@ -24,7 +24,7 @@ use crate::cluster::{
         layout::{DesiredChange, Layout},
         network, ports,
         recognize::{Machine, Survey, has_host_address, leads_to},
-        sites,
+        releases, sites,
         target::Target,
     },
     remote::Remote,
@@ -61,6 +61,7 @@ pub(super) async fn check<R: Remote>(
         if layout.roster.hosts.is_empty() { layout.survey.listed.clone() } else { layout.inventory() };
     session.hosts.replace(hosts);
 
+    layout.findings.extend(releases::unsupported(&layout));
     let findings = cluster_checks::identities(&layout);
     layout.findings.extend(findings);
     layout.findings.extend(cluster_checks::other_cluster(&layout.survey));

@@ -14,7 +14,6 @@ use crate::cluster::{
     args::ConsentArgs,
     planning::{
         checks, cluster_checks,
-        dns::NEEDS_UPGRADE,
         layout::{DesiredChange, Layout},
         plan,
         plan::VERSION,
@@ -33,9 +32,6 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
         // An interrupted `up` has not created this host's member yet.
         target.work.new_member = target.host.is_store && !target.machine.has_data();
     }
-
-    // Hide the warning that recommends this very command.
-    layout.findings.retain(|finding| finding.text != NEEDS_UPGRADE);
 
     // After an interrupted upgrade, a host may have the new binaries and still run the old ones.
     let needs_upgrade =

@@ -30,7 +30,7 @@ use overlay_api::containers::Name;
 use rand::RngExt as _;
 use tempfile::TempDir;
 
-use super::world::{MeshRelease, Release, World};
+use super::world::{Release, World};
 use crate::cluster::{
     args::ClusterArgs,
     authority::CaDirs,
@@ -311,19 +311,14 @@ impl Remote for SimulatedRemote {
 
     async fn diagnose(&self, through: &InspectedHost, _: &[String], diagnosis: Diagnosis) -> Result<Output> {
         self.run_on(through, |world, _| {
-            let is_mesh = matches!(diagnosis, Diagnosis::Mesh { .. });
+            let is_mesh = matches!(diagnosis, Diagnosis::Mesh);
             if is_mesh && let Some(stdout) = world.probe_overrides.pop_front().flatten() {
                 return Ok(Output { code: Some(1), stdout, ..Output::default() });
             }
             let paths = if is_mesh { world.paths() } else { Vec::new() };
             let is_healthy = world.has_quorum() && paths.iter().all(|path| path["status"] == "reached");
             let text = if is_healthy { "matrix\nmesh is complete\n" } else { "matrix\nmesh is broken\n" };
-            let mut report = serde_json::json!({"paths": paths, "problems": []});
-            if is_mesh && world.mesh_release == MeshRelease::Current {
-                report["text"] = text.into();
-            }
-            let is_text = matches!(diagnosis, Diagnosis::Mesh { is_json: false });
-            let stdout = if is_text { text.to_owned() } else { report.to_string() };
+            let stdout = serde_json::json!({"paths": paths, "problems": [], "text": text}).to_string();
             Ok(Output { code: Some(i32::from(!is_healthy)), stdout, ..Output::default() })
         })
         .await

@@ -9,7 +9,6 @@ use cli_protocol::cluster::files;
 use super::{
     Simulation,
     regressions::{cluster, interrupt_and_rerun},
-    world::MeshRelease,
 };
 
 pub(super) fn count_encrypting_hosts(sim: &Simulation) -> usize {
@@ -70,22 +69,19 @@ fn host_with_docker_joins_during_a_network_change() {
     }
 }
 
-/// Returns a report of `cli ping-mesh` with one untested path. Release 0.6.0 omits `transient`.
-fn untested_path(transient: Option<bool>) -> String {
-    let mut path = serde_json::json!({"from": "192.0.2.1", "to": "192.0.2.3", "status": "not tested"});
-    let mut report = serde_json::json!({"problems": []});
-    if let Some(transient) = transient {
-        path["transient"] = transient.into();
-        report["text"] = "matrix\nmesh is not fully tested\n".into();
-    }
-    report["paths"] = vec![path].into();
-    report.to_string()
+/// Returns a report of `cli ping-mesh` with one untested path.
+fn untested_path(is_transient: bool) -> String {
+    let path = serde_json::json!({
+        "from": "192.0.2.1", "to": "192.0.2.3", "status": "not tested", "transient": is_transient,
+    });
+    let text = "matrix\nmesh is not fully tested\n";
+    serde_json::json!({"paths": [path], "problems": [], "text": text}).to_string()
 }
 
 #[test]
 fn one_inconclusive_probe_does_not_change_the_outcome() {
     // The empty output stands for a store timeout, where `ping-mesh` prints only an error.
-    for printed in [untested_path(Some(true)), untested_path(None), String::new()] {
+    for printed in [untested_path(true), String::new()] {
         for (normal_runs, is_harmful) in (0..4).flat_map(|runs| [(runs, false), (runs, true)]) {
             let mut sim = cluster("@1 @2 @3");
             sim.world().machines[2].drops_encrypted = is_harmful;
@@ -103,7 +99,7 @@ fn one_inconclusive_probe_does_not_change_the_outcome() {
 
 #[test]
 fn persistently_inconclusive_probes_leave_the_change_unfinished() {
-    let busy = untested_path(Some(true));
+    let busy = untested_path(true);
     let mut sim = cluster("@1 @2 @3");
     sim.world().probe_overrides = [None].into_iter().chain(vec![Some(busy); 100]).collect();
     sim.expect(0, "up --encrypt", Failure, "some paths could not be tested");
@@ -116,7 +112,7 @@ fn persistently_inconclusive_probes_leave_the_change_unfinished() {
 fn probe_is_not_repeated_for_an_absent_host_and_its_text_is_shown() {
     let mut sim = cluster("@1 @2");
     sim.world().output = OutputFormat::Simple;
-    sim.world().probe_overrides = vec![Some(untested_path(Some(false))); 2].into();
+    sim.world().probe_overrides = vec![Some(untested_path(false)); 2].into();
     sim.expect(0, "check", Failure, "matrix\nmesh is not fully tested");
     assert_eq!(sim.world().probe_overrides.len(), 1);
 }
@@ -128,16 +124,6 @@ fn last_line_of_the_probe_is_shown_after_one_run() {
     sim.world().probe_overrides = vec![None; 2].into();
     sim.expect(0, "check", Success, "0  mesh is complete");
     assert_eq!(sim.world().probe_overrides.len(), 1);
-}
-
-#[test]
-fn previous_release_is_probed_again_for_the_text_even_if_one_run_is_inconclusive() {
-    let mut sim = cluster("@1 @2");
-    sim.world().output = OutputFormat::Simple;
-    sim.world().mesh_release = MeshRelease::WithoutText;
-    sim.world().probe_overrides = [None, Some("mesh is not fully tested".to_owned())].into();
-    sim.expect(0, "check", Success, "0  mesh is complete");
-    assert!(sim.world().probe_overrides.is_empty());
 }
 
 #[test]
@@ -215,7 +201,6 @@ fn legacy_cluster_gets_backups_and_compaction_after_its_upgrade() {
         let settings = sim.world().machines[index].file(files::STORE_ENV).replace(files::COMPACTION, "#");
         sim.world().write(index, files::STORE_ENV, &settings);
     }
-    sim.expect(0, "up --encrypt", Unchanged, "run `cli cluster upgrade` first");
     sim.expect(0, "upgrade", Success, "Now run `cli cluster up`");
     // An upgrade that was interrupted after its last restart has not printed the advice.
     let (exit, output) = sim.run(0, "upgrade");

@@ -85,16 +85,6 @@ fn moves_that_cannot_succeed_are_refused_before_any_change() {
 }
 
 #[test]
-fn members_of_an_earlier_release_are_upgraded_for_a_move_only_on_request() {
-    let mut sim = Simulation::new(0, 3);
-    sim.create_legacy_cluster(3);
-    sim.expect(0, "up", Success, "");
-    (0..2).for_each(|index| sim.change_address(index));
-    sim.expect(0, "up @11 @12", Unchanged, "add --ignore version");
-    sim.follow_advice(0);
-}
-
-#[test]
 fn clone_does_not_replace_a_member_of_a_stopped_store() {
     let mut sim = cluster("@1 @2 @3");
     for machine in &mut sim.world().machines {

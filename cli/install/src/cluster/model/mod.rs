@@ -229,7 +229,8 @@ impl Simulation {
         self.start_legacy_cluster(&list);
     }
 
-    /// Starts the services of release 0.1.0 on the hosts in `list`, whose files must already be in place.
+    /// Starts the services of an earlier, supported release on the hosts in `list`, whose files must already
+    /// be in place.
     fn start_legacy_cluster(&mut self, list: &[Host]) {
         let mut world = self.world();
         for (index, host) in list.iter().enumerate() {
@@ -275,12 +276,9 @@ impl Simulation {
             assert_eq!(endpoints, files::endpoints(&roster.list()));
             let extra_peer_urls = files::variable(machine.file(files::STORE_ENV), files::EXTRA_PEER_URLS);
             assert_eq!(extra_peer_urls.unwrap_or_default(), "", "{}", host.name);
-            if machine.disk.binaries == Some(Release::Current) {
-                assert_eq!(machine.disk.backup.is_some(), host.is_store, "backups of {}", host.name);
-            }
+            assert_eq!(machine.disk.backup.is_some(), host.is_store, "backups of {}", host.name);
             let dns = &machine.disk.dns;
-            let has_dns = dns.is_served && dns.services.len() == 2;
-            assert_eq!(has_dns, machine.disk.binaries == Some(Release::Current), "{}", host.name);
+            assert!(dns.is_served && dns.services.len() == 2, "DNS of {}", host.name);
             let [in_use, on_disk] =
                 [&in_use, machine.certificate("overlay")].map(|pem| identity(pem).unwrap());
             assert_eq!(in_use.key, on_disk.key, "{}", host.name);

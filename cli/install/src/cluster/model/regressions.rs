@@ -1,7 +1,7 @@
 //! Regression tests for `cli cluster`: simulates scenarios that failed on real hosts, and checks the
 //! commands' output. In a command line, `@N` is the SSH destination of the host `webN`.
 
-use std::{fs, path::Path};
+use std::{collections::BTreeMap, fs, path::Path};
 
 use cli_common::{
     exit::Exit::{Failure, Success, Unchanged},
@@ -243,21 +243,75 @@ fn load_released_cluster() -> Simulation {
     sim
 }
 
+fn files_of_all_machines(sim: &Simulation) -> Vec<BTreeMap<String, String>> {
+    sim.world().machines.iter().map(|machine| machine.disk.files.clone()).collect()
+}
+
 #[test]
-fn cluster_of_an_earlier_release_is_adopted_unchanged() {
+fn cluster_with_the_files_of_the_first_release_keeps_its_certificates() {
     let mut sim = load_released_cluster();
-    let files = |sim: &Simulation| {
-        sim.world().machines.iter().map(|machine| machine.disk.files.clone()).collect::<Vec<_>>()
+    let certificates = |sim: &Simulation| {
+        let mut all = files_of_all_machines(sim);
+        for files in &mut all {
+            files.retain(|path, _| Path::new(path).extension().is_some_and(|extension| extension == "pem"));
+        }
+        all
     };
-    let before = files(&sim);
+    let before = certificates(&sim);
     sim.expect(0, "check", Success, "web2: its certificate can read and change everything in the store");
-    sim.expect(0, "up", Success, "keep the list of hosts in the store");
-    sim.expect(0, "up", Success, "nothing to do");
-    assert_eq!(files(&sim), before);
-    sim.expect(0, "remove web2", Failure, "web1 has an earlier release: run `cli cluster upgrade`");
-    sim.expect(0, "upgrade", Success, "the new binaries run on 1 host");
-    sim.expect(0, "up", Success, &format!("web2 {REVOKED}"));
+    sim.expect(0, "up --ignore rights", Success, "keep the list of hosts in the store");
+    sim.expect(0, "up --ignore rights", Success, "nothing to do");
+    sim.expect(0, "upgrade", Success, "the new binaries run on 2 hosts");
     assert_eq!(sim.world().machines[0].disk.store, Some(Release::Current));
+    assert_eq!(certificates(&sim), before);
+    sim.expect(0, "remove web2", Success, &format!("web2 {REVOKED}"));
+}
+
+#[test]
+fn a_host_with_an_unsupported_release_stops_every_change() {
+    const REFUSAL: &str = "it has Weft 0.6.0, and this `cli` needs 0.7.0 or later. First upgrade it to Weft \
+        0.7.0 (commit c978b70d): run `cli cluster upgrade`";
+
+    // The host with the index 0 has a member, and the one with the index 3 has none.
+    for (index, has_quorum) in [(0, true), (3, true), (0, false)] {
+        let mut sim = cluster("@1 @2 @3 @4");
+        sim.world().machines[index].disk.binaries = Some(Release::Unsupported);
+        let backup = sim.admins[0].path("store.db").display().to_string();
+        sim.expect(0, &format!("backup {backup}"), Success, "is saved and checked");
+        if !has_quorum {
+            sim.world().machines[1..].iter_mut().for_each(|machine| machine.disk.store = None);
+        }
+
+        let before = (files_of_all_machines(&sim), sim.world().store.revision);
+        let restore = format!("restore {backup}");
+        for command in ["upgrade", "up", "up @5", "renew", "remove web4", "replace web3 @5", &restore, "down"]
+        {
+            sim.expect(0, &format!("{command} --ignore version"), Unchanged, REFUSAL);
+        }
+        sim.expect(0, "check", Failure, REFUSAL);
+        assert_eq!((files_of_all_machines(&sim), sim.world().store.revision), before);
+        assert_eq!(sim.world().machines[index].disk.binaries, Some(Release::Unsupported));
+
+        sim.world().machines[index].disk.binaries = Some(Release::Earlier);
+        sim.expect(0, "up", Success, "");
+        sim.expect(0, "upgrade", Success, "the new binaries run on");
+        sim.assert_works();
+    }
+}
+
+#[test]
+fn unsupported_binaries_that_a_former_cluster_has_left_are_replaced() {
+    let mut sim = cluster("@1 @2 @3 @4");
+    sim.world().machines[3].is_on = false;
+    sim.run(0, "remove web4");
+    sim.world().machines[3].is_on = true;
+    for index in [3, 4] {
+        sim.world().machines[index].disk.binaries = Some(Release::Unsupported);
+    }
+
+    sim.expect(0, "up @4 @5", Success, "install Weft");
+    assert!(sim.world().machines.iter().all(|machine| machine.disk.binaries == Some(Release::Current)));
+    sim.assert_works();
 }
 
 #[test]

@@ -39,9 +39,20 @@ use crate::cluster::{
 /// A release of the binaries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Release {
-    /// A release whose store does not support revocations.
+    /// A release that `cli cluster` refuses.
+    Unsupported,
+    /// A supported build that an upgrade replaces.
     Earlier,
     Current,
+}
+
+impl Release {
+    fn version(self) -> &'static str {
+        match self {
+            Self::Unsupported => "0.6.0",
+            Self::Earlier | Self::Current => VERSION,
+        }
+    }
 }
 
 /// Everything that reinstalling the machine wipes.
@@ -215,7 +226,6 @@ pub(super) struct World {
     /// Output that replaces the results of the next `cli ping-mesh` runs. `None` lets that run report its
     /// real result.
     pub(super) probe_overrides: VecDeque<Option<String>>,
-    pub(super) mesh_release: MeshRelease,
     /// The output format of the operators' commands.
     pub(super) output: OutputFormat,
     /// Whether the test is tearing down the cluster, which permits moving the data of live members aside.
@@ -244,14 +254,6 @@ pub(super) fn identity(pem: &str) -> Option<CertificateIdentity> {
     CertificateIdentity::from_pem(pem.as_bytes()).ok()
 }
 
-/// The release of the hosts' `cli ping-mesh`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum MeshRelease {
-    Current,
-    /// Release 0.6.0, whose JSON report does not include the text output.
-    WithoutText,
-}
-
 impl World {
     pub(super) fn new(seed: u64, count: u8) -> Self {
         let machine = |number| SimulatedMachine {
@@ -274,7 +276,6 @@ impl World {
             backups: Vec::new(),
             has_faults: false,
             probe_overrides: VecDeque::new(),
-            mesh_release: MeshRelease::Current,
             output: OutputFormat::Json,
             is_tearing_down: false,
             restores_network: false,
@@ -311,7 +312,7 @@ impl World {
         let url = files::peer_url(machine.address);
         let knows_url = |peer: &SimulatedMachine| {
             let extra = &peer.disk.active_settings[files::EXTRA_PEER_URLS];
-            peer.disk.store == Some(Release::Current) && extra.contains(&format!("{}={url}", member.name))
+            extra.contains(&format!("{}={url}", member.name))
         };
         let mut peers = processes().filter(|peer| {
             peer.address != machine.address && self.is_member(peer) && !peer.disk.is_data_stale
@@ -374,10 +375,8 @@ impl World {
     /// Returns whether the running member on the machine with index `member` accepts this certificate.
     pub(super) fn accepts(&mut self, member: usize, certificate: &str) -> bool {
         let SimulatedMachine { disk, .. } = &self.machines[member];
-        let is_revoked = |identity: CertificateIdentity| {
-            disk.store == Some(Release::Current)
-                && identity.revocations().any(|one| disk.revoked.contains(&one))
-        };
+        let is_revoked =
+            |identity: CertificateIdentity| identity.revocations().any(|one| disk.revoked.contains(&one));
         let authorities = self.machines[member].file(files::CA).to_owned();
         !identity(certificate).is_none_or(is_revoked) && self.has_signed(&authorities, certificate)
     }
@@ -405,7 +404,7 @@ impl World {
         let network = Subnet::containing((*address).into(), 24).unwrap();
         let services = [("store", disk.store.is_some()), ("overlayd", disk.overlayd.is_some())];
         let weft = Installed {
-            version: disk.binaries.map(|_| format!("cli {VERSION}")),
+            version: disk.binaries.map(|release| format!("cli {}", release.version())),
             files: disk.files.clone(),
             sums: disk.binaries.iter().map(|release| format!("{release:?}")).collect(),
             has_data: disk.data.is_some(),
@@ -422,13 +421,9 @@ impl World {
                 .into_iter()
                 .filter(|(name, _)| name != files::ENDPOINTS || disk.overlayd.is_some())
                 .collect(),
-            backup_timer: (disk.binaries == Some(Release::Current))
-                .then(|| if disk.backup.is_some() { "enabled" } else { "disabled" }.to_owned()),
-            supports_sites: disk.binaries == Some(Release::Current),
-            supports_dns: disk.binaries == Some(Release::Current),
-            supports_discovery: disk.binaries == Some(Release::Current),
-            supports_reservation: disk.binaries == Some(Release::Current),
-            supports_extra_peer_urls: disk.binaries == Some(Release::Current),
+            backup_timer: disk
+                .binaries
+                .map(|_| if disk.backup.is_some() { "enabled" } else { "disabled" }.to_owned()),
             ..Installed::default()
         };
         Facts {
@@ -494,11 +489,7 @@ impl World {
                 self.backups.push(self.store.clone());
             }
             Operation::Install => {
-                let may_be_needed_for_quorum = !self.has_quorum() && self.machines[index].disk.data.is_some();
-                assert!(
-                    is_listed || may_be_needed_for_quorum,
-                    "the binaries were installed on {address}, which is not in the cluster"
-                );
+                assert!(is_listed, "the binaries were installed on {address}, which is not in the cluster");
                 self.machines[index].disk.binaries = Some(Release::Current);
             }
             Operation::Write { path, contents, .. } => self.write(index, path, contents),
@@ -535,7 +526,7 @@ impl World {
             }
             Operation::StartDns(work) => {
                 let disk = &mut self.machines[index].disk;
-                assert_eq!(disk.binaries, Some(Release::Current), "{address} has no such services");
+                assert!(disk.binaries.is_some(), "{address} has no such services");
                 assert!(!work.start.contains(&settings::UNIT) || disk.files.contains_key(settings::FILE));
                 disk.dns.services.extend(work.start.iter().map(ToString::to_string));
             }
@@ -793,7 +784,6 @@ impl World {
                 is_leader: false,
                 enforces: match disk {
                     None => Enforcement::Unknown,
-                    Some(disk) if disk.store == Some(Release::Earlier) => Enforcement::TooOld,
                     Some(disk) => Enforcement::Revocations(disk.revoked.clone()),
                 },
             }
@@ -884,13 +874,6 @@ impl World {
                 self.store.leases = self.store.leases.iter().map(moved).collect();
             }
             StoreChange::Revoke { revocations } => {
-                let supports_revocation = |member: &SimulatedMember| {
-                    self.running(member).is_some_and(|machine| machine.disk.store == Some(Release::Current))
-                };
-                ensure!(
-                    self.store.members.iter().any(supports_revocation),
-                    "no reachable member supports certificate revocation"
-                );
                 for machine in self.machines.iter().filter(|machine| self.is_member(machine)) {
                     let own = identity(machine.certificate("server")).unwrap();
                     assert!(

@@ -8,7 +8,7 @@ use cli_protocol::cluster::{dockerd, files, packages::Software, ports::CLUSTER_P
 use cli_ssh::finding::Finding;
 use overlay_types::Subnet;
 
-use super::{dns, inspected::InspectedHost, tunnel};
+use super::{dns, inspected::InspectedHost, releases, tunnel};
 
 /// The free disk space that the store needs, in MiB.
 const MIN_FREE_MIB: u64 = 768;
@@ -355,8 +355,7 @@ pub(crate) fn encryption(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (host, InspectedHost { facts, .. }) in hosts {
         let text = if !facts.has_wireguard {
-            "its kernel has no WireGuard, and the built-in one needs /dev/net/tun (modprobe tun) and Weft \
-             0.4.0 or later (cli cluster upgrade)"
+            "its kernel has no WireGuard, and the built-in one needs /dev/net/tun: modprobe tun"
         } else if facts.is_tun_closed && facts.systemd >= Some(files::MIN_SYSTEMD_VERSION) {
             "its kernel has no WireGuard, and overlayd's user may not open /dev/net/tun for the built-in \
              one. Run this there now and at each boot: chmod 0666 /dev/net/tun"
@@ -393,18 +392,13 @@ pub(crate) fn versions(
     own_version: &str,
     is_upgrade: bool,
 ) -> Vec<Finding> {
-    let parse_version =
-        |text: &str| -> Vec<u32> { text.split('.').map_while(|part| part.parse().ok()).collect() };
-
     let mut findings = Vec::new();
     for (host, inspected) in hosts {
-        if inspected.needs_binaries() {
-            continue;
-        }
-        let Some(version) = &inspected.facts.weft.version else { continue };
+        let Some(version) = releases::installed(inspected) else { continue };
 
-        let version = version.trim_start_matches("cli ");
-        let text = match parse_version(version).cmp(&parse_version(own_version)) {
+        let text = match releases::numbers(version).cmp(&releases::numbers(own_version)) {
+            // `releases` reports this host, for which `cli cluster upgrade` would be the wrong advice.
+            _ if releases::is_too_old(version) => continue,
             Ordering::Greater => {
                 format!("it has Weft {version}, and this is {own_version}: run the `cli` of that release")
             }
@@ -609,8 +603,7 @@ mod tests {
         let mut a = inspected("web1", &[]);
         a.facts.mislabeled = vec!["/usr/bin/store".to_owned()];
         assert_eq!(hosts(&[(&one, &a)]), []);
-        a.facts.weft.version = Some("cli 0.1.0".to_owned());
-        a.facts.weft.supports_dns = true;
+        a.facts.weft.version = Some("cli 0.7.0".to_owned());
         a.facts.weft.files.insert(files::HOSTS.to_owned(), String::new());
         let findings = format_findings(&hosts(&[(&one, &a)])).concat();
         assert!(
@@ -682,8 +675,7 @@ mod tests {
         let mut a = inspected("web1", &[]);
         a.facts.read_only_dir = Some("/opt".to_owned());
         assert!(format_findings(&hosts(&[(&one, &a)]))[0].contains("/opt, which is read-only"));
-        a.facts.weft.version = Some("cli 0.3.0".to_owned());
-        a.facts.weft.supports_dns = true;
+        a.facts.weft.version = Some("cli 0.7.0".to_owned());
         a.facts.weft.files.insert(files::HOSTS.to_owned(), String::new());
         assert_eq!((hosts(&[(&one, &a)]).len(), replaceable(&[(&one, &a)]).len()), (0, 1));
     }

@@ -328,20 +328,10 @@ pub(crate) fn pending(layout: &Layout, is_overprivileged: impl Fn(&Target) -> bo
             cluster up`";
         findings.push(Finding::problem("leaving", &entry.host.name, text));
     }
-    let has_old_member = layout.store.has_old_member();
     let is_worker = |target: &&Target| !target.host.is_store && target.credentials.has("overlay");
-    for target in
-        layout.targets.iter().filter(is_worker).filter(|target| has_old_member || is_overprivileged(target))
-    {
-        let fix = if has_old_member {
-            "`cli cluster upgrade`, and then `cli cluster up`"
-        } else {
-            "`cli cluster up`"
-        };
-        let text = format!(
-            "its certificate can read and change everything in the store. To limit it to what overlayd \
-             needs, run {fix}"
-        );
+    for target in layout.targets.iter().filter(is_worker).filter(|target| is_overprivileged(target)) {
+        let text = "its certificate can read and change everything in the store. To limit it to what \
+            overlayd needs, run `cli cluster up`";
         findings.push(Finding::warning("rights", &target.host.name, text));
     }
     findings

@@ -14,10 +14,6 @@ fn setting(machine: &InspectedHost) -> Option<&str> {
     files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), VARIABLE)
 }
 
-fn is_supported(machine: &InspectedHost) -> bool {
-    machine.facts.weft.supports_discovery || machine.needs_binaries()
-}
-
 /// Returns the most common setting, for the hosts that have none. `Off` wins a tie.
 pub(crate) fn of_cluster(targets: &[Target]) -> Option<Discovery> {
     let all: Vec<_> =
@@ -38,17 +34,12 @@ pub(crate) fn work(
     // An interrupted command may have written the setting without the restart.
     let in_force = Discovery::parse(machine.facts.weft.in_force.get(VARIABLE).map(String::as_str));
     let is_done = written.as_ref() == Some(wanted) && (!machine.runs("overlayd") || in_force == written);
-    let is_possible = *wanted == Discovery::Off || is_supported(machine) && dns.results_in_dns(machine);
+    let is_possible = *wanted == Discovery::Off || dns.results_in_dns(machine);
     (is_possible && !is_done).then(|| wanted.clone())
 }
 
 /// Reports the hosts on which `--discovery` cannot take effect.
 pub(crate) fn check(Target { host, machine, work, .. }: &Target) -> Option<Finding> {
-    if !is_supported(machine) {
-        let text = "its binaries have no discovery API, so proxies would miss its containers: run `cli \
-            cluster upgrade` first";
-        return Some(Finding::problem("version", &host.name, text));
-    }
     let text = "it gets no discovery API, because it has no container runtime or DNS is disabled there";
     (!work.dns.results_in_dns(machine)).then(|| Finding::warning("names", &host.name, text))
 }

@@ -6,7 +6,7 @@ use cli_protocol::cluster::{
     adoption, dockerd,
     dockerd::Setup,
     files, settings,
-    settings::{CONTAINER_LIST_UNIT, DNS_VARIABLES, Layout, Settings},
+    settings::{CONTAINER_LIST_UNIT, DNS_VARIABLE, DNS_VARIABLES, Layout, Settings},
     wire::Docker,
 };
 use cli_ssh::finding::Finding;
@@ -42,7 +42,7 @@ impl Scope {
 /// none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Work {
-    /// Whether overlayd must be restarted with [`settings::DNS_VARIABLE`] set.
+    /// Whether overlayd must be restarted with [`DNS_VARIABLE`] set.
     pub(crate) serve: bool,
     /// The services that are to be started.
     pub(crate) start: Vec<&'static str>,
@@ -57,7 +57,7 @@ impl Work {
             Scope::NewHosts => inspected.file(files::HOSTS).is_some() && dns_setting(inspected).is_none(),
             Scope::WithoutStops | Scope::Everywhere => false,
         };
-        if is_left_out || is_declined(inspected) || !needs_dns(inspected) || !is_supported(inspected) {
+        if is_left_out || is_declined(inspected) || !needs_dns(inspected) {
             return Self::default();
         }
         let settings =
@@ -77,6 +77,15 @@ impl Work {
             start: missing.map(|(service, _)| service).collect(),
             settings,
         }
+    }
+
+    /// Returns the variable to write to overlayd's settings, if any. A host that has either spelling keeps
+    /// it: beside the new one, the old one could no longer turn DNS off.
+    pub(crate) fn variable(&self, inspected: &InspectedHost) -> Option<(&'static str, String)> {
+        if !self.serve || dns_setting(inspected).is_some() {
+            return None;
+        }
+        Some((DNS_VARIABLE, true.to_string()))
     }
 
     /// Returns whether the host serves DNS once this work is done.
@@ -118,11 +127,7 @@ fn has_runtime(inspected: &InspectedHost) -> bool {
     inspected.facts.docker.is_some() || inspected.facts.has_other_runtime || inspected.facts.dns.has_netavark
 }
 
-fn is_supported(inspected: &InspectedHost) -> bool {
-    inspected.facts.weft.supports_dns || inspected.needs_binaries()
-}
-
-/// Returns the value of [`settings::DNS_VARIABLE`] in overlayd's settings, whether this command or the
+/// Returns the value of [`DNS_VARIABLE`] in overlayd's settings, whether this command or the
 /// operator set it.
 fn dns_setting(inspected: &InspectedHost) -> Option<bool> {
     let env_file = inspected.facts.weft.file(files::OVERLAYD_ENV);
@@ -188,7 +193,7 @@ fn dns_conflict(inspected: &InspectedHost, docker: &Docker) -> Option<String> {
     const CONSEQUENCE: &str = "so its containers cannot resolve containers on other hosts";
     if let Some(option) = docker.option("dns") {
         return Some(format!(
-            "Docker keeps its \"dns\" in {}, {CONSEQUENCE}: move these servers to FLANNELD_NAMES_UPSTREAM in \
+            "Docker keeps its \"dns\" in {}, {CONSEQUENCE}: move these servers to FLANNELD_DNS_UPSTREAM in \
              {}, and run `cli cluster up`",
             dockerd::option_source(option),
             files::OVERLAYD_ENV
@@ -204,17 +209,10 @@ fn dns_conflict(inspected: &InspectedHost, docker: &Docker) -> Option<String> {
     ))
 }
 
-/// The warning for a host with the binaries of 0.1.0.
-pub(crate) const NEEDS_UPGRADE: &str =
-    "its binaries support neither DNS nor the network weft: run `cli cluster upgrade`, then `cli cluster up`";
-
 /// Returns warnings that explain why a host cannot have DNS or the network `weft`.
 pub(crate) fn warnings(inspected: &InspectedHost) -> Vec<String> {
     if !has_runtime(inspected) || is_declined(inspected) {
         return Vec::new();
-    }
-    if !is_supported(inspected) {
-        return vec![NEEDS_UPGRADE.to_owned()];
     }
     let mut messages = Vec::from_iter(runtimes(inspected).err().flatten());
     if dns_setting(inspected) == Some(false) {
@@ -287,14 +285,14 @@ pub(crate) fn describe_teardown(host: &str, inspected: &InspectedHost) -> String
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use cli_protocol::cluster::{
-        settings::{DNS_VARIABLE, SERVICES},
+        settings::SERVICES,
         wire::{Container, DockerOption},
     };
 
     use super::*;
     use crate::cluster::planning::docker;
 
-    /// Builds a host that has just been upgraded from a release without DNS, with one running container.
+    /// Builds a host of a cluster without DNS, with one running container.
     fn host() -> InspectedHost {
         let mut inspected = InspectedHost::default();
         let contents = [
@@ -305,7 +303,6 @@ mod tests {
         let weft = &mut inspected.facts.weft;
         weft.files = contents.map(|(path, text)| (path.to_owned(), text.to_owned())).into();
         weft.version = Some("cli".to_owned());
-        weft.supports_dns = true;
         inspected.facts.docker = Some(Docker {
             is_running: true,
             command: "/usr/bin/dockerd -H fd://".to_owned(),
@@ -323,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn upgraded_host_gets_dns_with_one_docker_restart() {
+    fn existing_host_gets_dns_with_one_docker_restart() {
         let mut inspected = host();
         let work = Work::new(&inspected, Scope::Everywhere);
         assert_eq!((work.serve, &work.start[..]), (true, &SERVICES[..]));
@@ -363,11 +360,6 @@ mod tests {
         );
         inspected.facts.docker.as_mut().unwrap().containers.clear();
         assert!(Work::new(&inspected, Scope::WithoutStops).settings.is_some());
-        inspected.facts.weft.supports_dns = false;
-        assert!(
-            !Work::new(&inspected, Scope::Everywhere).is_pending()
-                && warnings(&inspected)[0].contains("cli cluster upgrade")
-        );
     }
 
     #[test]
@@ -379,6 +371,21 @@ mod tests {
                 !Work::new(&inspected, Scope::Everywhere).is_pending() && warnings(&inspected).is_empty()
             );
         }
+    }
+
+    #[test]
+    fn only_a_host_without_either_spelling_gets_the_variable() {
+        let mut inspected = host();
+        let work = Work::new(&inspected, Scope::Everywhere);
+        assert_eq!(work.variable(&inspected), Some(("FLANNELD_DNS", "true".to_owned())));
+
+        inspected.facts.weft.files.insert(files::OVERLAYD_ENV.to_owned(), "FLANNELD_NAMES=true".to_owned());
+        let work = Work::new(&inspected, Scope::Everywhere);
+        assert!(work.serve, "overlayd must be restarted, because it runs without the setting");
+        assert_eq!(work.variable(&inspected), None);
+
+        inspected.facts.dns.is_served = true;
+        assert!(!Work::new(&inspected, Scope::Everywhere).serve);
     }
 
     #[test]

@@ -84,31 +84,11 @@ impl InspectedHost {
         self.has_stale_files = true;
         self.facts.ports_in_use.clear();
         self.facts.dns.services.clear();
-        let Installed {
-            version,
-            sums,
-            package,
-            supports_dns,
-            supports_discovery,
-            supports_reservation,
-            supports_sites,
-            backup_timer,
-            ..
-        } = std::mem::take(&mut self.facts.weft);
+        let Installed { version, sums, package, backup_timer, .. } = std::mem::take(&mut self.facts.weft);
         // Moving the files aside will disable the backup timer.
         let backup_timer =
             backup_timer.map(|state| if state == "enabled" { "disabled".to_owned() } else { state });
-        self.facts.weft = Installed {
-            version,
-            sums,
-            package,
-            supports_dns,
-            supports_discovery,
-            supports_reservation,
-            supports_sites,
-            backup_timer,
-            ..Installed::default()
-        };
+        self.facts.weft = Installed { version, sums, package, backup_timer, ..Installed::default() };
     }
 }
 

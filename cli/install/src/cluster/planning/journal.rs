@@ -152,9 +152,7 @@ impl Journal {
     pub(crate) fn new(layout: &Layout) -> Self {
         let members = &layout.store.members;
         let is_complete = layout.store.has_quorum
-            && members
-                .iter()
-                .any(|member| matches!(member.enforces, Enforcement::Revocations(_) | Enforcement::TooOld));
+            && members.iter().any(|member| matches!(member.enforces, Enforcement::Revocations(_)));
         let new = Self { is_complete, roster_revision: layout.store.revision, ..Self::default() };
         let mut journal = Self::find(&layout.survey).unwrap_or(new);
 

@@ -113,11 +113,10 @@ impl Work {
             wanted
         };
         let mut store = options.metrics.map_or_default(|is_on| store_metrics(host, machine, is_on));
-        // Releases before 0.3.0 have no backup timer. Their members get compaction only after an upgrade.
-        store.extend(
-            compaction(weft.file(files::STORE_ENV))
-                .filter(|_| options.compaction && weft.backup_timer.is_some()),
-        );
+        // A host without binaries gets compaction with the other settings of its new member.
+        if options.compaction && weft.version.is_some() {
+            store.extend(compaction(weft.file(files::STORE_ENV)));
+        }
         let store = if host.is_store { missing(Service::Store, store) } else { Vec::new() };
         let overlayd = options.metrics.map_or_default(|is_on| overlayd_metrics(host, machine, is_on));
         let overlayd = missing(Service::Overlayd, overlayd);

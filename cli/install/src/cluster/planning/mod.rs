@@ -9,7 +9,7 @@
 //! |---|---|
 //! | Matching machines to hosts | [`inspected`], [`recognize`], [`credentials`] |
 //! | Computing the desired state of the cluster | [`layout`], [`stores`], [`address`], [`nat`], [`sites`], [`encryption`], [`moves`], [`change`], [`network`], [`journal`], [`restored_network`] |
-//! | Preflight checks | [`checks`], [`cluster_checks`], [`logins`], [`ports`] |
+//! | Preflight checks | [`checks`], [`cluster_checks`], [`logins`], [`ports`], [`releases`] |
 //! | Computing the remaining work on each host | [`plan`], [`target`], [`firewall`], [`docker`], [`dns`], [`discovery`], [`tunnel`], [`maintenance`] |
 //! | Taking over a cluster that was installed by hand | [`adoption`] |
 //! | Advice for the projects on a host that leaves | [`loss`] |
@@ -38,6 +38,7 @@ pub(super) mod network;
 pub(super) mod plan;
 pub(super) mod ports;
 pub(super) mod recognize;
+pub(super) mod releases;
 pub(super) mod restored_network;
 pub(super) mod sites;
 mod stores;

@@ -9,7 +9,7 @@ use cli_ssh::finding::Finding;
 use overlay_types::Subnet;
 
 use super::{
-    address, checks, cluster_checks,
+    address, cluster_checks,
     inspected::InspectedHost,
     layout::Layout,
     recognize::{Machine, has_host_address, member_on},
@@ -188,9 +188,8 @@ pub(crate) fn are_recorded(layout: &Layout) -> bool {
     })
 }
 
-/// Checks that these members can form a quorum, and plans the installation on those whose release is too old
-/// for that.
-pub(crate) fn prepare_reconnection(layout: &Layout, members: &mut [Move]) -> Vec<Finding> {
+/// Checks that these members can form a quorum.
+pub(crate) fn check_reconnection(layout: &Layout, members: &[Move]) -> Option<Finding> {
     let machines = &layout.survey.machines;
     let hosts = layout.roster.list();
     let vacant = hosts.iter().filter(|host| {
@@ -203,18 +202,7 @@ pub(crate) fn prepare_reconnection(layout: &Layout, members: &mut [Move]) -> Vec
     });
     let unreachable = vacant.count().saturating_sub(elsewhere.count());
     if unreachable >= members.len() {
-        return vec![cluster_checks::no_quorum(layout)];
+        return Some(cluster_checks::no_quorum(layout));
     }
-    let mut findings = Vec::new();
-    let has_peers = members.len() > 1;
-    for Move { target: Target { host, machine, work, .. }, .. } in members {
-        work.install = has_peers && !machine.facts.weft.supports_extra_peer_urls;
-        if work.install {
-            let text = "its release cannot find members at new addresses without a quorum. Restore the old \
-                addresses, or add --ignore version, which upgrades this host without a backup";
-            findings.push(Finding::problem("version", &host.name, text));
-            findings.extend(checks::replaceable(&[(host, machine)]));
-        }
-    }
-    findings
+    None
 }

@@ -184,18 +184,6 @@ fn blockers(layout: &Layout, change: &Change, options: &NetworkOptions) -> Vec<F
         findings.push(Finding::problem("login", &entry.host.name, text));
     }
     for (host, machine) in layout.machines() {
-        if machine.facts.weft.backup_timer.is_none() && !machine.needs_binaries() {
-            let text = "its binaries cannot roll back a network change: run `cli cluster upgrade` first";
-            findings.push(Finding::problem("version", &host.name, text));
-        }
-        // Sites and `StrictDirectRouting` belong to the same release.
-        if options.direct_routing == Some(true)
-            && !machine.facts.weft.supports_sites
-            && !machine.needs_binaries()
-        {
-            let text = "its release cannot check directly routed packets: run `cli cluster upgrade` first";
-            findings.push(Finding::problem("version", &host.name, text));
-        }
         let host_datapath =
             files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), "FLANNELD_DATAPATH");
         if let Some((wanted, own)) = options.datapath.as_ref().zip(host_datapath)
@@ -273,8 +261,8 @@ pub(super) fn describe_direct_routing_test(layout: &Layout) -> &'static str {
 pub(crate) struct MeshReport {
     paths: Vec<ProbedPath>,
     pub(crate) problems: Vec<String>,
-    /// The text output of the same run. Release 0.6.0 omits it.
-    pub(crate) text: Option<String>,
+    /// The text output of the same run.
+    pub(crate) text: String,
 }
 
 #[derive(Debug, Deserialize)]
@@ -282,8 +270,9 @@ struct ProbedPath {
     from: IpAddr,
     to: IpAddr,
     status: String,
-    /// Whether another run is likely to test a path that is `not tested`. Release 0.6.0 omits it.
-    transient: Option<bool>,
+    /// Whether another run is likely to test a path that is `not tested`. Other paths omit it.
+    #[serde(default)]
+    transient: bool,
     fault: Option<String>,
 }
 
@@ -302,7 +291,7 @@ impl MeshReport {
 
     /// Returns whether a path may be untested only because a host was slow, so that another run may help.
     pub(crate) fn is_worth_repeating(&self) -> bool {
-        self.paths.iter().any(|path| path.status == "not tested" && path.transient != Some(false))
+        self.paths.iter().any(|path| path.status == "not tested" && path.transient)
     }
 
     /// Returns the paths that have this status.

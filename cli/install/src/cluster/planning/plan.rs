@@ -167,14 +167,13 @@ fn completion_work(
     let OptionalFeatures { backups, metrics, restrict_workers, scope, include_existing_hosts, .. } = features;
     let Target { id, host, machine, credentials, .. } = target;
     let all = layout.roster.list();
-    let can_revoke = !layout.store.has_old_member();
 
     // A host whose setup is unfinished has an empty host list, and counts as joining.
     let gets_features =
         include_existing_hosts || hosts::parse_lenient(machine.facts.weft.file(files::HOSTS)).is_empty();
     let scope = if gets_features { scope } else { scope.without_new_features(machine) };
 
-    let may_get_new_key = (can_revoke && gets_features) || !credentials.has("overlay");
+    let may_get_new_key = gets_features || !credentials.has("overlay");
     let restrict = restrict_workers && is_overprivileged(layout, target) && may_get_new_key;
     let keys = layout.roster.entry(*id).map_or_default(|entry| entry.keys.clone());
     let has_old_keys = if restrict {
@@ -182,7 +181,7 @@ fn completion_work(
     } else {
         credentials.is_restricted() && !keys.is_subset(&credentials.keys())
     };
-    let revoke_old_keys = has_old_keys && can_revoke && !host.is_store;
+    let revoke_old_keys = has_old_keys && !host.is_store;
 
     let is_leaving = |id| layout.roster.leaving.iter().any(|leaver| leaver.member == Some(id));
     let member = member_on(machine, Some(host), &layout.store).filter(|member| !is_leaving(member.id));
@@ -260,8 +259,7 @@ fn lacks_endpoints(Target { host, machine, .. }: &Target, all: &[Host]) -> bool 
 
 fn lacks_reservation(machine: &InspectedHost) -> bool {
     let weft = &machine.facts.weft;
-    weft.supports_reservation
-        && files::variable(weft.file(files::OVERLAYD_ENV), files::RESERVE_SUBNET).is_none()
+    weft.version.is_some() && files::variable(weft.file(files::OVERLAYD_ENV), files::RESERVE_SUBNET).is_none()
 }
 
 /// Returns whether a host without Docker still lacks the CNI config for containerd or podman. It does not if
@@ -464,8 +462,6 @@ fn describe_removal(layout: &Layout, entry: &Entry) -> String {
         ""
     } else if !layout.roster.can_revoke(entry) {
         ", although not all of its certificates are known"
-    } else if layout.store.has_old_member() {
-        ". Its certificates are refused only after `cli cluster upgrade`"
     } else {
         ", and revoke its certificates"
     };

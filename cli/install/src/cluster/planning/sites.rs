@@ -50,12 +50,6 @@ pub(crate) fn check(layout: &Layout, requested: Option<&NetworkOptions>) -> Vec<
         let text = "it is behind NAT, which needs encryption: add it with `cli cluster up`";
         findings.push(Finding::fatal("network", &joining.host.name, text));
     }
-    for (host, machine) in layout.machines() {
-        if !machine.needs_binaries() && !machine.facts.weft.supports_sites {
-            let text = "its release does not support hosts behind NAT: run `cli cluster upgrade` first";
-            findings.push(Finding::problem("version", &host.name, text));
-        }
-    }
     findings
 }
 

@@ -23,7 +23,7 @@ struct Status {
     revoked: Vec<String>,
     /// The values of the requested keys in base64, or `None` for a key that the backup does not have.
     ///
-    /// Release 0.6.0 omits this field, which must not be mistaken for a backup without these keys.
+    /// Output that lacks this field must not be mistaken for a backup without these keys.
     values: BTreeMap<String, Option<String>>,
 }
 
@@ -90,7 +90,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns what release 0.6.0 prints for an etcd snapshot.
+    /// Returns the status of an etcd snapshot, without the field `values`.
     fn without_values() -> Value {
         let v3 = json!({"keys": 2, "revision": 3});
         json!({"bytes": 9, "checksum_compared": true, "v3": v3, "v2": null, "revoked": []})
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_store_is_not_taken_for_a_backup_without_keys() {
+    fn status_without_values_is_not_taken_for_a_backup_without_keys() {
         let error = parse(without_values().to_string().as_bytes()).unwrap_err();
         assert!(error.to_string().contains("missing field `values`"), "{error}");
     }

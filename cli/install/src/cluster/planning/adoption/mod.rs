@@ -265,11 +265,6 @@ fn after_switches(host: &AdoptedHost, store: &ExistingStore) -> InspectedHost {
     if machine.needs_binaries() {
         facts.weft = Installed {
             version: Some(format!("cli {VERSION}")),
-            supports_dns: true,
-            supports_extra_peer_urls: true,
-            supports_discovery: true,
-            supports_reservation: true,
-            supports_sites: true,
             backup_timer: facts.weft.backup_timer.clone().or(Some("disabled".to_owned())),
             ..facts.weft.clone()
         };

@@ -15,6 +15,7 @@ use crate::cluster::planning::{
     credentials::{Credentials, certificates},
     plan::VERSION,
     recognize::listens_at,
+    releases::{self, numbers},
 };
 
 /// Returns the certificate of the one CA that all daemons trust.
@@ -170,14 +171,11 @@ fn of_docker(candidate: &Candidate, overlayd: &Daemon) -> Option<String> {
 
 /// Checks that no daemon is downgraded, and that all hosts end with the same release.
 pub(super) fn of_releases(candidates: &[Candidate]) -> Vec<Finding> {
-    let numbers = |text: &str| text.split('.').map_while(|part| part.parse().ok()).collect::<Vec<u32>>();
     let installs_binaries = candidates.iter().any(|candidate| candidate.machine.needs_binaries());
 
     let mut findings = Vec::new();
     for candidate in candidates {
-        let installed = candidate.machine.facts.weft.version.as_deref().unwrap_or_default();
-        let next =
-            if candidate.machine.needs_binaries() { VERSION } else { installed.trim_start_matches("cli ") };
+        let next = releases::installed(&candidate.machine).unwrap_or(VERSION);
         let mut running = candidate.installation.daemons.iter().map(|daemon| &daemon.version);
 
         let text = if let Some(newer) = running.find(|version| numbers(version) > numbers(next)) {

@@ -316,3 +316,25 @@ fn only_names_that_the_ca_has_signed_are_kept() {
     layout.survey.trusted = TrustedCas::new(&certificates().0);
     assert_eq!(record::unrevoked_certificates(&layout), None);
 }
+
+#[test]
+fn a_release_before_0_7_0_is_refused_whether_it_runs_or_is_only_installed() {
+    use crate::cluster::planning::releases::unsupported_for_adoption;
+
+    let mut site = tutorial();
+    assert_eq!(unsupported_for_adoption(&site.candidates), []);
+
+    "0.6.0".clone_into(&mut site.daemon(Service::Overlayd).version);
+    let packaged = &mut site.candidates[2].machine.facts.weft;
+    packaged.version = Some("cli 0.5.0".to_owned());
+    packaged.package = Some("weft".to_owned());
+    // The adoption replaces binaries that neither run nor belong to a package.
+    site.candidates[0].machine.facts.weft.version = Some("cli 0.5.0".to_owned());
+
+    let findings = unsupported_for_adoption(&site.candidates);
+    let hosts: Vec<&str> = findings.iter().map(|finding| finding.host.as_str()).collect();
+    assert_eq!(hosts, ["web2", "web3"]);
+    assert!(findings.iter().all(|finding| finding.is_fatal));
+    assert!(findings[0].text.starts_with("it has Weft 0.6.0"), "{findings:?}");
+    assert!(findings[0].text.contains("Weft 0.7.0 (commit c978b70d)"), "{findings:?}");
+}

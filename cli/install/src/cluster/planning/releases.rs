@@ -1,0 +1,89 @@
+//! Refuses hosts whose release is older than the oldest one that `cli cluster` supports. All other modules
+//! rely on this check, and never ask what a host's binaries can do. This module performs no I/O.
+
+use cli_ssh::finding::Finding;
+
+use super::{
+    adoption::Candidate,
+    inspected::InspectedHost,
+    layout::{Layout, Status},
+};
+
+/// The oldest release that can share a cluster with this one.
+const OLDEST_SUPPORTED: &str = "0.7.0";
+/// The commit from which [`OLDEST_SUPPORTED`] is built.
+const OLDEST_SUPPORTED_COMMIT: &str = "c978b70d";
+
+/// Returns the numbers of a version such as `0.7.0`, which compare like the releases.
+pub(super) fn numbers(version: &str) -> Vec<u32> {
+    version.split('.').map_while(|part| part.parse().ok()).collect()
+}
+
+/// Returns the release of the host's binaries, unless they are missing or left over from a former cluster.
+pub(super) fn installed(machine: &InspectedHost) -> Option<&str> {
+    if machine.needs_binaries() {
+        return None;
+    }
+    Some(machine.facts.weft.version.as_deref()?.trim_start_matches("cli "))
+}
+
+pub(super) fn is_too_old(version: &str) -> bool {
+    numbers(version) < numbers(OLDEST_SUPPORTED)
+}
+
+fn refusal(machine: &InspectedHost, version: &str, how: &str) -> Finding {
+    let text = format!(
+        "it has Weft {version}, and this `cli` needs {OLDEST_SUPPORTED} or later. First upgrade it to Weft \
+         {OLDEST_SUPPORTED} (commit {OLDEST_SUPPORTED_COMMIT}): {how}"
+    );
+    Finding::fatal("version", &machine.facts.name, text)
+}
+
+/// Reports the machines that a command may change, and whose release is too old.
+pub(crate) fn unsupported(layout: &Layout) -> Vec<Finding> {
+    let targets = layout.targets.iter().chain(&layout.departures).chain(&layout.other_members);
+    let mut machines: Vec<&InspectedHost> = targets.map(|target| &target.machine).collect();
+
+    // Without the store, the roster may lack hosts of the cluster, or have their former addresses.
+    if layout.status == Status::Stopped {
+        let ours = layout.survey.machines.iter().filter(|machine| machine.belongs_to_cluster);
+        machines.extend(ours.map(|machine| &machine.inspected));
+    }
+    machines.sort_by_key(|machine| &machine.ssh);
+    machines.dedup_by(|one, other| one.ssh == other.ssh);
+
+    let check = |machine: &InspectedHost| {
+        let version = installed(machine).filter(|version| is_too_old(version))?;
+        let how = match machine.facts.weft.package {
+            Some(_) => "install the package of that release",
+            None => "run `cli cluster upgrade` and `cli cluster up` with the `cli` of that release",
+        };
+        Some(refusal(machine, version, how))
+    };
+    machines.into_iter().filter_map(check).collect()
+}
+
+/// Reports the manually installed hosts that run a release which is too old, or that would keep one.
+pub(crate) fn unsupported_for_adoption(candidates: &[Candidate]) -> Vec<Finding> {
+    let check = |Candidate { machine, installation }: &Candidate| {
+        let running = installation.daemons.iter().map(|daemon| daemon.version.as_str());
+        let version = running.chain(installed(machine)).find(|version| is_too_old(version))?;
+        Some(refusal(machine, version, "replace its binaries as `cli help upgrading` describes"))
+    };
+    candidates.iter().filter_map(check).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn versions_are_compared_by_their_numbers() {
+        for version in ["0.1.0", "0.6.0", "0.6.12", ""] {
+            assert!(is_too_old(version), "{version}");
+        }
+        for version in ["0.7.0", "0.7.1", "0.10.0", "1.0.0", env!("CARGO_PKG_VERSION")] {
+            assert!(!is_too_old(version), "{version}");
+        }
+    }
+}
