@@ -14,14 +14,14 @@ use crate::state_machine::{MemberChange, MemberRefusal};
 use crate::wire::command::encoded_len;
 use crate::wire::v2::ApiError;
 
-/// The error for a change that a member with an early, v2-only build of 0.1.0 could not apply.
-pub(super) const NOT_CAPABLE: &str = "etcdserver: not capable: a member runs an early build of 0.1.0, which \
-    does not support membership changes; upgrade it";
+/// The error for a change that arrives before the leader has set the cluster's version.
+pub(super) const NOT_CAPABLE: &str =
+    "etcdserver: not capable: the members have not agreed on the cluster's version yet; try again";
 
 /// The reason why a membership change failed.
 #[derive(Debug)]
 pub(super) enum MembershipError {
-    /// A member runs an early, v2-only build of 0.1.0, which would stop when it applies such a change.
+    /// The leader has not set the cluster's version yet.
     NotCapable,
     /// The peer URLs are invalid.
     Urls(String),

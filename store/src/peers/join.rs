@@ -26,12 +26,9 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct MemberListResponse {
     pub(super) cluster: u64,
     pub(crate) members: Vec<Member>,
-    /// The log index at which the list was current, or 0 from a member of release 0.4.0 or earlier.
-    #[serde(default)]
+    /// The log index at which the list was current.
     pub(super) applied: u64,
-    /// The revoked certificates, which a proxy needs. Members of earlier releases neither send nor read this
-    /// field.
-    #[serde(default)]
+    /// The revoked certificates, which a proxy needs.
     pub(crate) revoked: Vec<Revocation>,
 }
 

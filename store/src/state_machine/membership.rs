@@ -95,8 +95,8 @@ fn first_u64(digest: &[u8]) -> u64 {
     digest.iter().take(8).fold(0, |id, &byte| id << 8 | u64::from(byte))
 }
 
-/// The cluster version while a member may still run a release that predates the v3 API.
-pub const V2_VERSION: &str = "3.2.0";
+/// The cluster version in a data directory that predates the v3 API. The first leader raises it.
+const V2_VERSION: &str = "3.2.0";
 
 /// The APIs that all members can serve, according to the cluster version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -16,7 +16,7 @@
 //! purpose 3  the dialler is joining and requests the member list; the ids in its hello are 0
 //!
 //! kind 0  keep-alive, empty: sent after a second without another frame. From the acceptor it asks for a new
-//!         connection, because its certificate was replaced; releases before 0.2.0 ignore that
+//!         connection, because its certificate was replaced
 //! kind 1  a raft message (eraftpb.Message, protobuf), at most 16 MiB; purpose 0
 //! kind 2 to 6  the parts of a snapshot: see crate::wire::transfer; purpose 2
 //! kind 7  the cluster and its members, in JSON; the response to purpose 3

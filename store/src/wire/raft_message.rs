@@ -5,7 +5,7 @@
 //! is rejected before it reaches the crate.
 //!
 //! A heartbeat also carries the leader's time, and both it and its response carry the sender's feature level.
-//! These fields are not in `eraftpb.proto`, and members that do not know them ignore them.
+//! These fields are not in `eraftpb.proto`.
 
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -46,16 +46,10 @@ pub fn clock(message: &Message) -> Option<i64> {
 }
 
 /// The number of the field that holds the sender's feature level, which determines the commands that it can
-/// apply. Each level includes the lower ones.
+/// apply and the rules that it follows. Each level includes the lower ones.
 const LEVEL_FIELD: u32 = 1001;
-/// The level of a member that applies requests of the v3 API.
-pub const V3: u64 = 1;
-/// The level of a member that also applies changes of the token secret.
-pub const SECRETS: u64 = 2;
-/// The level of a member that also applies lease checkpoints.
-pub const LEASE_CHECKPOINTS: u64 = 3;
-/// The level of a member that also accepts proposals with a [`ProposalHeader`].
-pub const PROPOSAL_HEADERS: u64 = 4;
+/// The lowest level with which this member works. It is the level of release 0.7.0.
+pub const MIN_LEVEL: u64 = 4;
 /// The level of a member that also waits as a new leader before it restarts the TTLs of leases.
 pub const LEASE_RESTART_DELAY: u64 = 5;
 /// The level of this release.
@@ -66,8 +60,7 @@ pub fn set_level(message: &mut Message, level: u64) {
     message.mut_unknown_fields().add_varint(LEVEL_FIELD, level);
 }
 
-/// Returns the sender's feature level, which determines the commands that it can apply. Releases that predate
-/// the v3 API send no level, and have level 0.
+/// Returns the sender's feature level, or 0 if the message has none.
 pub fn level(message: &Message) -> u64 {
     let values = message.get_unknown_fields().get(LEVEL_FIELD);
     values.and_then(|values| values.varint.first().copied()).unwrap_or(0)
@@ -76,8 +69,7 @@ pub fn level(message: &Message) -> u64 {
 /// Binds a forwarded proposal to one term, and lets the leader of that term recognize copies of its entries.
 /// Each entry has a sequence number as its index.
 ///
-/// The header uses fields that Raft leaves empty in a proposal. Releases without [`PROPOSAL_HEADERS`] refuse
-/// a proposal that has a term, so not even a leader that was just downgraded can append it in another term.
+/// The header uses fields that Raft leaves empty in a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProposalHeader {
     /// The only term in which the entries may be appended.

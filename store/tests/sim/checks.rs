@@ -38,8 +38,6 @@ pub(crate) struct Checks {
     pub(crate) requests: BTreeMap<RequestId, (u64, Nanos)>,
     /// The requests whose clients have given up.
     pub(crate) cancelled: BTreeSet<RequestId>,
-    /// The requests that a member has passed on for another one.
-    passed_on: BTreeSet<RequestId>,
     /// The times to live that clients asked for, in nanoseconds.
     pub(crate) times_to_live: BTreeMap<RequestId, i64>,
     /// The index and term of the last entry that each member has acknowledged.
@@ -206,13 +204,7 @@ impl Checks {
     /// Checks that a member does not forward or append a write after its client has given up.
     pub(crate) fn on_proposed(&mut self, member: u64, entry: &Entry) {
         let Some(id) = CommandWithId::decode_id(&entry.data) else { return };
-        if id.member != member {
-            self.passed_on.insert(id);
-            return;
-        }
-
-        // Among mixed releases, a copy that was sent in time can return to its member.
-        let is_late = self.cancelled.contains(&id) && !self.passed_on.contains(&id);
+        let is_late = id.member == member && self.cancelled.contains(&id);
         self.ensure(!is_late, || {
             format!("member {member:x} proposes request {} after its client has given up", id.number)
         });

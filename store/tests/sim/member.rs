@@ -15,7 +15,7 @@ use store::consensus::raft_node::{Leadership, RaftNode, RaftNodeConfig};
 use store::consensus::replica::apply::{Due, EntryApplier};
 use store::consensus::replica::backlog::Unapplied;
 use store::consensus::replica::{
-    ApplyTask, LeaseQuery, MissingSecret, Now, Proposal, RESTART_DELAY, ReadWaiter, Replica, ReplicaContext,
+    ApplyTask, LeaseQuery, Now, Proposal, RESTART_DELAY, ReadWaiter, Replica, ReplicaContext,
     ReplicaSettings, StateBusy,
 };
 use store::keyspace::v2::Hub;
@@ -446,12 +446,9 @@ impl ReplicaContext for MemberState {
             || self.background.contains(&number)
     }
 
-    fn missing_secret(&self) -> Option<MissingSecret> {
+    fn missing_secret(&self) -> Option<Vec<u8>> {
         let secret = self.machine.keyspace.users().token_secret();
-        (secret != TokenSecret::Valid).then(|| MissingSecret {
-            secret: vec![1; SECRET_BYTES],
-            is_urgent: secret == TokenSecret::Missing,
-        })
+        (secret != TokenSecret::Valid).then(|| vec![1; SECRET_BYTES])
     }
 
     fn api(&self) -> ClusterApi {

@@ -56,7 +56,7 @@ pub(crate) struct SimHost {
     pub(crate) running: Option<RunningMember>,
     /// Whether the host's member was removed from the cluster, and so never starts again.
     pub(crate) has_left: bool,
-    /// Whether the process behaves like a release that knows no proposal headers. A restart may change it.
+    /// Whether the process reports the feature level of release 0.7.0. A restart may change it.
     is_old_release: bool,
     pub(crate) log: SimLog,
     pub(crate) checkpoint: SimCheckpoint,
@@ -106,7 +106,7 @@ pub(crate) struct Plan {
     /// Whether membership changes go through the member list, as those of users do. Otherwise raft's
     /// configuration is changed directly, in every way that raft allows.
     pub(crate) by_list: bool,
-    /// Whether some members start as a release that knows no proposal headers.
+    /// Whether some members report the feature level of release 0.7.0, as during a rolling upgrade.
     pub(crate) mixes_releases: bool,
 }
 
@@ -577,12 +577,13 @@ impl World {
         let Some(host) = self.host(from, incarnation) else { return Ok(()) };
         let log = host.log.clone();
         let is_installing = host.installs_until > now;
-        if host.is_old_release
-            && let Some(clock) = raft_message::clock(&message)
-        {
-            // The heartbeats of such a release carry no feature level.
+        if host.is_old_release && raft_message::level(&message) > 0 {
+            let clock = raft_message::clock(&message);
             *message.mut_unknown_fields() = protobuf::UnknownFields::default();
-            raft_message::set_clock(&mut message, clock);
+            raft_message::set_level(&mut message, raft_message::MIN_LEVEL);
+            if let Some(clock) = clock {
+                raft_message::set_clock(&mut message, clock);
+            }
             self.report.hit("heartbeat of an old release");
         }
         let message = &message;
@@ -628,8 +629,7 @@ impl World {
 
     fn deliver(&mut self, mut message: Message) {
         let Some(host) = self.hosts.get(&message.to) else { return };
-        let has_header = message.get_msg_type() == MessageType::MsgPropose && message.term != 0;
-        if self.network.is_cut(message.from, message.to) || (has_header && host.is_old_release) {
+        if self.network.is_cut(message.from, message.to) {
             return;
         }
         if let (Some(mutant), Some(running)) = (self.plan.mutant, &host.running) {

@@ -105,18 +105,13 @@ impl Caller {
     /// Checks that the cluster supports the v3 keyspace.
     ///
     /// # Errors
-    /// A member may still run an early build of 0.1.0, which has no v3 API.
+    /// The leader has not set the cluster's version yet.
     pub(super) fn check_capable(&self) -> Result<(), GrpcStatus> {
-        let why = match self.shared().api() {
-            ClusterApi::V3 => return Ok(()),
-            ClusterApi::V2 => {
-                "rejected a v3 call: a member runs an early build of 0.1.0 without the v3 API; upgrade that \
-                 member (the leader's log names it)"
-            }
-            ClusterApi::Undecided => {
-                "rejected a v3 call: the members have not agreed on the cluster's version yet"
-            }
-        };
+        if self.shared().api() == ClusterApi::V3 {
+            return Ok(());
+        }
+
+        let why = "rejected a v3 call: the members have not agreed on the cluster's version yet";
         self.api.admission.log_client_error(self.from, why, "etcdserver: not capable");
         Err(GrpcStatus::new(GrpcCode::Unavailable, "etcdserver: not capable"))
     }

@@ -198,7 +198,7 @@ impl<L: LogStore> RaftNode<L> {
         }
         self.failover.ticks_since_contact.clear();
         if led_term.is_some() {
-            // Followers forward no proposal until a heartbeat has told them the leader's feature level.
+            // Followers forward no proposal until they have received a heartbeat.
             self.raw.ping();
         } else if previous == Some(term) {
             // If the term had changed, an election would already be in progress.
@@ -207,7 +207,7 @@ impl<L: LogStore> RaftNode<L> {
     }
 
     /// Sends each member a heartbeat response. A leader never sends one, so it proves that this member no
-    /// longer leads. Releases up to 0.3.0 ignore it.
+    /// longer leads.
     fn announce_step_down(&mut self) {
         let raft = &self.raw.raft;
         let term = raft.term;

@@ -6,8 +6,7 @@
 //! leader's term. But a follower sends its request after its reads began, so the term in that request is such
 //! a response already. The leader itself is the second member.
 //!
-//! The term is sent as `log_term`, because Raft forbids `term` in a request. Releases before 0.7.0 neither
-//! set nor read that field, so their requests and their leaders use heartbeats.
+//! The term is sent as `log_term`, because Raft forbids `term` in a request.
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};

@@ -714,7 +714,7 @@ fn a_read_request_replaces_the_heartbeats_only_if_it_completes_a_quorum_of_the_t
         assert_eq!(answers_read_at_once(&mut node, 2, term), is_quorum);
         assert!(!answers_read_at_once(&mut node, 9, term), "the sender is not a voter");
         assert!(!answers_read_at_once(&mut node, 2, term + 1), "the sender may follow a later leader");
-        assert!(!answers_read_at_once(&mut node, 2, 0), "the sender runs an earlier release");
+        assert!(!answers_read_at_once(&mut node, 2, 0), "the request has no term");
     }
 }
 

@@ -1,15 +1,12 @@
 //! Proposes the commands that no client has requested, when [`maintenance`](super::maintenance) says that
-//! they are due and all members can apply them.
-
-use std::collections::BTreeMap;
+//! they are due.
 
 use raft::eraftpb::Entry;
 
-use super::{MissingSecret, Now, ReadWaiter, Replica, ReplicaContext, time_to_live};
+use super::{Now, ReadWaiter, Replica, ReplicaContext, time_to_live};
 use crate::auth::change as users;
 use crate::keyspace::v3;
 use crate::state_machine::membership::ClusterApi;
-use crate::state_machine::voters::Voters;
 use crate::storage::raft_log::LogStore;
 use crate::wire::command::{Command, CommandWithId, RequestId};
 use crate::wire::raft_message;
@@ -52,12 +49,14 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         if !self.node.leadership().is_leader || self.is_backlog_full() || context.api() != ClusterApi::V3 {
             return;
         }
-        let level = common_level(&self.node.voters(), self.settings.member, &self.levels);
-        self.lease_answerer.successors_wait = level >= Some(raft_message::LEASE_RESTART_DELAY);
+        self.lease_answerer.successors_wait = self.levels.all_have(
+            raft_message::LEASE_RESTART_DELAY,
+            &self.node.voters(),
+            self.settings.member,
+        );
 
-        let all_can_apply = level >= Some(raft_message::LEASE_CHECKPOINTS);
         let times = (context.next_lease_end(), context.lease_checkpoint());
-        let ops = self.maintenance.leases(now, self.applied, times, all_can_apply);
+        let ops = self.maintenance.leases(now, self.applied, times);
         let Some(last) = ops.last() else { return };
         let ends_ns = matches!(last, v3::request::V3Op::ExpireLeases(_)).then_some(now.steady_ns);
         let entry =
@@ -73,34 +72,18 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         if !self.node.leadership().is_leader {
             return;
         }
-        let node = &self.node;
-        let levels = &self.levels;
-        let supported_api = || match common_level(&node.voters(), self.settings.member, levels) {
-            None => ClusterApi::Undecided,
-            Some(0) => ClusterApi::V2,
-            Some(_) => ClusterApi::V3,
-        };
-        let Some(command) = self.maintenance.version(supported_api, || context.api()) else { return };
-        if self.propose_internal(command.clone()) {
-            self.maintenance.record_version_proposed(&command);
+        let Some(command) = self.maintenance.version(|| context.api()) else { return };
+        if self.propose_internal(command) {
+            self.maintenance.record_version_proposed();
         }
     }
 
     /// If this member is the leader, proposes a token secret when the current one is missing or too short.
-    /// Proposes nothing if a member is known not to support that command.
     fn propose_secret(&mut self, context: &impl ReplicaContext) {
         if !self.node.leadership().is_leader || self.maintenance.is_secret_in_flight(self.applied) {
             return;
         }
-        let Some(MissingSecret { secret, is_urgent }) = context.missing_secret() else { return };
-        // The level is unknown until every member has responded to a heartbeat, and a member that has not
-        // responded may run a release that cannot apply the command. So only an urgent secret is proposed
-        // while the level is unknown. A secret is urgent when it is missing after a restore from a backup,
-        // and in that case the members were restored by a release that supports the command.
-        let level = common_level(&self.node.voters(), self.settings.member, &self.levels);
-        if level.map_or(!is_urgent, |level| level < raft_message::SECRETS) {
-            return;
-        }
+        let Some(secret) = context.missing_secret() else { return };
         let change = users::UserChange { kind: Some(users::UserChangeKind::RenewSecret(secret)) };
         let request = v3::request::V3Request::internal(0, v3::request::V3Op::Users(change));
         if self.propose_internal(Command::V3(Box::new(request))) {
@@ -118,17 +101,4 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
 fn internal_entry(command: Command) -> Entry {
     let id = RequestId { member: 0, number: 0 };
     time_to_live::entry(CommandWithId { id, command }.encode().into(), None)
-}
-
-/// Returns the lowest feature level in the cluster. Returns `None` while any peer has not responded to a
-/// heartbeat, unless another peer is already known to have the lowest possible level, 0.
-fn common_level(voters: &Voters, me: u64, levels: &BTreeMap<u64, u64>) -> Option<u64> {
-    let mut common = Some(raft_message::OWN_LEVEL);
-    for id in voters.voters.union(&voters.learners).filter(|id| **id != me) {
-        match levels.get(id) {
-            Some(0) => return Some(0),
-            level => common = common.and_then(|common| Some(common.min(*level?))),
-        }
-    }
-    common
 }

@@ -6,7 +6,7 @@
 //! within [`TIMEOUT_TICKS`]. A renewal is also asked again until its entry is applied, because disks may
 //! stall.
 //!
-//! Queries and answers are carried in the context of a ReadIndex request. A leader that does not know them
+//! Queries and answers are carried in the context of a ReadIndex request. A leader of release 0.7.0
 //! returns that context unchanged, which declines them all.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -51,7 +51,7 @@ impl ReplicaContext for State {
     fn is_awaited(&self, number: u64) -> bool {
         self.awaited.contains(&number)
     }
-    fn missing_secret(&self) -> Option<MissingSecret> {
+    fn missing_secret(&self) -> Option<Vec<u8>> {
         None
     }
     fn api(&self) -> ClusterApi {
@@ -81,10 +81,10 @@ struct TestCluster {
     cut_off: Option<u64>,
     /// The member that applies nothing.
     not_applying: Option<u64>,
-    /// Whether the leader runs an earlier release that does not support lease queries.
+    /// Whether the leader runs release 0.7.0, which does not support lease queries.
     has_earlier_leader: bool,
-    /// The member that runs a release without support for lease checkpoints.
-    without_checkpoints: Option<u64>,
+    /// The member that reports the feature level of release 0.7.0.
+    with_min_level: Option<u64>,
 }
 
 impl TestCluster {
@@ -128,7 +128,7 @@ impl TestCluster {
             cut_off: None,
             not_applying: None,
             has_earlier_leader: false,
-            without_checkpoints: None,
+            with_min_level: None,
         };
         cluster.advance(20);
         assert!(cluster.is_leader(0));
@@ -236,9 +236,9 @@ impl TestCluster {
             if self.cut_off.is_some_and(|id| id == me || id == message.to) {
                 continue;
             }
-            if self.without_checkpoints == Some(me) && raft_message::level(&message) > 0 {
+            if self.with_min_level == Some(me) && raft_message::level(&message) > 0 {
                 message.unknown_fields = protobuf::UnknownFields::new();
-                raft_message::set_level(&mut message, raft_message::SECRETS);
+                raft_message::set_level(&mut message, raft_message::MIN_LEVEL);
             }
             let to = &mut self.members[usize::try_from(message.to).unwrap() - 1].0;
             if self.has_earlier_leader && message.get_msg_type() == MessageType::MsgReadIndex {
@@ -297,7 +297,7 @@ fn a_lookup_without_an_answer_is_declined() {
 fn a_confirmation_lasts_only_briefly_and_only_if_every_successor_waits() {
     for (earlier_release, ticks, expected) in [(None, 2, Some(TTL_S)), (None, 3, None), (Some(3), 1, None)] {
         let mut cluster = TestCluster::new();
-        cluster.without_checkpoints = earlier_release;
+        cluster.with_min_level = earlier_release;
         cluster.advance(2);
         assert_eq!(cluster.renew_at_once(0, 1), Some(TTL_S));
         cluster.cut_off = Some(1);
@@ -482,6 +482,7 @@ fn a_pause_of_the_process_does_not_count_as_waiting_for_the_disk() {
     cluster.stall(&[0], true);
     let mut heartbeat = Message { from: 2, to: 1, term: 9, ..Message::default() };
     heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+    raft_message::set_level(&mut heartbeat, raft_message::OWN_LEVEL);
     let now = cluster.now();
     cluster.members[0].0.step(heartbeat, now);
     cluster.round(0);
@@ -489,30 +490,19 @@ fn a_pause_of_the_process_does_not_count_as_waiting_for_the_disk() {
 }
 
 #[test]
-fn remaining_ttl_survives_leader_change_only_if_all_members_support_lease_checkpoints() {
+fn remaining_ttl_survives_leader_change_with_lease_checkpoints() {
     let mut cluster = TestCluster::with_checkpoints(true);
-    cluster.without_checkpoints = Some(3);
     cluster.request(0, V3Op::GrantLease(GrantLease { id: 3, ttl_s: 100 }));
-    // Lets 20 s pass, and cuts off the leader until another one leads. Returns the seconds that the lease has
-    // left then.
-    let change_leader = |cluster: &mut TestCluster| {
-        cluster.advance(200);
-        let former = ALL.into_iter().find(|member| cluster.is_leader(*member)).unwrap();
-        cluster.cut_off = Some(former as u64 + 1);
-        cluster.advance(40);
-        cluster.cut_off = None;
-        cluster.advance(5);
-        assert!(!cluster.is_leader(former) && !cluster.is_leader(2));
-        let lease = cluster.members[0].1.machine.keyspace.leases().get(3).unwrap();
-        lease.remaining_ns(cluster.now().steady_ns) / 1_000_000_000
-    };
-    let checkpoints = |cluster: &TestCluster| ALL.map(|member| cluster.members[member].1.lease_checkpoint());
     cluster.advance(200);
-    assert_eq!(checkpoints(&cluster), [None; 3]);
-    assert!(change_leader(&mut cluster) >= 95);
-    assert_eq!(checkpoints(&cluster), [None; 3]);
 
-    cluster.without_checkpoints = None;
-    assert!((70..=83).contains(&change_leader(&mut cluster)));
-    assert!(checkpoints(&cluster).iter().all(Option::is_some));
+    cluster.cut_off = Some(1);
+    cluster.advance(40);
+    cluster.cut_off = None;
+    cluster.advance(5);
+    assert!(!cluster.is_leader(0));
+
+    let lease = cluster.members[0].1.machine.keyspace.leases().get(3).unwrap();
+    let remaining_s = lease.remaining_ns(cluster.now().steady_ns) / 1_000_000_000;
+    assert!((70..=83).contains(&remaining_s), "{remaining_s}");
+    assert!(cluster.members.iter().all(|(_, state)| state.lease_checkpoint().is_some()));
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use super::{Now, ReplicaSettings, StateBusy};
 use crate::keyspace::v3::request::V3Op;
 use crate::keyspace::v3::stored::LeaseTimes;
-use crate::state_machine::membership::{ClusterApi, V2_VERSION};
+use crate::state_machine::membership::ClusterApi;
 use crate::wire::command::Command;
 
 /// How often the leader proposes the expiry of v2 keys. etcd uses the same period.
@@ -35,8 +35,8 @@ pub(super) struct MaintenanceScheduler {
     check_period: Option<Duration>,
     last_check: Instant,
     last_alarm: Instant,
-    /// The cluster version that this leader has proposed, or has found in the applied state.
-    version: ClusterApi,
+    /// Whether this leader has proposed the cluster version, or has found it in the applied state.
+    has_version: bool,
     leases: LeaseProposals,
     has_lease_checkpoints: bool,
     last_lease_checkpoint: Instant,
@@ -89,7 +89,7 @@ impl MaintenanceScheduler {
             check_period: settings.check_period,
             last_check: now,
             last_alarm: now,
-            version: ClusterApi::Undecided,
+            has_version: false,
             leases: LeaseProposals::default(),
             has_lease_checkpoints: settings.lease_checkpoints,
             last_lease_checkpoint: now,
@@ -103,7 +103,7 @@ impl MaintenanceScheduler {
     /// committed. `last` is the last index of the log, and `before` is an instant in the previous term.
     pub(super) fn reset(&mut self, last: u64, before: Instant) {
         self.before_term = before;
-        self.version = ClusterApi::Undecided;
+        self.has_version = false;
         self.expiry = None;
         self.secret_index = last;
         self.leases = LeaseProposals { term_start_index: last, ..LeaseProposals::default() };
@@ -143,14 +143,12 @@ impl MaintenanceScheduler {
     }
 
     /// Returns the lease operations that are due, to be proposed together and in this order. `next_expiry` is
-    /// when the next lease expires, and `lease_checkpoint` is the time of the last lease checkpoint. The
-    /// first lease checkpoint is proposed only once `all_can_apply` says that all members support it.
+    /// when the next lease expires, and `lease_checkpoint` is the time of the last lease checkpoint.
     pub(super) fn leases(
         &mut self,
         now: Now,
         applied: u64,
         (next_expiry, lease_checkpoint): (Option<i64>, Option<i64>),
-        all_can_apply: bool,
     ) -> Vec<V3Op> {
         // The applied state is out of date while entries of an earlier term, or about leases, are unapplied.
         if applied < self.leases.term_start_index.max(self.leases.proposed) {
@@ -181,9 +179,7 @@ impl MaintenanceScheduler {
         if self.has_lease_checkpoints && now.monotonic - self.last_lease_checkpoint >= LEASE_CHECKPOINT_PERIOD
         {
             self.last_lease_checkpoint = now.monotonic;
-            if lease_checkpoint.is_some() || all_can_apply {
-                return vec![V3Op::CheckpointLeases(())];
-            }
+            return vec![V3Op::CheckpointLeases(())];
         }
 
         // The promised renewals come first, so that those leases do not expire.
@@ -288,34 +284,18 @@ impl MaintenanceScheduler {
         pending_alarm
     }
 
-    /// Returns the command that sets or raises the cluster version, unless that version is already applied or
-    /// proposed. `supported_api` returns the API that all members are known to serve, and `applied_api`
-    /// returns the API in the applied state. The version is never lowered.
-    pub(super) fn version(
-        &mut self,
-        supported_api: impl FnOnce() -> ClusterApi,
-        applied_api: impl FnOnce() -> ClusterApi,
-    ) -> Option<Command> {
-        if self.version == ClusterApi::V3 {
+    /// Returns the command that sets the cluster version or raises it to the v3 API, unless such a version is
+    /// already applied or proposed. `applied_api` returns the API in the applied state.
+    pub(super) fn version(&mut self, applied_api: impl FnOnce() -> ClusterApi) -> Option<Command> {
+        if self.has_version || applied_api() == ClusterApi::V3 {
+            self.has_version = true;
             return None;
         }
-
-        if self.version == ClusterApi::Undecided {
-            self.version = applied_api();
-        }
-
-        let version = match (self.version, supported_api()) {
-            (ClusterApi::Undecided, ClusterApi::Undecided | ClusterApi::V3)
-            | (ClusterApi::V2, ClusterApi::V3) => self.cluster_version,
-            (ClusterApi::Undecided, ClusterApi::V2) => V2_VERSION,
-            (ClusterApi::V2 | ClusterApi::V3, _) => return None,
-        };
-        Some(Command::SetClusterVersion(version.to_owned()))
+        Some(Command::SetClusterVersion(self.cluster_version.to_owned()))
     }
 
     /// Records that the command that [`MaintenanceScheduler::version`] returned was proposed.
-    pub(super) fn record_version_proposed(&mut self, command: &Command) {
-        let is_v2 = matches!(command, Command::SetClusterVersion(version) if version == V2_VERSION);
-        self.version = if is_v2 { ClusterApi::V2 } else { ClusterApi::V3 };
+    pub(super) fn record_version_proposed(&mut self) {
+        self.has_version = true;
     }
 }

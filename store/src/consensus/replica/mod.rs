@@ -38,8 +38,7 @@
 //! - A *lease* is a lease of the v3 API. A *lease checkpoint* is a log entry that records the leader's clock,
 //!   so that leases keep their remaining TTL across a leader change.
 //! - A *promise* is the leader's acknowledgement of a lease renewal that has not been applied yet.
-//! - A member's *feature level* determines which commands it can apply. Level 0 is a release that predates
-//!   the v3 API.
+//! - A member's *feature level* says which commands it can apply and which rules it follows.
 
 pub mod apply;
 pub mod backlog;
@@ -49,6 +48,7 @@ mod internal_commands;
 mod lease_answers;
 mod lease_queries;
 mod leases;
+mod levels;
 pub mod maintenance;
 pub mod membership;
 pub mod proposals;
@@ -56,7 +56,7 @@ pub mod reads;
 mod time_to_live;
 mod visible_leader;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
@@ -78,6 +78,7 @@ use lease_answers::LeaseAnswerer;
 pub use lease_answers::RESTART_DELAY;
 use lease_queries::LeaseQueries;
 pub use lease_queries::{LeaseAnswers, LeaseQuery, LeaseResults, LeaseTtl};
+use levels::Levels;
 use maintenance::MaintenanceScheduler;
 use membership::Removal;
 use proposals::Proposals;
@@ -190,7 +191,7 @@ pub trait ReplicaContext {
     fn is_awaited(&self, number: u64) -> bool;
 
     /// Generates a new secret for authentication tokens, if the applied state needs one. Must not block.
-    fn missing_secret(&self) -> Option<MissingSecret>;
+    fn missing_secret(&self) -> Option<Vec<u8>>;
 
     /// Returns the API that the cluster version in the applied state enables. Must not block.
     fn api(&self) -> ClusterApi;
@@ -213,15 +214,6 @@ pub trait ReplicaContext {
     /// # Errors
     /// Returns [`StateBusy`] if the applied state is locked.
     fn pending_alarm(&self) -> Result<Option<Command>, StateBusy>;
-}
-
-/// A new secret for authentication tokens, which must be replicated to all members.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MissingSecret {
-    /// The new secret, drawn at random.
-    pub secret: Vec<u8>,
-    /// Whether logins are impossible until the secret is applied.
-    pub is_urgent: bool,
 }
 
 /// The applied state is locked because the apply thread is changing it. A round does not wait for the lock,
@@ -268,8 +260,7 @@ pub struct Replica<L: LogStore, R> {
     log_sizes: LogSizes,
     refusal_throttle: LogThrottle<u64>,
     leader_clock: LeaderClock,
-    /// The feature level of each member that has answered a heartbeat: see [`raft_message::level`].
-    levels: BTreeMap<u64, u64>,
+    levels: Levels,
     removal: Removal,
     /// The time of the last round.
     now: Instant,
@@ -308,7 +299,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             applied,
             refusal_throttle: LogThrottle::new(),
             leader_clock: LeaderClock::default(),
-            levels: BTreeMap::new(),
+            levels: Levels::default(),
             removal: Removal::default(),
             now,
             unblocked: false,
@@ -383,6 +374,12 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// A proposal with an undecodable entry is refused, because every member would stop at that entry once it
     /// is committed. Entries from the leader are dropped if they overrun [the apply backlog](backlog).
     pub fn step(&mut self, message: Message, now: Now) {
+        self.levels.record(&message);
+        if self.levels.refuses(&message) {
+            self.refuse_old_peer(message.from);
+            return;
+        }
+
         let from = message.from;
         let kind = message.get_msg_type();
         if kind == MessageType::MsgPropose {
@@ -403,12 +400,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
 
         let clock = raft_message::clock(&message);
-        let level = raft_message::level(&message);
         let term = message.term;
-        if kind == MessageType::MsgHeartbeatResponse {
-            self.record_level(from, level);
-        }
-
         if let Err(InvalidMessage(why)) = self.node.step(message) {
             self.log_refused(from, why);
             return;
@@ -416,11 +408,9 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
 
         let leadership = self.node.leadership();
         if kind == MessageType::MsgHeartbeat && leadership.leader == from && leadership.term == term {
-            self.is_retry_due |= self.proposals.record_heartbeat(leadership, level);
-            match clock {
-                Some(leader_ns) => self.leader_clock.observe(leader_ns, now.wall_ns),
-                // A leader whose release predates the v3 API sends heartbeats without its clock.
-                None => self.leader_clock = LeaderClock::default(),
+            self.is_retry_due |= self.proposals.record_heartbeat(leadership);
+            if let Some(leader_ns) = clock {
+                self.leader_clock.observe(leader_ns, now.wall_ns);
             }
         }
     }
@@ -440,13 +430,11 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.proposals.enqueue_forwarded(message, header, self.node.leadership(), deadline);
     }
 
-    /// Records a member's feature level, and warns once if its release predates the v3 API.
-    fn record_level(&mut self, member: u64, level: u64) {
-        let previous = self.levels.insert(member, level);
-        if previous != Some(level) && level < raft_message::V3 {
-            let member = format!("{member:x}");
-            tracing::warn!(%member, "a peer runs an old release without the v3 API; upgrade it so that the \
-                cluster can serve the v3 API");
+    /// Logs that member `id` is too old, and stops the stream of entries to it.
+    fn refuse_old_peer(&mut self, id: u64) {
+        self.node.report_unreachable(id);
+        if let Some(Admitted { held_back }) = self.refusal_throttle.admit(self.now, &id, levels::TOO_OLD) {
+            tracing::error!(peer = format_args!("{id:x}"), held_back, "{}", levels::TOO_OLD);
         }
     }
 

@@ -17,7 +17,7 @@ use super::in_flight::{Attempt, InFlight, ReceivedAttempts};
 use super::{LeaseQuery, Now, ReplicaContext, time_to_live};
 use crate::consensus::raft_node::{Effects, Leadership, RaftNode};
 use crate::storage::raft_log::LogStore;
-use crate::wire::raft_message::{PROPOSAL_HEADERS, ProposalHeader};
+use crate::wire::raft_message::ProposalHeader;
 
 /// The maximum number of proposals from this member's clients that are held while no leader is known.
 const MAX_HELD: usize = 4096;
@@ -113,8 +113,6 @@ impl WaitingEntry {
 struct RemoteLeader {
     id: u64,
     term: u64,
-    /// Whether its release understands a [`ProposalHeader`].
-    accepts_headers: bool,
 }
 
 /// The proposals of one member, until they are committed.
@@ -155,7 +153,7 @@ impl Proposals {
     }
 
     /// Queues the entries of a proposal that another member has forwarded. If the proposal had a header, only
-    /// the leader of its term accepts them. Otherwise they wait for any leader, like those of clients.
+    /// the leader of its term accepts them. An alarm has no header, and waits for any leader.
     pub(super) fn enqueue_forwarded(
         &mut self,
         proposal: Message,
@@ -253,7 +251,7 @@ impl Proposals {
         if !is_reachable {
             return self.hold(waiting.into_iter(), MAX_HELD);
         }
-        if let Some(remote) = remote.filter(|remote| remote.accepts_headers) {
+        if let Some(remote) = remote {
             let mut entries = Vec::new();
             waiting.retain(|waiting| {
                 let Some(number) = waiting.number() else { return true };
@@ -272,9 +270,8 @@ impl Proposals {
         let taken: usize = batches(&waiting, |waiting| &waiting.entry)
             .map_while(|batch| node.propose(batch.iter().map(entry)).ok().map(|()| batch.len()))
             .sum();
-        // A follower must not repeat what it has sent without a header, because that may be appended in any
-        // term.
-        for waiting in waiting.drain(..taken).filter(|_| is_leader) {
+        // On a follower, only the entries of other members were left, and those are never repeated.
+        for waiting in waiting.drain(..taken) {
             if let Some(number) = waiting.number() {
                 self.in_flight.begin(term, number, &waiting.entry, waiting.deadline);
             }
@@ -292,9 +289,9 @@ impl Proposals {
     }
 
     /// Records a heartbeat from the current leader. Returns whether it was the first one of its term.
-    pub(super) fn record_heartbeat(&mut self, leadership: Leadership, level: u64) -> bool {
+    pub(super) fn record_heartbeat(&mut self, leadership: Leadership) -> bool {
         let Leadership { leader: id, term, .. } = leadership;
-        let leader = RemoteLeader { id, term, accepts_headers: level >= PROPOSAL_HEADERS };
+        let leader = RemoteLeader { id, term };
         self.leader.replace(leader).is_none_or(|previous| previous.term != term)
     }
 

@@ -20,8 +20,8 @@ use weft_common::watchdog::Progress;
 use crate::auth::token::{SECRET_BYTES, TokenSecret};
 use crate::consensus::raft_node::{Leadership, RaftNode, RaftNodeError};
 use crate::consensus::replica::{
-    ApplyTask, LeaseQuery, LeaseTtl, MissingSecret, Now, ProposalQueueFull, Replica, ReplicaContext,
-    ReplicaSettings, StateBusy,
+    ApplyTask, LeaseQuery, LeaseTtl, Now, ProposalQueueFull, Replica, ReplicaContext, ReplicaSettings,
+    StateBusy,
 };
 use crate::keyspace::v3::request::V3Response;
 use crate::keyspace::v3::stored::LeaseTimes;
@@ -120,16 +120,11 @@ impl ReplicaContext for DriverContext<'_> {
         self.shared.is_awaited(number)
     }
 
-    fn missing_secret(&self) -> Option<MissingSecret> {
-        let secret = self.shared.token_secret();
-        if secret == TokenSecret::Valid {
+    fn missing_secret(&self) -> Option<Vec<u8>> {
+        if self.shared.token_secret() == TokenSecret::Valid {
             return None;
         }
-
-        Some(MissingSecret {
-            secret: rand::random::<[u8; SECRET_BYTES]>().to_vec(),
-            is_urgent: secret == TokenSecret::Missing,
-        })
+        Some(rand::random::<[u8; SECRET_BYTES]>().to_vec())
     }
 
     fn api(&self) -> ClusterApi {

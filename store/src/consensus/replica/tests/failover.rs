@@ -2,19 +2,18 @@
 
 use super::*;
 
-fn heartbeat(fixture: &mut TestReplica, from: u64, term: u64, level: u64) -> RoundResult {
+fn heartbeat(fixture: &mut TestReplica, from: u64, term: u64) -> RoundResult {
     fixture.step(MessageType::MsgHeartbeat, |message| {
         message.from = from;
         message.term = term;
-        raft_message::set_level(message, level);
     });
     fixture.round()
 }
 
-/// Returns a member that has forwarded the writes 1, 2 and 3 to member 2, a leader of this feature level.
-fn follower_with_writes(level: u64) -> TestReplica {
+/// Returns a member that has forwarded the writes 1, 2 and 3 to member 2, the leader.
+fn follower_with_writes() -> TestReplica {
     let mut fixture = TestReplica::new(&[1, 2, 3]);
-    heartbeat(&mut fixture, 2, 2, level);
+    heartbeat(&mut fixture, 2, 2);
     (1..=3).for_each(|number| fixture.propose(number, 5000));
     fixture.round();
     assert_eq!(take_forwarded(&mut fixture), [1, 2, 3]);
@@ -28,7 +27,7 @@ fn take_forwarded(fixture: &mut TestReplica) -> Vec<u64> {
 
 /// Lets member 3 lead term 3, and commit write 1 of the previous term with its first entry.
 fn commit_in_next_term(fixture: &mut TestReplica, after: Position) {
-    heartbeat(fixture, 3, 3, raft_message::OWN_LEVEL);
+    heartbeat(fixture, 3, 3);
     assert!(take_forwarded(fixture).is_empty(), "the new leader may still have the writes");
     let data = TestReplica::command(1, "x").into();
     let entries = vec![
@@ -49,7 +48,7 @@ fn commit_in_next_term(fixture: &mut TestReplica, after: Position) {
 
 #[test]
 fn only_a_lost_write_whose_client_still_waits_is_repeated() {
-    let mut fixture = follower_with_writes(raft_message::OWN_LEVEL);
+    let mut fixture = follower_with_writes();
     fixture.context.cancelled = vec![3];
     commit_in_next_term(&mut fixture, START);
     assert_eq!(take_forwarded(&mut fixture), [2]);
@@ -57,7 +56,7 @@ fn only_a_lost_write_whose_client_still_waits_is_repeated() {
 
 #[test]
 fn a_cancelled_write_is_not_sent_on_a_new_connection() {
-    let mut fixture = follower_with_writes(raft_message::OWN_LEVEL);
+    let mut fixture = follower_with_writes();
     fixture.context.cancelled = vec![2];
     fixture.replica.report_connected(2);
     fixture.round();
@@ -70,7 +69,7 @@ fn a_write_that_is_cancelled_while_it_waits_for_a_leader_is_never_sent() {
     (1..=3).for_each(|number| fixture.propose(number, 5000));
     fixture.round();
     fixture.context.cancelled = vec![2];
-    heartbeat(&mut fixture, 2, 2, raft_message::OWN_LEVEL);
+    heartbeat(&mut fixture, 2, 2);
     assert_eq!(take_forwarded(&mut fixture), [1, 3]);
 }
 
@@ -98,16 +97,8 @@ fn a_newer_write_does_not_overtake_a_forwarded_one_that_the_leader_holds() {
 }
 
 #[test]
-fn a_write_for_a_leader_of_an_earlier_release_is_never_repeated() {
-    let mut fixture = follower_with_writes(0);
-    fixture.replica.report_connected(2);
-    commit_in_next_term(&mut fixture, START);
-    assert!(take_forwarded(&mut fixture).is_empty());
-}
-
-#[test]
 fn a_write_that_a_snapshot_may_contain_is_not_repeated() {
-    let mut fixture = follower_with_writes(raft_message::OWN_LEVEL);
+    let mut fixture = follower_with_writes();
     let position = Position { index: 20, term: 2 };
     fixture.step(MessageType::MsgSnapshot, |message| {
         let metadata = message.mut_snapshot().mut_metadata();
@@ -122,7 +113,7 @@ fn a_write_that_a_snapshot_may_contain_is_not_repeated() {
 
 #[test]
 fn a_pending_read_is_repeated_as_soon_as_the_new_leader_can_answer() {
-    let mut fixture = follower_with_writes(raft_message::OWN_LEVEL);
+    let mut fixture = follower_with_writes();
     fixture.replica.read(NumberedReader(2));
     fixture.round();
     commit_in_next_term(&mut fixture, START);
@@ -144,10 +135,10 @@ fn a_transfer_to_a_member_that_has_stopped_does_not_hold_up_writes() {
 
 #[test]
 fn clients_learn_of_a_missing_leader_only_if_the_election_takes_long() {
-    let mut fixture = follower_with_writes(raft_message::OWN_LEVEL);
+    let mut fixture = follower_with_writes();
     fixture.replica.report_stopped(2);
     assert_eq!(fixture.round().leadership, None);
-    assert_eq!(heartbeat(&mut fixture, 3, 3, raft_message::OWN_LEVEL).leadership.unwrap().leader, 3);
+    assert_eq!(heartbeat(&mut fixture, 3, 3).leadership.unwrap().leader, 3);
     fixture.replica.report_stopped(3);
     assert_eq!(fixture.round().leadership, None);
     assert_eq!(fixture.round_after(1000).leadership.unwrap().leader, 0);

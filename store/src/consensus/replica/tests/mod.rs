@@ -4,6 +4,7 @@
 //! members.
 
 mod failover;
+mod old_peers;
 
 use raft::eraftpb::{Entry, HardState};
 
@@ -85,7 +86,7 @@ struct TestContext {
     busy: bool,
     api: ClusterApi,
     next_lease_end: Option<i64>,
-    missing_secret: Option<MissingSecret>,
+    missing_secret: Option<Vec<u8>>,
     member_steps: Vec<RoleChange>,
     check: Option<Command>,
     pending_alarm: Option<Command>,
@@ -107,7 +108,7 @@ impl ReplicaContext for TestContext {
     fn is_awaited(&self, number: u64) -> bool {
         !self.cancelled.contains(&number)
     }
-    fn missing_secret(&self) -> Option<MissingSecret> {
+    fn missing_secret(&self) -> Option<Vec<u8>> {
         self.missing_secret.clone()
     }
     fn api(&self) -> ClusterApi {
@@ -261,6 +262,8 @@ impl TestReplica {
         let mut message = Message { from: 2, to: 1, term: 2, ..Message::default() };
         message.set_msg_type(kind);
         fill(&mut message);
+        // Only the first level counts, so `fill` can choose another one.
+        raft_message::set_level(&mut message, raft_message::MIN_LEVEL);
         let now = self.time();
         self.replica.step(message, now);
     }
@@ -839,66 +842,35 @@ fn follower_tracks_the_leaders_clock_from_heartbeats() {
     fixture.step(MessageType::MsgHeartbeat, |message| raft_message::set_clock(message, leader_ns));
     let ahead_ns = fixture.replica.leader_ahead_ns();
     assert!((120_000_000_000..121_000_000_000).contains(&ahead_ns), "{ahead_ns}");
-    // A leader whose release predates the v3 API sends heartbeats without its clock.
-    fixture.step(MessageType::MsgHeartbeat, |_| ());
-    assert_eq!(fixture.replica.leader_ahead_ns(), 0);
 }
 
-#[test]
-fn the_version_rises_once_every_member_applies_requests_of_the_v3_api() {
-    let mut fixture = TestReplica::new(&[1, 2]);
-    fixture.context.api = ClusterApi::V2;
-    fixture.become_leader();
-    let mut versions = |has_v3: bool| {
-        fixture.step(MessageType::MsgHeartbeatResponse, |message| {
-            if has_v3 {
-                raft_message::set_level(message, raft_message::V3);
-            }
-        });
-        fixture.round_after(100);
-        let last = fixture.replica.log().last_index();
-        fixture.acknowledge(last);
-        fixture.round();
-        fixture.apply_all()
-    };
-    assert_eq!(versions(false), [], "the version must not rise while member 2 lacks the v3 API");
-    assert_eq!(versions(true), [Command::SetClusterVersion("3.5.0".into())]);
-    assert_eq!(versions(true), [], "the version must be proposed only once");
-}
-
-#[test]
-fn missing_token_secret_is_proposed_once_all_members_support_it() {
-    let mut fixture = TestReplica::new(&[1, 2]);
-    fixture.context.missing_secret = Some(MissingSecret { secret: vec![7], is_urgent: false });
-    fixture.become_leader();
-    let mut secrets = |level: Option<u64>| {
-        if let Some(level) = level {
-            fixture
-                .step(MessageType::MsgHeartbeatResponse, |message| raft_message::set_level(message, level));
-        }
-        fixture.round_after(100);
-        let last = fixture.replica.log().last_index();
-        fixture.acknowledge(last);
-        fixture.round();
-        let is_secret = |command: &Command| matches!(command, Command::V3(_));
-        fixture.apply_all().into_iter().filter(is_secret).count()
-    };
-    assert_eq!(secrets(None), 0, "the secret must wait until the level of member 2 is known");
-    assert_eq!(secrets(Some(raft_message::V3)), 0, "the secret must wait until member 2 supports it");
-    assert_eq!(secrets(Some(raft_message::SECRETS)), 1);
-}
-
-#[test]
-fn token_secret_is_proposed_without_waiting_after_a_restore() {
-    let mut fixture = TestReplica::new(&[1, 2, 3]);
-    fixture.context.missing_secret = Some(MissingSecret { secret: vec![7], is_urgent: true });
-    fixture.become_leader();
-    fixture.apply_all();
+/// Lets the leader run a tick, and returns the commands that member 2 has then acknowledged.
+fn commands_of_next_tick(fixture: &mut TestReplica) -> Vec<Command> {
     fixture.round_after(100);
     let last = fixture.replica.log().last_index();
     fixture.acknowledge(last);
     fixture.round();
-    assert!(fixture.apply_all().iter().any(|command| matches!(command, Command::V3(_))));
+    fixture.apply_all()
+}
+
+#[test]
+fn the_version_of_a_data_directory_without_the_v3_api_is_raised_once() {
+    let mut fixture = TestReplica::new(&[1, 2]);
+    fixture.context.api = ClusterApi::V2;
+    fixture.become_leader();
+    assert_eq!(commands_of_next_tick(&mut fixture), [Command::SetClusterVersion("3.5.0".into())]);
+
+    fixture.propose(1, 5000);
+    assert_eq!(commands_of_next_tick(&mut fixture), [Command::SetClusterVersion("x".into())]);
+}
+
+#[test]
+fn missing_token_secret_is_proposed_while_a_member_is_down() {
+    let mut fixture = TestReplica::new(&[1, 2, 3]);
+    fixture.context.missing_secret = Some(vec![7]);
+    fixture.become_leader();
+    fixture.apply_all();
+    assert!(commands_of_next_tick(&mut fixture).iter().any(|command| matches!(command, Command::V3(_))));
 }
 
 #[test]
