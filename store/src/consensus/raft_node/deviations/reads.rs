@@ -1,5 +1,5 @@
-//! Answers the ReadIndex request of a follower in one round trip, if that follower and the leader are a
-//! quorum. That is the case in a cluster of three members.
+//! Sends ReadIndex requests, and answers that of a follower in one round trip, if that follower and the
+//! leader are a quorum. That is the case in a cluster of three members.
 //!
 //! Before a leader answers, it must know that no later leader had been elected when the read began. Raft
 //! learns that from a round of heartbeats: the members of a quorum respond that they are still in the
@@ -11,12 +11,35 @@
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
 
-use super::RaftNode;
+use crate::consensus::raft_node::RaftNode;
 use crate::storage::raft_log::LogStore;
 
 impl<L: LogStore> RaftNode<L> {
+    /// Sends a ReadIndex request, which asks the leader to confirm that it is still the leader. The response
+    /// arrives as a [`ReadState`] whose context begins with `context`. It may be lost, so the caller must
+    /// retry after a timeout.
+    pub fn read_index(&mut self, context: Vec<u8>) {
+        let context = self.unique_context(context);
+        let queued_before = self.raw.raft.msgs.len();
+        self.raw.read_index(context);
+        self.add_term_to_read_request(queued_before);
+    }
+
+    /// If this member is the leader, appends a sequence number to the context of a ReadIndex request.
+    ///
+    /// The raft crate matches heartbeat responses to requests by their context alone, and confirms all
+    /// earlier requests with them. If a repeated request had the same context, a late response to the first
+    /// would confirm reads that began after that response was sent. By then another member may lead.
+    pub(in crate::consensus::raft_node) fn unique_context(&mut self, mut context: Vec<u8>) -> Vec<u8> {
+        if self.leadership().is_leader {
+            self.read_sequence += 1;
+            context.extend(self.read_sequence.to_be_bytes());
+        }
+        context
+    }
+
     /// Adds this member's term to the ReadIndex request that raft has just queued for the leader.
-    pub(super) fn add_term_to_read_request(&mut self, queued_before: usize) {
+    fn add_term_to_read_request(&mut self, queued_before: usize) {
         let term = self.raw.raft.term;
         if let Some(request) = self.raw.raft.msgs.get_mut(queued_before)
             && request.get_msg_type() == MessageType::MsgReadIndex

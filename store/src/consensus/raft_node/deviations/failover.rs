@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, StateRole};
 
-use super::RaftNode;
+use crate::consensus::raft_node::RaftNode;
 use crate::storage::raft_log::LogStore;
 
 /// The duration of an early election. If it fails, for example because its best candidate can send but not
@@ -46,7 +46,7 @@ struct EarlyElection {
 
 /// The state with which a member detects and replaces a failed leader.
 #[derive(Debug, Default)]
-pub(super) struct Failover {
+pub(in crate::consensus::raft_node) struct Failover {
     election: Option<EarlyElection>,
     /// The term in which this member leads, if it does.
     led_term: Option<u64>,
@@ -91,7 +91,7 @@ impl<L: LogStore> RaftNode<L> {
     }
 
     /// Advances the timers of this module. It must be called before raft's own tick.
-    pub(super) fn tick_failover(&mut self) {
+    pub(in crate::consensus::raft_node) fn tick_failover(&mut self) {
         let can_campaign = self.can_campaign();
         if self.leadership().is_leader {
             self.step_down_without_quorum();
@@ -137,7 +137,7 @@ impl<L: LogStore> RaftNode<L> {
     }
 
     /// Records a valid message from another member. Returns whether raft should get it.
-    pub(super) fn observe_message(&mut self, message: &Message) -> bool {
+    pub(in crate::consensus::raft_node) fn observe_message(&mut self, message: &Message) -> bool {
         let term = self.raw.raft.term;
         match message.get_msg_type() {
             MessageType::MsgHeartbeatResponse
@@ -181,7 +181,7 @@ impl<L: LogStore> RaftNode<L> {
     }
 
     /// Requests pre-votes if that is due, and tells the other members when this one starts or stops leading.
-    pub(super) fn advance_failover(&mut self) {
+    pub(in crate::consensus::raft_node) fn advance_failover(&mut self) {
         let can_campaign = self.can_campaign() && self.raw.raft.promotable();
         if let Some(election) = self.early_election()
             && can_campaign

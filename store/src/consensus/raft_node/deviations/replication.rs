@@ -18,7 +18,7 @@ use std::collections::VecDeque;
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{GetEntriesContext, ProgressState};
 
-use super::{RaftNode, RaftNodeError};
+use crate::consensus::raft_node::{RaftNode, RaftNodeError};
 use crate::storage::raft_log::LogStore;
 
 /// The maximum size of the entries in one append. A single entry may exceed it.
@@ -36,7 +36,8 @@ pub struct InFlight {
 }
 
 impl InFlight {
-    pub(super) const UNLIMITED: InFlight = InFlight { entries: u64::MAX, bytes: u64::MAX };
+    pub(in crate::consensus::raft_node) const UNLIMITED: InFlight =
+        InFlight { entries: u64::MAX, bytes: u64::MAX };
 
     /// Whether this amount can fill a window with the given limit. Each entry may be an append of its own.
     pub fn may_fill(self, limit: InFlight) -> bool {
@@ -46,7 +47,7 @@ impl InFlight {
 
 /// The leader's record of what it has sent to a follower since that follower entered the `Replicate` state.
 #[derive(Debug, Default)]
-pub(super) struct Window {
+pub(in crate::consensus::raft_node) struct Window {
     /// The last index and the size of each unacknowledged append.
     appends: VecDeque<(u64, u64)>,
     /// The total size of `appends`.
@@ -99,24 +100,8 @@ impl<L: LogStore> RaftNode<L> {
         self.max_in_flight = limit;
     }
 
-    /// Removes the committed entries from a valid append that also has later ones. The crate would ignore all
-    /// of it, and then reject every append behind it. A leader of release 0.7.0 sends such appends whenever
-    /// it has repeated a probe, and would resend its whole backlog each time.
-    pub(super) fn skip_committed_entries(&self, append: &mut Message) {
-        let committed = self.committed();
-        let Some(at) = append.entries.iter().position(|entry| entry.index == committed) else { return };
-        let term = append.entries[at].term;
-        if !self.raw.raft.raft_log.match_term(committed, term) {
-            return;
-        }
-
-        append.entries = append.take_entries().into_vec().split_off(at + 1).into();
-        append.index = committed;
-        append.log_term = term;
-    }
-
     /// Passes a message to raft, and keeps the window of its sender in step with raft's view of that member.
-    pub(super) fn step_and_track(&mut self, message: Message) -> raft::Result<()> {
+    pub(in crate::consensus::raft_node) fn step_and_track(&mut self, message: Message) -> raft::Result<()> {
         let from = message.from;
         if !self.leadership().is_leader || message.term != self.raw.raft.term {
             return self.raw.step(message);
@@ -180,7 +165,7 @@ impl<L: LogStore> RaftNode<L> {
     }
 
     /// Queues the appends that are due.
-    pub(super) fn replicate(&mut self) -> Result<(), RaftNodeError> {
+    pub(in crate::consensus::raft_node) fn replicate(&mut self) -> Result<(), RaftNodeError> {
         self.remove_data_from_probes();
         if !self.leadership().is_leader {
             self.windows.clear();
