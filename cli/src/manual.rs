@@ -59,21 +59,11 @@ const PAGES: [(&str, &str); 28] = [
     ("volumes", pages!("guides/volumes.md", "reference/volumes.md")),
 ];
 
-/// The names of topics in releases up to 0.3.0, each with its current name.
-const ALIASES: [(&str, &str); 5] = [
-    ("by-hand", "manual-install"),
-    ("moving", "migration"),
-    ("names", "dns"),
-    ("separation", "isolation"),
-    ("users", "authentication"),
-];
-
 /// Returns the page if the command line is `cli help TOPIC`. If a command has the topic's name, its help
 /// comes first.
 pub(crate) fn page(argv: &[OsString]) -> Option<String> {
     let [_, help, topic] = argv else { return None };
     let topic = topic.to_str()?;
-    let topic = ALIASES.into_iter().find(|(alias, _)| topic == *alias).map_or(topic, |(_, name)| name);
     let (_, page) = PAGES.into_iter().find(|(name, _)| help == "help" && topic == *name)?;
 
     let Some(command) = Cli::command().find_subcommand(topic).cloned() else { return Some(page.to_owned()) };
@@ -111,8 +101,10 @@ mod tests {
 
     #[test]
     fn every_released_topic_has_a_page() {
-        let released = "application by-hand compose consistency disk install kubernetes monitoring moving \
-                        names overlayd problems recovery security separation troubleshooting users";
+        let released = "application authentication changelog compose consistency deployment disk dns \
+            ingress install isolation kubernetes lost-host manual-install migration monitoring \
+            outages overlayd problems recovery requirements security services sites \
+            troubleshooting upgrading volumes";
         for topic in released.split(' ') {
             assert!(page(&["cli", "help", topic].map(OsString::from)).is_some(), "{topic}");
         }

@@ -1,10 +1,8 @@
-//! Backward-compatibility tests. They check that everything an earlier release offered still exists: the
-//! public items of `store-client` and `pki`, and the flags and subcommands of the binaries. If a test fails
-//! or does not compile, restore the old name. A renamed item can keep it as an alias, which may be hidden.
+//! Backward-compatibility tests. They check that the flags, subcommands and problem codes of the previous
+//! release still exist. If a test fails, restore the old name. A renamed one can keep it as a hidden alias.
 //!
 //! | list | contents | how to update it for a new release |
 //! |---|---|---|
-//! | `items.rs` | the public items | run `record-items`, as its header comment explains |
 //! | `cli.txt` | the arguments of `cli` and of its symlinks | when the tests have passed, copy `target/tmp/released-cli.txt` over it |
 //! | `daemons.txt` | the arguments of `store` and `overlayd` | add the new rows of their tables of flags |
 //! | `problem-codes.txt` | the codes that `cli health`, `cli ping-mesh` and the metrics report | add the new codes |
@@ -12,9 +10,6 @@
 //! In the two lists of arguments, each paragraph lists commands, then a colon, and then the arguments that
 //! all of those commands accept. `--flag=` denotes a flag with a value.
 #![allow(clippy::unwrap_used, reason = "a test")]
-
-#[rustfmt::skip]
-mod items;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::process::CommandExt as _;
@@ -187,7 +182,7 @@ fn every_released_problem_code_exists() {
     }
 }
 
-/// These are also written back unchanged, so that release 0.4.0 can read them after a rollback.
+/// These are also written back unchanged, so that no field is lost.
 #[test]
 fn roster_and_protections_of_release_0_4_0_load_completely() {
     let text = include_str!("../../../tests/formats/0.4.0/ingress/hosts.json");
@@ -208,13 +203,3 @@ fn cluster_that_release_0_5_0_has_remembered_is_still_selected() {
     let inventory = std::fs::read_to_string(known.inventory("web1").unwrap()).unwrap();
     assert_eq!(cli_common::hosts::parse(&inventory).unwrap().len(), 3);
 }
-
-/// Checks the generic methods. `record-items` skips them, because they cannot be named without type
-/// arguments.
-const _: fn(&Path) = |path| {
-    use store_client::{FromFiles, Printable, pem::FileError};
-    let _ = FileError::new(path, "");
-    let _ = FromFiles::open(Vec::new(), || Ok::<u8, FileError>(0)).map(|files| files.current());
-    let _: [&dyn std::io::Write; 2] =
-        [&Printable::lines(Vec::<u8>::new()), &Printable::text(Vec::<u8>::new())];
-};

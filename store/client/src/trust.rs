@@ -44,9 +44,6 @@ pub enum CertificateRole {
     Server,
 }
 
-// `Purpose` is a former name, kept for API compatibility. A type alias would not allow `use Purpose::Client`.
-pub use CertificateRole as Purpose;
-
 impl CertificateRole {
     /// Returns the OID of the extended key usage (RFC 5280 section 4.2.1.12).
     const fn id(self) -> KeyPurposeId<'static> {

@@ -266,7 +266,7 @@ pub(crate) struct HostsArgs {
     pub(crate) list: Option<PathBuf>,
     /// Directory with the store, overlayd and cli binaries to install. Repeat it for each CPU architecture
     /// [default: this binary's directory]
-    #[arg(long, alias = "programs", value_name = "DIR")]
+    #[arg(long, value_name = "DIR")]
     pub(crate) binaries: Vec<PathBuf>,
     /// Ignore the problems that this check finds. Repeatable
     #[arg(long, value_name = "CHECK", value_parser = PossibleValuesParser::new(finding::NAMES))]
@@ -470,7 +470,7 @@ pub(crate) struct PackArgs {
     #[arg(long, conflicts_with = "encrypt")]
     pub(crate) no_encrypt: bool,
     /// Directory with the store, overlayd and cli binaries to install [default: this binary's directory]
-    #[arg(long, alias = "programs", value_name = "DIR")]
+    #[arg(long, value_name = "DIR")]
     pub(crate) binaries: Option<PathBuf>,
     /// Output directory for the installer files
     #[arg(long, value_name = "DIR", default_value = ".")]
