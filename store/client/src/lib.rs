@@ -399,8 +399,7 @@ impl Client {
         })
     }
 
-    /// Returns the release of Weft that the member at `client_url` runs. etcd and releases up to 0.5.0 do not
-    /// report one.
+    /// Returns the release of Weft that the member at `client_url` runs. etcd does not report one.
     ///
     /// # Errors
     /// Fails if the member is unreachable.

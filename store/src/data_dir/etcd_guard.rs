@@ -3,10 +3,6 @@
 //!
 //! etcd creates the directory `member/snap` before it opens or writes any data, and exits if it cannot. The
 //! guard is a regular file of that name. It is inside `member`, so it moves away with the store's data.
-//!
-//! Release 0.6.0 takes the guard for a leftover of etcd. It only warns about that if the directory has a
-//! checkpoint, but otherwise refuses to start. The guard must therefore be written after the checkpoint, and
-//! only once that can no longer be discarded.
 
 use std::fs;
 use std::path::Path;

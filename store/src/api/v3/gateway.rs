@@ -252,7 +252,7 @@ fn error(status: &GrpcStatus) -> Value {
 }
 
 /// Returns the line that reports the error of a stream. The gRPC code is `error.grpc_code` up to etcd 3.5,
-/// `error.code` in etcd 3.6, and `code` if Weft 0.3.0 rejects the stream, so the line has all three.
+/// `error.code` in etcd 3.6, and `code` in the error of a unary call, so the line has all three.
 fn error_line(status: &GrpcStatus) -> String {
     let mut details = error(status);
     details["grpc_code"] = json!(status.code as u16);

@@ -112,7 +112,7 @@ impl<'a, R> Session<'a, R> {
                     .flat_map(hosts::keys_in),
             );
         }
-        // A read-only `weft.hosts` worked with earlier releases, so this is not an error.
+        // `weft.hosts` may be read-only, so this is not an error.
         if let Err(error) = self.set_fingerprints(&known) {
             self.screen.print(&format!("Note: the cluster's fingerprints could not be saved: {error:#}"));
         }
