@@ -3,7 +3,7 @@
 //! Tests lease queries in an in-process cluster of three replicas whose disks stall. Messages are delivered
 //! and entries are applied instantly.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 use crate::consensus::raft_node::RaftNodeConfig;

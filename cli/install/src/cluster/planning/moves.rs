@@ -9,7 +9,7 @@ use cli_ssh::finding::Finding;
 use overlay_types::Subnet;
 
 use super::{
-    address, cluster_checks,
+    address, checks, cluster_checks,
     inspected::InspectedHost,
     layout::Layout,
     recognize::{Machine, has_host_address, member_on},
