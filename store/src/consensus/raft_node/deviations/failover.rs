@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, StateRole};
 
-use super::RaftNode;
+use crate::consensus::raft_node::RaftNode;
 use crate::storage::raft_log::LogStore;
 
 /// The duration of an early election. If it fails, for example because its best candidate can send but not
@@ -46,7 +46,7 @@ struct EarlyElection {
 
 /// The state with which a member detects and replaces a failed leader.
 #[derive(Debug, Default)]
-pub(super) struct Failover {
+pub(in crate::consensus::raft_node) struct Failover {
     election: Option<EarlyElection>,
     /// The term in which this member leads, if it does.
     led_term: Option<u64>,
@@ -91,7 +91,7 @@ impl<L: LogStore> RaftNode<L> {
     }
 
     /// Advances the timers of this module. It must be called before raft's own tick.
-    pub(super) fn tick_failover(&mut self) {
+    pub(in crate::consensus::raft_node) fn tick_failover(&mut self) {
         let can_campaign = self.can_campaign();
         if self.leadership().is_leader {
             self.step_down_without_quorum();
@@ -137,7 +137,7 @@ impl<L: LogStore> RaftNode<L> {
     }
 
     /// Records a valid message from another member. Returns whether raft should get it.
-    pub(super) fn observe_message(&mut self, message: &Message) -> bool {
+    pub(in crate::consensus::raft_node) fn observe_message(&mut self, message: &Message) -> bool {
         let term = self.raw.raft.term;
         match message.get_msg_type() {
             MessageType::MsgHeartbeatResponse
@@ -181,7 +181,7 @@ impl<L: LogStore> RaftNode<L> {
     }
 
     /// Requests pre-votes if that is due, and tells the other members when this one starts or stops leading.
-    pub(super) fn advance_failover(&mut self) {
+    pub(in crate::consensus::raft_node) fn advance_failover(&mut self) {
         let can_campaign = self.can_campaign() && self.raw.raft.promotable();
         if let Some(election) = self.early_election()
             && can_campaign
@@ -198,7 +198,7 @@ impl<L: LogStore> RaftNode<L> {
         }
         self.failover.ticks_since_contact.clear();
         if led_term.is_some() {
-            // Followers forward no proposal until a heartbeat has told them the leader's feature level.
+            // Followers forward no proposal until they have received a heartbeat.
             self.raw.ping();
         } else if previous == Some(term) {
             // If the term had changed, an election would already be in progress.
@@ -207,7 +207,7 @@ impl<L: LogStore> RaftNode<L> {
     }
 
     /// Sends each member a heartbeat response. A leader never sends one, so it proves that this member no
-    /// longer leads. Releases up to 0.3.0 ignore it.
+    /// longer leads.
     fn announce_step_down(&mut self) {
         let raft = &self.raw.raft;
         let term = raft.term;
