@@ -20,6 +20,7 @@ use cli_common::{
 use cli_protocol::{
     Call,
     projects::{DockerFacts, Facts, RegistryChange, requests, requests::Request},
+    version::Version,
 };
 use cli_ssh::ssh::Ssh;
 use futures_util::future::join_all;
@@ -63,6 +64,16 @@ impl Host {
 
     pub(crate) fn docker(&self) -> Option<&DockerFacts> {
         self.facts.docker.as_ref()?.as_ref().ok()
+    }
+
+    /// Fails if the host's Weft is older than the release that has added a feature.
+    pub(crate) fn require_release(&self, release: &Version) -> Result<()> {
+        ensure!(
+            self.facts.agent.is_at_least(release),
+            "{}: this command needs Weft {release} there: run `cli cluster upgrade`",
+            self.name()
+        );
+        Ok(())
     }
 
     /// See [`Agent::request`].
@@ -222,18 +233,6 @@ impl Cluster {
 
     pub(crate) async fn change_registry(&self, change: RegistryChange) -> Result<()> {
         self.through_store_host(requests::ChangeRegistry(change)).await
-    }
-
-    /// Fails if a host would drop path prefixes and redirects from the history or the record that it saves.
-    pub(crate) fn require_extended_domains(&self) -> Result<()> {
-        if let Some(old) = self.hosts.iter().find(|host| host.facts.ingress_revision == 0) {
-            bail!(
-                "the release of Weft on {} is too old for paths and redirects in x-domains: run \
-                 `cli cluster upgrade`",
-                old.name()
-            );
-        }
-        Ok(())
     }
 
     /// Has the entry hosts copy the routes from the store. All hosts are asked, because one may just have

@@ -18,7 +18,7 @@ use cli_common::{
     shortfall::Shortfall,
 };
 use cli_protocol::projects::{
-    PROTOCOL, Survey,
+    Survey,
     release::{History, Ports, Release},
     requests,
 };
@@ -78,14 +78,8 @@ pub(crate) fn require_whole_cluster(cluster: &Cluster) -> Result<(), Refusal> {
     require_usable(cluster, cluster.down.iter().map(describe).collect())
 }
 
-/// Refuses if there are `problems` already, if the store does not respond, or if an agent is too old.
+/// Refuses if there are `problems` already, or if the store does not respond.
 pub(crate) fn require_usable(cluster: &Cluster, mut problems: Vec<String>) -> Result<(), Refusal> {
-    for host in cluster.docker_hosts().filter(|host| host.facts.protocol < PROTOCOL) {
-        problems.push(format!(
-            "{}: its release of Weft cannot record where a project's data is: run `cli cluster upgrade`",
-            host.name()
-        ));
-    }
     if let Err(why) = &cluster.registry {
         problems.push(format!("the store cannot be read ({why}): see `cli cluster check`"));
     }
@@ -135,9 +129,6 @@ impl<'a> Session<'a> {
         }
 
         let copies = lock_all(&cluster, &project).await?;
-        if copies.iter().any(History::has_extended_domains) {
-            cluster.require_extended_domains()?;
-        }
 
         // The command that held the locks may have changed the store.
         cluster.read_store().await?;

@@ -7,5 +7,6 @@
 mod call;
 pub mod cluster;
 pub mod projects;
+pub mod version;
 
 pub use self::call::{Call, Protocol, decode, encode};

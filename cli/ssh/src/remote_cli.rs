@@ -1,7 +1,6 @@
 //! Runs a command line with the `cli` that is installed on a store host, and relays its output.
 //!
-//! Nothing is copied to the host, so this is quick and works with earlier releases. The host's key stays on
-//! the host.
+//! Nothing is copied to the host, so this is quick. The host's key stays on the host.
 
 use std::{
     io::{self, Write},

@@ -38,6 +38,10 @@ use super::{
 
 /// Separates the login shell's output from that of our script.
 const OUTPUT_MARKER: &str = "weft-begin";
+/// The line with which a host reports a `cli` that lacks the requested agent.
+const OLD_CLI: &str = "old";
+/// The reason for refusing a host that has no Weft, or the certificates of another cluster.
+pub const NOT_IN_CLUSTER: &str = "it does not belong to this cluster: `cli cluster up` explains what to do";
 /// The number of password attempts, which matches that of `sudo`.
 const PASSWORD_ATTEMPTS: usize = 3;
 /// The limit on the output of a login script plus ours, in bytes.
@@ -244,8 +248,7 @@ impl Ssh {
         self.start_agent(destination, Agent::Installer(binaries)).await
     }
 
-    /// Starts `cli host SUBCOMMAND` on a host. If the installed `cli` lacks that subcommand, copies this
-    /// binary there.
+    /// Starts `cli host SUBCOMMAND` with the `cli` that is installed on a host.
     pub async fn connect_to(&self, destination: &str, subcommand: &str) -> Result<Login, LoginError> {
         self.start_agent(destination, Agent::Versioned(subcommand)).await
     }
@@ -256,7 +259,8 @@ impl Ssh {
         let (subcommand, identify) = match agent {
             Agent::Installer(_) => ("serve", "sha256sum $cli 2>/dev/null | cut -c 1-64".to_owned()),
             Agent::Versioned(name) => {
-                (name, format!("$cli host {name} --help >/dev/null 2>&1 && echo {name}"))
+                let has_agent = format!("$cli host {name} --help >/dev/null 2>&1");
+                (name, format!("if {has_agent}; then echo {name}; elif [ -x $cli ]; then echo {OLD_CLI}; fi"))
             }
         };
         let greeting = format!(
@@ -274,13 +278,20 @@ impl Ssh {
             Agent::Installer(binaries) => binaries.for_machine(&machine)?.cli().1,
             Agent::Versioned(name) => name,
         };
-        let usable_cli = installed.iter().zip(lines).find(|(_, identity)| *identity == wanted);
+        let identities: Vec<&str> = lines.collect();
+        let usable_cli = installed.iter().zip(&identities).find(|(_, identity)| **identity == wanted);
 
         let root = if let Some((cli, _)) = usable_cli {
             let script = format!("exec {sudo}{cli} host {subcommand}");
             self.serve(destination, &script, uses_sudo, LOGIN_TIMEOUT).await?
         } else {
-            let copy = self.copy_agent(destination, agent, &machine).await?;
+            let copy = match agent {
+                Agent::Installer(binaries) => self.copy(destination, binaries.for_machine(&machine)?).await?,
+                Agent::Versioned(_) if identities.contains(&OLD_CLI) => {
+                    return Err(LoginError::Host(cli_protocol::version::unsupported_host()));
+                }
+                Agent::Versioned(_) => return Err(LoginError::Host(NOT_IN_CLUSTER.to_owned())),
+            };
             // The copy deletes itself. If it never starts, the shell deletes it, even if this command has
             // ended by then.
             let script = format!("{sudo}\"{copy}\" host {subcommand} --temporary; rm -f \"{copy}\"");
@@ -309,24 +320,6 @@ impl Ssh {
     pub(super) async fn root_shell(&self, destination: &str, uses_sudo: bool) -> Result<RootSession> {
         let script = format!("exec {}sh -c \"echo {READY}; exec sh\"", sudo_prefix(uses_sudo));
         self.serve(destination, &script, uses_sudo, LOGIN_TIMEOUT).await
-    }
-
-    async fn copy_agent(
-        &self,
-        destination: &str,
-        agent: Agent<'_>,
-        machine: &str,
-    ) -> Result<String, LoginError> {
-        if let Agent::Installer(binaries) = agent {
-            return self.copy(destination, binaries.for_machine(machine)?).await;
-        }
-
-        let own = Binaries::find(&[])?;
-        let Ok(release) = own.for_machine(machine) else {
-            let why = "its release does not have this command: run `cli cluster upgrade`";
-            return Err(LoginError::Host(why.to_owned()));
-        };
-        self.copy(destination, release).await
     }
 
     /// Starts an `ssh` whose input and output are a TCP connection from a host to `target`.

@@ -80,11 +80,7 @@ enum HostCommand {
     },
     /// Serve the requests of `cli deploy`
     #[command(name = cli_protocol::projects::AGENT)]
-    Projects {
-        /// Delete this binary, which was copied here for one command
-        #[arg(long)]
-        temporary: bool,
-    },
+    Projects,
     /// Run Compose for `cli run`
     #[command(name = cli_protocol::projects::COMPOSE_AGENT)]
     Compose {
@@ -114,9 +110,9 @@ pub fn run(args: &HostArgs, planner: &dyn Planner) -> Result<Exit> {
 
 async fn run_async(args: &HostArgs, planner: &dyn Planner) -> Result<Exit> {
     let temporary = match &args.command {
-        HostCommand::Serve { temporary } | HostCommand::Projects { temporary } => *temporary,
+        HostCommand::Serve { temporary } => *temporary,
         HostCommand::Unpack { .. } => true,
-        HostCommand::Compose { .. } => false,
+        HostCommand::Projects | HostCommand::Compose { .. } => false,
     };
     if temporary {
         std::fs::remove_file(std::env::current_exe()?)?;
@@ -125,7 +121,7 @@ async fn run_async(args: &HostArgs, planner: &dyn Planner) -> Result<Exit> {
 
     match &args.command {
         HostCommand::Serve { .. } => serve(planner).await,
-        HostCommand::Projects { .. } => Box::pin(projects::serve()).await,
+        HostCommand::Projects => Box::pin(projects::serve()).await,
         HostCommand::Compose { project, service, revision, arguments } => {
             projects::exec_compose(project, service, revision, arguments).await
         }

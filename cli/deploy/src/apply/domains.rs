@@ -101,9 +101,8 @@ pub(crate) async fn preview(
     Ok(lines)
 }
 
-/// Fails unless all hosts can store path prefixes and redirects, and all proxies can follow them.
+/// Fails unless all proxies can follow path prefixes and redirects.
 async fn require_support(session: &Session<'_>, entry_hosts: &BTreeSet<String>) -> Result<()> {
-    session.cluster.require_extended_domains()?;
     for host in entry_hosts.iter().flat_map(|name| session.cluster.host(name)) {
         ensure!(
             !host.request(requests::HasOutdatedProxy).await?,
@@ -243,14 +242,16 @@ pub(crate) async fn announce(
         return Exit::Failure;
     }
 
-    let certified = wait(session, &hosts, &domains, true).await;
+    let certified = wait(session, &hosts, &domains).await;
     let locations: Vec<&Location> =
         served.keys().filter(|location| certified.contains(&&location.domain)).collect();
     let answers = join_all(hosts.iter().map(|host| probe(host, &locations))).await;
 
+    let missing = Answer::Unreachable("its host has reported no response".to_owned());
     let mut working = Vec::new();
     for location in locations {
-        let pairs = hosts.iter().zip(&answers).map(|(host, answers)| (answers.get(location), host.name()));
+        let found = answers.iter().map(|answers| answers.get(location).unwrap_or(&missing));
+        let pairs = found.zip(hosts.iter().map(|host| host.name()));
         if report_answers(session, location, grouped(pairs), accepts_errors).await {
             working.push(&location.domain);
         }
@@ -267,13 +268,9 @@ pub(crate) async fn announce(
     Exit::Failure
 }
 
-/// Requests domains through a host's proxy. The result is empty if its release cannot report the answers.
+/// Requests domains through a host's proxy.
 async fn probe(host: &Host, domains: &[&Location]) -> BTreeMap<Location, Answer> {
     let mut answers = BTreeMap::new();
-    if !host.facts.can_probe {
-        return answers;
-    }
-
     for batch in domains.chunks(BATCH) {
         let domains: Vec<Location> = batch.iter().copied().cloned().collect();
         match host.request(requests::ProbeProxy { domains: domains.clone() }).await {
@@ -292,7 +289,7 @@ async fn probe(host: &Host, domains: &[&Location]) -> BTreeMap<Location, Answer>
 async fn report_answers(
     session: &Session<'_>,
     domain: &Location,
-    hosts_by_answer: BTreeMap<Option<&Answer>, Vec<&str>>,
+    hosts_by_answer: BTreeMap<&Answer, Vec<&str>>,
     accepts_errors: bool,
 ) -> bool {
     // Silence on a new domain is most often a port that does not speak HTTP.
@@ -309,26 +306,23 @@ async fn report_answers(
     for (answer, hosts) in hosts_by_answer {
         let (url, hosts) = (format!("https://{domain}"), english_list(hosts));
         let line = match answer {
-            None => {
-                format!("{url} reaches a replica through {hosts}, whose release cannot report its status")
-            }
-            Some(answer) if answer.is_client_error() => format!(
+            answer if answer.is_client_error() => format!(
                 "{url} responds with {} on {hosts}, which is normal for an API. For a site, check the port \
                  in x-domains, the document root, and the host names that the application accepts",
                 answer.shown()
             ),
-            Some(answer) if answer.works() => format!("{url} is served by {hosts} ({})", answer.shown()),
-            Some(answer @ (Answer::Status(..) | Answer::Loop)) => {
+            answer if answer.works() => format!("{url} is served by {hosts} ({})", answer.shown()),
+            Answer::Status(..) | Answer::Loop => {
                 report_error(format!("{url} responds with {} on {hosts}: see `cli logs`", answer.shown()));
                 continue;
             }
-            Some(Answer::Silent(_)) if is_known() && responses::is_silent(session, domain).await => {
+            Answer::Silent(_) if is_known() && responses::is_silent(session, domain).await => {
                 report_error(format!(
                     "the replicas of {url} accept connections, but do not respond to `GET /`"
                 ));
                 continue;
             }
-            Some(Answer::Silent(why) | Answer::Unreachable(why)) => {
+            Answer::Silent(why) | Answer::Unreachable(why) => {
                 let status = Status::unreachable(why);
                 let problem = to_line(status.problem().unwrap_or_default());
                 session.screen.print(&format!("{hosts}: {domain} {problem}"));
@@ -347,9 +341,8 @@ pub(crate) async fn wait<'d>(
     session: &Session<'_>,
     hosts: &[&Host],
     domains: &'d [Domain],
-    probes: bool,
 ) -> Vec<&'d Domain> {
-    let answers = join_all(hosts.iter().map(|host| wait_on_host(session, host, domains, probes))).await;
+    let answers = join_all(hosts.iter().map(|host| wait_on_host(session, host, domains))).await;
 
     let mut working = Vec::new();
     for domain in domains {
@@ -368,12 +361,7 @@ pub(crate) async fn wait<'d>(
     working
 }
 
-async fn wait_on_host(
-    session: &Session<'_>,
-    host: &Host,
-    domains: &[Domain],
-    probes: bool,
-) -> BTreeMap<Domain, Status> {
+async fn wait_on_host(session: &Session<'_>, host: &Host, domains: &[Domain]) -> BTreeMap<Domain, Status> {
     let mut settled = BTreeMap::new();
     let mut progressed = Instant::now();
     while settled.len() < domains.len() && progressed.elapsed() < ORDER_TIMEOUT {
@@ -382,9 +370,8 @@ async fn wait_on_host(
         session.screen.progress(&format!("{}: waiting for {}", host.name(), count(pending.len(), "domain")));
 
         for batch in pending.chunks(BATCH) {
-            // A host that can report the answers gets those requests afterwards.
-            let probes = probes && !host.facts.can_probe;
-            let checked = host.request(requests::CheckDomains { domains: batch.to_vec(), probes }).await;
+            let request = requests::CheckDomains { domains: batch.to_vec(), probes: false };
+            let checked = host.request(request).await;
             let mut statuses = checked.unwrap_or_else(|error| {
                 let failed = Status::Failed(format!("cannot be checked: {}", with_causes(&error)));
                 batch.iter().map(|domain| (domain.clone(), failed.clone())).collect()

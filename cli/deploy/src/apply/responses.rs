@@ -220,14 +220,6 @@ async fn serving_replicas<'a>(
 
     let mut replicas = Vec::new();
     for (host, containers) in hosts.into_iter().zip(lists) {
-        if !host.facts.can_probe {
-            session.print_notes(&[format!(
-                "the replicas on {} are not checked for errors, because its release of Weft cannot request \
-                 them: run `cli cluster upgrade`",
-                host.name()
-            )]);
-        }
-
         for container in containers.into_iter().filter(Container::is_ready) {
             if with_domains().any(|(name, _)| *name == container.service) {
                 replicas.push((host, container));
@@ -237,14 +229,14 @@ async fn serving_replicas<'a>(
     Ok(replicas)
 }
 
-/// Requests domains from a replica. The result is empty if its host cannot do that.
+/// Requests domains from a replica. The result is empty if the replica has no address in the overlay.
 async fn request(
     host: &Host,
     container: &Container,
     ports: BTreeMap<Location, u16>,
     timeout: Duration,
 ) -> Result<BTreeMap<Location, Answer>> {
-    if ports.is_empty() || container.traffic.addresses.is_empty() || !host.facts.can_probe {
+    if ports.is_empty() || container.traffic.addresses.is_empty() {
         return Ok(BTreeMap::new());
     }
     host.request(requests::ProbeReplica { container: container.id.clone(), ports, timeout }).await

@@ -5,12 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use cli_common::output::{to_line, with_causes};
-use cli_protocol::projects::{
-    backups::{Assignment, REVISION, Versioned},
-    release::Release,
-    requests,
+use cli_protocol::{
+    projects::{
+        backups::{Assignment, Versioned},
+        release::Release,
+        requests,
+    },
+    version::V0_8_0,
 };
 use cli_ssh::screen::Screen;
 use futures_util::future::join_all;
@@ -29,20 +32,16 @@ pub(crate) struct Copies {
     pub(crate) statuses: BTreeMap<String, Status>,
 }
 
-fn capable_hosts(cluster: &Cluster) -> impl Iterator<Item = &Host> {
-    cluster.docker_hosts().filter(|host| host.facts.can_schedule)
-}
-
 pub(crate) async fn read(cluster: &Cluster, project: &Name) -> Result<Copies> {
     let read = async |host: &Host| host.request(requests::ReadSchedule { project: project.clone() }).await;
-    let answers = all(capable_hosts(cluster).map(read)).await?;
+    let answers = all(cluster.docker_hosts().map(read)).await?;
 
     // A schedule says where the data goes, and is the environment of a program that runs as root. A worker
     // host must not decide that for the others.
-    let has_store_host = capable_hosts(cluster).any(|host| host.listed.is_store);
+    let has_store_host = cluster.docker_hosts().any(|host| host.listed.is_store);
 
     let mut copies = Copies { newest: Versioned::default(), statuses: BTreeMap::new() };
-    for (host, (assignment, status)) in capable_hosts(cluster).zip(answers) {
+    for (host, (assignment, status)) in cluster.docker_hosts().zip(answers) {
         let trusted = assignment.filter(|_| host.listed.is_store || !has_store_host);
         if let Some(newer) = trusted.filter(|own| own.versioned.version > copies.newest.version) {
             copies.newest = newer.versioned;
@@ -64,7 +63,9 @@ pub(crate) async fn distribute(
     versioned: &Versioned,
     data_hosts: &BTreeSet<String>,
 ) -> Result<Vec<String>> {
-    let (holders, others): (Vec<&Host>, Vec<&Host>) = capable_hosts(&session.cluster)
+    let (holders, others): (Vec<&Host>, Vec<&Host>) = session
+        .cluster
+        .docker_hosts()
         .partition(|host| host.listed.is_store || data_hosts.contains(host.name()));
 
     let assign = async |host: &&Host| {
@@ -73,23 +74,13 @@ pub(crate) async fn distribute(
         let assignment = Some(Assignment { versioned: versioned.clone(), host: name.clone(), has_data });
         Ok(host.request(requests::Assign { assignment }).await?.map(|why| format!("{name}: {why}")))
     };
-    let mut obstacles: Vec<String> = all(holders.iter().map(assign)).await?.into_iter().flatten().collect();
+    let obstacles: Vec<String> = all(holders.iter().map(assign)).await?.into_iter().flatten().collect();
 
     // The last copy must not be deleted.
     if !holders.is_empty() || versioned.schedule.is_none() {
         all(others.iter().map(|host| host.request(requests::Assign { assignment: None }))).await?;
     }
-
-    for host in session.cluster.docker_hosts().filter(|host| !host.facts.can_schedule) {
-        if data_hosts.contains(host.name()) && versioned.schedule.is_some() {
-            obstacles.push(too_old(host));
-        }
-    }
     Ok(obstacles)
-}
-
-pub(crate) fn too_old(host: &Host) -> String {
-    format!("{}: its release of Weft is too old for this command: run `cli cluster upgrade`", host.name())
 }
 
 /// Lets the schedule follow the project's data. A failure does not stop the command, but sets its exit
@@ -155,9 +146,8 @@ pub(crate) async fn back_up_now(
 
 /// Fails if a host's agent would drop the release's `x-backup` from its history.
 pub(crate) fn require_methods(cluster: &Cluster, release: &Release) -> Result<()> {
-    let old = cluster.docker_hosts().find(|host| host.facts.backup_revision < REVISION);
-    match old {
-        Some(host) if release.backup_methods().next().is_some() => bail!(too_old(host)),
-        _ => Ok(()),
+    if release.backup_methods().next().is_none() {
+        return Ok(());
     }
+    cluster.docker_hosts().try_for_each(|host| host.require_release(&V0_8_0))
 }

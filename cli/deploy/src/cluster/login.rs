@@ -8,7 +8,7 @@ use std::{
 
 use cli_common::hosts::{self, Fingerprints};
 use cli_protocol::projects::{AGENT, requests};
-use cli_ssh::ssh::{LoginError, Ssh};
+use cli_ssh::ssh::{LoginError, NOT_IN_CLUSTER, Ssh};
 use futures_util::{StreamExt as _, stream};
 use tokio::{sync::watch, time::sleep};
 
@@ -117,9 +117,10 @@ async fn connect(ssh: &Ssh, listed: &hosts::Host, fingerprints: &Fingerprints) -
 
     // The address may have passed to a machine of another cluster, which must not get the project's secrets.
     if facts.keys.is_empty() || fingerprints.is_other_cluster(&facts.keys) {
-        let why = "it does not belong to this cluster: `cli cluster up` explains what to do";
-        return Err(LoginError::Host(why.to_owned()));
+        return Err(LoginError::Host(NOT_IN_CLUSTER.to_owned()));
     }
+    facts.agent.require_supported_agent().map_err(|error| LoginError::Host(error.to_string()))?;
+
     let agent = Agent::new(&listed.name, login.connection);
     Ok(Host { listed: listed.clone(), facts, uses_sudo: login.uses_sudo, agent })
 }

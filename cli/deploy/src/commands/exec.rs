@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Result, bail};
 use cli_common::output::{print_stderr, shell_word};
-use cli_protocol::projects::{PROTOCOL, Secret, requests};
+use cli_protocol::projects::{Secret, requests};
 use cli_ssh::ssh::Ssh;
 
 use super::replicas::{self, Chosen};
@@ -99,12 +99,10 @@ pub(super) async fn attach(
 
     // sudo logs its command line, and the variables may be secrets.
     let script;
-    if !variables.is_empty() && host.facts.protocol >= PROTOCOL {
+    if !variables.is_empty() {
         let quoted: Vec<_> = words.iter().map(|word| shell_word(word)).collect();
         script = host.request(requests::SaveScript(Secret(format!("exec {}", quoted.join(" "))))).await?;
         words = vec!["sh", &script];
-    } else if !variables.is_empty() && host.uses_sudo {
-        bail!("sudo on {} would log the values of --env: run `cli cluster upgrade`", host.name());
     }
     if host.uses_sudo {
         words.insert(0, "sudo");

@@ -91,9 +91,7 @@ async fn address_of(cluster: &Cluster, chosen: &Chosen, port: u16) -> Result<Soc
         addresses.push(Ipv4Addr::LOCALHOST.into());
     }
 
-    let address = addresses.first().with_context(|| {
-        format!("{} is not in the overlay, or {} needs `cli cluster upgrade`", container.name, host.name())
-    })?;
+    let address = addresses.first().with_context(|| format!("{} is not in the overlay", container.name))?;
     Ok(SocketAddr::new(*address, port))
 }
 

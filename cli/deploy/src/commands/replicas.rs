@@ -70,7 +70,7 @@ pub(super) async fn find<'a>(cluster: &'a Cluster, name: Option<&Name>) -> Found
     list(cluster, name, None, |project| requests::Containers { project }).await
 }
 
-/// Finds the containers of `cli run` and `compose run`. A host with an earlier release counts as down.
+/// Finds the containers of `cli run` and `compose run`.
 pub(super) async fn find_one_offs<'a>(cluster: &'a Cluster, name: Option<&Name>) -> Found<'a> {
     list(cluster, name, None, |project| requests::OneOffs { project }).await
 }
@@ -223,12 +223,7 @@ impl Found<'_> {
 
     /// Describes the hosts that respond, but have not listed their one-off containers.
     pub(super) fn unlisted_one_offs(&self, cluster: &Cluster) -> Vec<String> {
-        let describe = |(host, why)| {
-            format!(
-                "the one-off containers on {host} are not known ({why}). If it runs an earlier release, run \
-                 `cli cluster upgrade`"
-            )
-        };
+        let describe = |(host, why)| format!("the one-off containers on {host} are not known ({why})");
         self.down.iter().filter(|(host, _)| !cluster.down.contains_key(*host)).map(describe).collect()
     }
 }

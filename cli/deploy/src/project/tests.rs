@@ -199,7 +199,7 @@ fn checkout_without_deployed_files_is_refused() {
         host.survey.containers.push(Container { service: "web".to_owned(), binds, ..Container::default() });
         World { hosts: [("web1".to_owned(), host)].into(), ..World::default() }.existing()
     };
-    // An agent of release 0.6.0 reports only the source of a file.
+    // The source of a file is enough to notice that it is missing.
     let (file, directory) = (deployed(Some("./conf"), false), deployed(None, true));
     let problem = |checkout: &Checkout, services: Value, existing: &Existing| {
         let source = Source::resolved(checkout.path(""), json!({"services": services}), &json!({}));

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs};
 
 use anyhow::{Result, ensure};
 use cli_protocol::projects::{
-    PROTOCOL, ingress,
+    Peer,
     probes::Baseline,
     project_dir,
     release::{Data, History},
@@ -54,13 +54,7 @@ impl Knowledge {
 }
 
 pub(crate) fn lock_request(project: &Name) -> requests::Lock {
-    requests::Lock {
-        project: project.clone(),
-        holder: operator(),
-        protocol: PROTOCOL,
-        ingress_revision: ingress::REVISION,
-        accepts_warnings: true,
-    }
+    requests::Lock { project: project.clone(), holder: operator(), caller: Peer::own() }
 }
 
 /// Returns the user and the machine that run this command.

@@ -11,10 +11,8 @@ pub struct Config {
     /// The files' contents, by their paths below [`super::MIRROR`].
     pub files: BTreeMap<String, String>,
     /// The contents of the files that are not UTF-8.
-    #[serde(default)]
     pub binary_files: BTreeMap<String, Vec<u8>>,
     /// The directories that must exist even if they have no file.
-    #[serde(default)]
     pub directories: BTreeSet<String>,
     /// The working directory, below [`super::MIRROR`].
     pub directory: String,
@@ -22,10 +20,8 @@ pub struct Config {
     pub arguments: Vec<String>,
     pub variables: BTreeMap<String, String>,
     /// The variables that Compose must not inherit from the host or from `sudo`.
-    #[serde(default)]
     pub hidden_variables: BTreeSet<String>,
     /// The paths on the host to check for [`Resolved::missing_files`].
-    #[serde(default)]
     pub host_files: BTreeSet<String>,
 }
 
@@ -46,7 +42,6 @@ pub struct Resolved {
     /// The variables that Compose has replaced with an empty string.
     pub unset_variables: BTreeSet<String>,
     /// Those of [`Config::host_files`] that do not exist.
-    #[serde(default)]
     pub missing_files: BTreeSet<String>,
 }
 

@@ -54,8 +54,7 @@ pub struct CopyState {
     pub source: Option<String>,
     /// The hash of the owners and modes, for a copy of release 0.5.0, whose path does not contain it.
     pub attributes: Option<String>,
-    /// Whether the copy is or contains a file that is not empty. Agents up to release 0.6.0 do not say.
-    #[serde(default)]
+    /// Whether the copy is or contains a file that is not empty.
     pub has_contents: bool,
 }
 

@@ -23,11 +23,9 @@ pub const PORTS: [&str; 2] = ["80/tcp", "443/tcp"];
 pub const ISSUER: &str = "issuer";
 /// The service that accepts IPv6 clients in the host's network, and passes their requests to the proxy.
 pub const RELAY: &str = "ipv6";
-/// The revision of the entry hosts' features that this release knows. Release 0.6.0 has 0. From 2 on,
-/// overlayd resets the proxy's connections to lost replicas.
-pub const REVISION: u32 = 2;
-/// The label of a proxy that has the [`REVISION`] with which it was deployed.
-pub const REVISION_LABEL: &str = "weft-ingress.revision";
+/// The label that marks a proxy as knowing path prefixes and redirects, and its value. Only its presence
+/// counts, but another value would replace the proxies.
+pub const PROXY_LABEL: (&str, &str) = ("weft-ingress.revision", "2");
 /// The issuer's configuration file, in [`CONFIG`].
 pub const ISSUER_FILE: &str = "issuer.json";
 

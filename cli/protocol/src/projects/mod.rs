@@ -3,6 +3,7 @@
 //! | Module | Responsibility | Free of I/O |
 //! |---|---|---|
 //! | [`requests`] | Defines the requests and their responses | Yes |
+//! | `peer` | Checks the version of the other side | Yes |
 //! | [`release`] | Describes what a deployment has put on the hosts | Yes |
 //! | [`ingress`] | Describes the settings and the state of the entry hosts | Yes |
 //! | [`probes`] | Describes the responses of replicas | Yes |
@@ -27,6 +28,7 @@ pub mod ingress;
 pub mod listing;
 pub mod mounts;
 pub mod paths;
+mod peer;
 pub mod probes;
 pub mod release;
 pub mod requests;
@@ -50,7 +52,7 @@ use pki::identity::KeyHash;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use self::{config::*, files::*};
+pub use self::{config::*, files::*, peer::Peer};
 use crate::projects::{
     image::Image,
     release::{Data, Mount, Ports, Revision},
@@ -59,9 +61,6 @@ use crate::projects::{
 /// The subcommand of `cli host` that starts the agent. An incompatible change of the protocol needs a new
 /// name.
 pub const AGENT: &str = "projects-v1";
-/// The revision of the protocol. An agent also serves the earlier ones, but changing a project needs this
-/// one.
-pub const PROTOCOL: u32 = 2;
 /// The directory in which a host keeps each project's definitions, files and data. Uninstalling Weft deletes
 /// `/var/lib/weft*`, and the applications' data must outlive that.
 pub const ROOT: &str = "/srv/weft";
@@ -88,36 +87,20 @@ pub const CHUNK: u64 = 4 << 20;
 /// The maximum number of lines that one response has of one container's log.
 pub const MAX_LOG_LINES: usize = 10_000;
 
+/// The description of a host. Any field may be missing, so that the response of an unsupported release
+/// reaches the version check.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Facts {
-    /// The agent's [`PROTOCOL`]. It is 0 in release 0.5.0.
-    #[serde(default)]
-    pub protocol: u32,
-    /// Whether the agent knows [`requests::ProbeReplica`] and [`requests::ProbeProxy`], unlike release 0.6.0.
-    #[serde(default)]
-    pub can_probe: bool,
-    /// Whether the agent knows the requests about schedules, snapshots and old copies, unlike release 0.6.0.
-    #[serde(default)]
-    pub can_schedule: bool,
-    /// Whether a merge leaves a database with a journal alone, unlike in release 0.7.0.
-    #[serde(default)]
-    pub knows_journals: bool,
-    /// The agent's [`backups::REVISION`].
-    #[serde(default)]
-    pub backup_revision: u32,
+    #[serde(flatten)]
+    pub agent: Peer,
     /// The reason why the host cannot run restic, with its fix.
-    #[serde(default)]
     pub restic_problem: Option<String>,
-    /// The agent's [`ingress::REVISION`].
-    #[serde(default)]
-    pub ingress_revision: u32,
     /// The kernel's hostname, under which overlayd publishes the host's containers.
     pub hostname: String,
     /// The path of the host's `cli`.
-    #[serde(default)]
     pub program: String,
     /// The addresses of all interfaces.
-    #[serde(default)]
     pub addresses: BTreeSet<IpAddr>,
     /// The public keys of the host's CA and store member. It is empty if the host belongs to no cluster.
     pub keys: Vec<KeyHash>,
@@ -126,6 +109,7 @@ pub struct Facts {
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct DockerFacts {
     pub architecture: String,
     /// The directory in which Docker keeps volumes and images.
@@ -133,14 +117,12 @@ pub struct DockerFacts {
     /// The networks that the overlay cannot replace, because they are internal or not bridges.
     pub special_networks: BTreeSet<String>,
     /// Whether Docker publishes ports on only one of the host's addresses by default.
-    #[serde(default)]
     pub has_default_binding: bool,
     /// The reason why no usable Compose was found, with its fix.
     pub compose_problem: Option<String>,
     /// The reason why containers cannot join the overlay now, with its fix.
     pub overlay_problem: Option<String>,
     /// Whether this combination of Docker and Compose creates a container without its `mac_address`.
-    #[serde(default)]
     pub ignores_mac_address: bool,
 }
 
@@ -195,7 +177,6 @@ pub struct Survey {
     pub identities: BTreeMap<String, Identity>,
     /// The time since the inode of each of those has changed. Unlike a time of day, it means the same on all
     /// hosts.
-    #[serde(default)]
     pub ages: BTreeMap<String, Duration>,
     /// The hashes of the files that adopted containers can write to, except for large ones.
     pub hashes: BTreeMap<String, String>,
@@ -206,7 +187,6 @@ pub struct Survey {
     /// Whether Compose has created a volume for a project of this name.
     pub has_volumes: bool,
     /// Whether the project's pulls or builds have left images or build cache, even if it was never deployed.
-    #[serde(default)]
     pub has_leftovers: bool,
     /// The restored dumps that are not loaded yet, by the names of their data.
     #[serde(default)]
@@ -246,28 +226,20 @@ pub struct Container {
     /// The IDs of the containers whose namespaces this one has joined.
     pub joins: BTreeSet<String>,
     /// Whether the container belongs in the network `weft`, but has been disconnected from it.
-    #[serde(default)]
     pub is_disconnected: bool,
     /// Whether Docker chooses the container's address in that network at each start.
-    #[serde(default)]
     pub has_dynamic_address: bool,
     /// The sources of all bind mounts, by their targets.
-    #[serde(default)]
     pub binds: BTreeMap<String, String>,
     /// The writable directories and files that are no data, because they are in a place such as `/var/log`.
-    #[serde(default)]
     pub system_directories: BTreeSet<String>,
     /// The names of the anonymous volumes, by their targets.
-    #[serde(default)]
     pub anonymous_volumes: BTreeMap<String, String>,
     /// Whether the container can write to data through `volumes_from`. Such mounts are listed only for their
     /// owner.
-    #[serde(default)]
     pub borrows_data: bool,
     /// The project directory from which Compose has created the container.
-    #[serde(default)]
     pub directory: String,
-    #[serde(default)]
     pub traffic: Traffic,
 }
 

@@ -6,7 +6,6 @@ use std::{
     fmt,
 };
 
-use anyhow::{Result, ensure};
 use overlay_api::{
     containers::Name,
     services::{
@@ -24,9 +23,6 @@ use crate::projects::{
 
 /// The stored form of [`Revision::Adopted`].
 const ADOPTED: &str = "adopted";
-
-/// The first revision of the protocol whose `cli` knows domains, interrupted restores and the ledger.
-const DOMAINS_PROTOCOL: u32 = 2;
 
 /// Published ports, each with its service, such as `web.shop`.
 pub type Ports = BTreeSet<(Name, PortMapping)>;
@@ -407,38 +403,6 @@ impl History {
         self.has_followed_files = true;
     }
 
-    /// Refuses a `cli` that speaks an earlier protocol if it would damage the project.
-    pub fn require_protocol(&self, protocol: u32) -> Result<()> {
-        if protocol >= DOMAINS_PROTOCOL {
-            return Ok(());
-        }
-
-        let advice = "use the release of cli that runs on the hosts";
-        ensure!(
-            !self.is_restoring,
-            "this cli is too old to complete the project's interrupted restore: {advice}"
-        );
-
-        let mut services = self.current.iter().flat_map(|release| release.services.values());
-        ensure!(
-            services.all(|service| service.domains.is_empty()),
-            "this cli is too old for x-domains, and would take the project's domains offline: {advice}"
-        );
-        ensure!(
-            self.ledger.data.is_empty(),
-            "this cli is too old, and would forget which copies of the project's data are outdated: {advice}"
-        );
-        Ok(())
-    }
-
-    /// Returns whether a release has a path prefix or a redirect, which release 0.6.0 does not know.
-    pub fn has_extended_domains(&self) -> bool {
-        self.services().any(|(_, service)| {
-            let mut locations = service.domains.keys().chain(service.former_domains.keys());
-            !service.redirects.is_empty() || locations.any(Location::has_prefix)
-        })
-    }
-
     /// Returns the release that `--rollback` restores.
     pub fn rollback_target(&self) -> Option<&Release> {
         if self.is_unfinished { self.current.as_ref() } else { self.previous.as_ref() }
@@ -489,24 +453,6 @@ mod tests {
             history.complete(release);
         }
         assert_eq!(history.rollback_target(), Some(&with_files(Some("two"))));
-    }
-
-    #[test]
-    fn cli_of_an_earlier_release_may_change_only_what_it_understands() -> Result<()> {
-        let plain = History { current: Some(release("a")), ..History::default() };
-        let restoring = History { is_restoring: true, ..plain.clone() };
-        let with_domain: History = serde_json::from_str(
-            r#"{"current": {"services": {"web": {"domains": {"shop.example.com": 80}}}}}"#,
-        )?;
-        let with_data: History = serde_json::from_str(r#"{"ledger": {"data": {"shop_data": {}}}}"#)?;
-
-        plain.require_protocol(0)?;
-        for history in [restoring, with_domain, with_data] {
-            assert!(history.require_protocol(0).is_err(), "{history:?}");
-            // Release 0.6.0 speaks revision 2.
-            history.require_protocol(2)?;
-        }
-        Ok(())
     }
 
     #[test]

@@ -17,7 +17,7 @@ use overlay_api::{
 };
 
 use super::{
-    ClusterState, Container, Definition, Facts, Hold, KeptCopy, Launch, LogLine, Measurement, Parcel,
+    ClusterState, Container, Definition, Facts, Hold, KeptCopy, Launch, LogLine, Measurement, Parcel, Peer,
     Provenance, RegistryChange, Resolved, Secret,
     backups::{self, Assignment, Repository},
     blocks::Block,
@@ -42,7 +42,7 @@ requests! {
     Config(super::Config) -> Resolved;
     /// Lists the containers of one Compose project or of all.
     Containers { project: Option<Name> } -> Vec<Container>;
-    /// Lists the one-off containers of one Compose project or of all. Releases up to 0.6.0 reject this.
+    /// Lists the one-off containers of one Compose project or of all.
     OneOffs { project: Option<Name> } -> Vec<Container>;
     /// Inspects a container. Returns `None` if it has been removed.
     Inspect { container: String } -> Option<Container>;
@@ -95,13 +95,18 @@ requests! {
     ReadCertificate { chain: Secret, key: Secret } -> ingress::OwnCertificate;
     /// Makes this an entry host. Returns the path of the proxy's configuration in its container.
     ConfigureIngress(ingress::Settings) -> String;
-    /// Returns whether this host has a proxy that release 0.6.0 has configured.
+    /// Returns whether this host still runs a proxy that knows no path prefixes and redirects. An upgrade
+    /// leaves the proxies alone.
     HasOutdatedProxy -> bool;
     /// Copies the routes from the store, and waits briefly for new certificates. Only an entry host does
     /// anything.
     SyncRoutes -> ();
-    /// Checks the certificates of domains. With `probes`, it also sends a request through the proxy.
-    CheckDomains { domains: Vec<Domain>, probes: bool } -> BTreeMap<Domain, ingress::Status>;
+    /// Checks the certificates of domains.
+    CheckDomains {
+        domains: Vec<Domain>,
+        /// Always `false`. The agent of release 0.7.0 requires this field.
+        probes: bool,
+    } -> BTreeMap<Domain, ingress::Status>;
     /// Requests the front pages of domains through this host's proxy.
     ProbeProxy { domains: Vec<Location> } -> BTreeMap<Location, Answer>;
     /// Requests the front pages of domains from these ports of a container. `timeout` covers all of them.
@@ -117,16 +122,8 @@ requests! {
         /// The operator, for the message that other commands get.
         #[serde(default)]
         holder: String,
-        /// The caller's [`super::PROTOCOL`]. Release 0.5.0 sends none.
-        #[serde(default)]
-        protocol: u32,
-        /// Whether the caller can read warnings before a response. Releases up to 0.6.0 neither read nor send
-        /// them.
-        #[serde(default)]
-        accepts_warnings: bool,
-        /// The caller's [`ingress::REVISION`].
-        #[serde(default)]
-        ingress_revision: u32,
+        #[serde(flatten)]
+        caller: Peer,
     } -> History;
     Unlock -> ();
     /// Inspects the project, and looks for these images, volumes and paths.
@@ -139,7 +136,6 @@ requests! {
         service: String,
         revision: Revision,
         definition: Definition,
-        #[serde(default)]
         limits_logs: bool,
     } -> ();
     /// Begins a transfer file with the blocks that the host has. Returns the offsets of the others, which
@@ -156,10 +152,8 @@ requests! {
     /// Unpacks the archive in the transfer file as `path`, unless that exists.
     Unpack {
         path: String,
-        #[serde(default)]
         provenance: Provenance,
         /// Whether the path is one of [`super::Survey::parents`], which gets the entries that it lacks.
-        #[serde(default)]
         fills: bool,
     } -> ();
     /// Merges the operator's changes into data.
@@ -168,9 +162,9 @@ requests! {
     Base { path: String } -> Listing;
     /// Makes `path` a symbolic link to a directory that an adopted container uses.
     Link { path: String, target: String } -> ();
-    Pull { image: String, platform: Option<String>, #[serde(default)] logins: Logins } -> ();
+    Pull { image: String, platform: Option<String>, logins: Logins } -> ();
     /// Builds the image of the only service in the definition.
-    Build { definition: Definition, pulls: bool, #[serde(default)] logins: Logins } -> ();
+    Build { definition: Definition, pulls: bool, logins: Logins } -> ();
     /// Deletes the inputs of all builds. The agent also does that when the connection ends.
     EndBuilds -> ();
     /// Gives an image another tag. Returns whether the host has the image.
@@ -190,7 +184,6 @@ requests! {
         launch: Launch,
         hold: Hold,
         /// For each new replica, the names of the anonymous volumes that it takes over, by their targets.
-        #[serde(default)]
         volumes: Vec<BTreeMap<String, String>>,
     } -> Vec<String>;
     /// Ends the hold of a container, and waits until the store lists it as ready.
@@ -246,19 +239,8 @@ requests! {
     Clean {
         keep: BTreeSet<(String, Revision)>,
         /// The copies that are needed although no definition names them.
-        #[serde(default)]
         copies: BTreeSet<String>,
     } -> ();
-
-    // Only the `cli` of release 0.5.0 sends the following requests.
-    /// Adds the payload to the transfer file. With `is_first`, the file is emptied first.
-    Upload { size: u64, is_first: bool } -> ();
-    /// Reads on in the transfer file. Returns the size of the payload, which is 0 at the end.
-    Download -> u64;
-    /// Writes an image to the transfer file.
-    SaveImage { image: String } -> ();
-    /// Loads the image in the transfer file.
-    LoadImage -> ();
 }
 
 impl Protocol for Request {
@@ -280,9 +262,7 @@ impl Protocol for Request {
             | Self::WriteChunk(_)
             | Self::EndStream(_)
             | Self::Pull(_)
-            | Self::Build(_)
-            | Self::SaveImage(_)
-            | Self::LoadImage(_) => 120,
+            | Self::Build(_) => 120,
             // A container may have a long `stop_grace_period`.
             Self::Start(_)
             | Self::Halt(_)

@@ -202,7 +202,7 @@ pub(super) async fn output(command: &mut Command) -> Result<String> {
 
 /// Works like [`output`] for a command whose standard output has been set, and also returns its standard
 /// error.
-pub(super) async fn finish(command: &mut Command) -> Result<[String; 2]> {
+async fn finish(command: &mut Command) -> Result<[String; 2]> {
     let program = command.as_std().get_program().to_string_lossy().into_owned();
     let output = command.stderr(Stdio::piped()).spawn().context(program)?.wait_with_output().await?;
     let [stdout, stderr] =

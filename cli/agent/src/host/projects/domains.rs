@@ -2,14 +2,13 @@
 
 use std::{collections::BTreeMap, fs::File, path::Path, time::Duration};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use cli_common::hosts::NETWORK_PREFIX;
 use cli_protocol::projects::{
     Container, State,
-    ingress::{Authority, ISSUER, OwnCertificate, RELAY, REVISION_LABEL, Settings, Status},
+    ingress::{Authority, ISSUER, OwnCertificate, PROXY_LABEL, Settings, Status},
     probes::Answer,
-    release::History,
-    requests::{CheckDomains, CreateAuthority, Lock, ReadCertificate},
+    requests::{CheckDomains, CreateAuthority, ReadCertificate},
 };
 use futures_util::future::join_all;
 use nix::fcntl::Flock;
@@ -51,34 +50,11 @@ async fn started_issuer(docker: &Docker<'_>) -> Result<Option<Container>> {
     Ok(issuers.find(|issuer| matches!(issuer.state, State::Running | State::Restarting)))
 }
 
-/// Refuses the `cli` of release 0.6.0 if it would drop what it does not know.
-pub(super) fn require_revision(call: &Lock, history: &History) -> Result<()> {
-    if call.ingress_revision > 0 {
-        return Ok(());
-    }
-
-    let advice = "use the release of cli that runs on the hosts";
-    ensure!(
-        !history.has_extended_domains(),
-        "this cli is too old for the paths and redirects in the project's x-domains: {advice}"
-    );
-    if call.project.as_str() == INGRESS {
-        let has_relay = history.services().any(|(name, _)| name == RELAY);
-        let options = Files::of_host().settings()?.map_or_default(|settings| settings.options);
-        let has_options = !options.certificates.is_empty() || !options.trusted_proxies.is_empty();
-        ensure!(
-            !has_relay && !has_options,
-            "this cli is too old for the settings of the entry hosts: {advice}"
-        );
-    }
-    Ok(())
-}
-
 pub(super) async fn has_outdated_proxy(docker: &Docker<'_>) -> Result<bool> {
     let all = docker.containers(&containers::project_filter(Some(&INGRESS.parse()?))).await?;
     let mut proxies =
         all.iter().filter(|container| container.label("com.docker.compose.service") == Some("proxy"));
-    Ok(proxies.any(|proxy| proxy.label(REVISION_LABEL).is_none()))
+    Ok(proxies.any(|proxy| proxy.label(PROXY_LABEL.0).is_none()))
 }
 
 pub(super) async fn create_authority(call: &CreateAuthority) -> Result<Authority> {
@@ -155,16 +131,6 @@ pub(super) async fn check(docker: &Docker<'_>, call: &CheckDomains) -> Result<BT
             *status = Status::Overdue(text);
         }
     }
-
-    if call.probes {
-        let working = statuses.iter().filter(|(_, status)| status.works());
-        let locations: Vec<Location> = working.map(|(domain, _)| domain.clone().into()).collect();
-        for (location, answer) in probe(docker, &locations).await? {
-            if let Answer::Silent(why) | Answer::Unreachable(why) = answer {
-                statuses.insert(location.domain, Status::unreachable(&why));
-            }
-        }
-    }
     Ok(statuses)
 }
 
@@ -181,27 +147,4 @@ pub(super) async fn probe(docker: &Docker<'_>, domains: &[Location]) -> Result<B
         (domain.clone(), answer)
     };
     Ok(join_all(domains.iter().map(request)).await.into_iter().collect())
-}
-
-#[cfg(test)]
-mod tests {
-    use cli_protocol::projects::release::Release;
-    use serde_json::{from_value, json};
-
-    use super::*;
-
-    #[test]
-    fn cli_of_release_0_6_0_is_refused_only_if_it_would_drop_a_prefix_or_a_redirect() -> Result<()> {
-        let released: Lock = from_value(json!({"project": "shop", "holder": "me", "protocol": 2}))?;
-        for (service, is_refused) in [
-            (json!({"domains": {"a.test": 80}}), false),
-            (json!({"domains": {"a.test/api": 80}}), true),
-            (json!({"redirects": {"www.test": "a.test"}}), true),
-        ] {
-            let release = Release { services: from_value(json!({"web": service}))?, ..Release::default() };
-            let history = History { previous: Some(release), ..History::default() };
-            assert_eq!(require_revision(&released, &history).is_err(), is_refused, "{service}");
-        }
-        Ok(())
-    }
 }

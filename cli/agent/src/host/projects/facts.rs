@@ -6,7 +6,7 @@ use anyhow::Result;
 use cli_common::{hosts, output::with_causes};
 use cli_protocol::{
     cluster::files,
-    projects::{DockerFacts, Facts, PROTOCOL, backups, ingress},
+    projects::{DockerFacts, Facts, Peer},
 };
 use overlay_api::containers::{NETWORK, UNIT, engine::ApiVersion};
 use weft_common::host::hostname;
@@ -31,13 +31,8 @@ pub(super) async fn describe(docker: &Result<Docker<'_>>, compose: &Result<Compo
         Err(_) => None,
     };
     Facts {
-        protocol: PROTOCOL,
-        can_probe: true,
-        can_schedule: true,
-        knows_journals: true,
-        backup_revision: backups::REVISION,
+        agent: Peer::own(),
         restic_problem: cli_restic::require_installed().err().as_ref().map(with_causes),
-        ingress_revision: ingress::REVISION,
         program: std::env::current_exe().unwrap_or_default().to_string_lossy().into_owned(),
         hostname: hostname(),
         addresses: system::addresses(),

@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::File,
     io::{self, Read},
     process::Stdio,
 };
@@ -19,11 +18,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::{
-    compose::{finish, output},
-    failure::failure,
-    logins,
-};
+use super::{compose::output, failure::failure, logins};
 use crate::runtime_api::docker::{Docker, filter};
 
 /// Docker 28 is the first that says which of an image's platforms are complete.
@@ -163,14 +158,6 @@ pub(super) async fn tag(api: &Docker<'_>, name: &str, tag: &str) -> Result<bool>
         api.post(&format!("images/{name}/tag?repo={repository}&tag={version}"), None).await?;
     }
     Ok(true)
-}
-
-pub(super) async fn save(name: &str, file: File) -> Result<()> {
-    finish(docker(["save", "--", name]).stdout(file)).await.map(drop).context("cannot save the image")
-}
-
-pub(super) async fn load(file: File) -> Result<()> {
-    output(docker(["load", "--quiet"]).stdin(file)).await.map(drop).context("cannot load the image")
 }
 
 /// Removes the project's pinned tags that none of these definitions has. Docker deletes an image with its

@@ -78,6 +78,7 @@ use cli_protocol::{
         requests::{Define, Request},
         stream::Chunks,
     },
+    version,
 };
 use overlay_api::containers::Name;
 use serde_json::Value;
@@ -123,7 +124,6 @@ struct Agent {
     script: Option<NamedTempFile>,
     /// The warnings of the current request.
     warnings: RefCell<Vec<String>>,
-    accepts_warnings: bool,
 }
 
 /// Returns whether this host has a Compose that is recent enough for deployments.
@@ -145,6 +145,10 @@ pub(super) async fn serve() -> Result<Exit> {
         agent.clean_up().await?;
     }
     served.map(|()| Exit::Success)
+}
+
+fn invalid_request() -> String {
+    format!("the request is invalid: use the `cli` of {}, which runs on the host", version::own())
 }
 
 impl Agent {
@@ -173,7 +177,7 @@ impl Agent {
         let mut line = String::new();
         while input.read_line(&mut line).await? > 0 {
             // serde's message is omitted, because it may quote a secret.
-            let response = match decode(&line).ok().context("the request is invalid") {
+            let response = match decode(&line).ok().with_context(invalid_request) {
                 Ok(request) => {
                     self.set_waiting(matches!(request, Request::WriteChunk(_)));
                     Box::pin(self.handle(request, &mut input)).await
@@ -181,9 +185,8 @@ impl Agent {
                 Err(error) => Err(error),
             };
             self.set_waiting(true);
-            let warnings = self.warnings.take();
-            if self.accepts_warnings {
-                warnings.into_iter().try_for_each(|warning| send(&Response::Warning(warning)))?;
+            for warning in self.warnings.take() {
+                send(&Response::Warning(warning))?;
             }
             respond(response)?;
 
@@ -282,18 +285,14 @@ impl Agent {
                 call.respond(())
             }
             Request::Lock(call) => {
+                call.caller.require_supported_cli()?;
                 let directory = Directory::lock(call.project.clone(), &call.holder).await?;
                 let drains = Drains::load(&directory)?;
                 self.project = Some((directory, drains));
-                self.accepts_warnings = call.accepts_warnings;
 
                 // An agent that was killed, or has lost its power, could not do this itself.
                 self.clean_up().await?;
-
-                let history = self.directory()?.history()?;
-                history.require_protocol(call.protocol)?;
-                domains::require_revision(&call, &history)?;
-                call.respond(history)
+                call.respond(self.directory()?.history()?)
             }
             Request::Survey(call) => {
                 call.respond(survey::run(self.docker()?, self.directory()?, &call).await?)
@@ -421,10 +420,6 @@ impl Agent {
             Request::Clean(call) => {
                 call.respond(self.replicas()?.clean(call.keep.clone(), &call.copies).await?)
             }
-            Request::Upload(call) => call.respond(self.transfers.upload(&call, input)?),
-            Request::Download(call) => call.respond(self.transfers.download()?),
-            Request::SaveImage(call) => call.respond(self.transfers.save_image(&call.image).await?),
-            Request::LoadImage(call) => call.respond(images::load(self.transfers.take_file()?).await?),
         }
     }
 

@@ -22,7 +22,7 @@ use anyhow::{Context as _, Result, ensure};
 use cli_protocol::{
     encode,
     projects::{
-        AGENT, PROTOCOL, SILENCE_TIMEOUT, ingress,
+        AGENT, Peer, SILENCE_TIMEOUT,
         requests::{self, Request},
     },
 };
@@ -56,11 +56,9 @@ pub(super) struct Guard {
 impl Guard {
     pub(super) fn start(directory: &Directory) -> Result<Self> {
         let lock = requests::Lock {
-            accepts_warnings: false,
             project: directory.project().clone(),
             holder: "this host".to_owned(),
-            protocol: PROTOCOL,
-            ingress_revision: ingress::REVISION,
+            caller: Peer::own(),
         };
         let input = encode(&Request::from(requests::Describe))? + &encode(&Request::from(lock))?;
 

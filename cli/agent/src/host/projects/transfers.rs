@@ -4,14 +4,14 @@
 use std::{
     collections::BTreeSet,
     fs::File,
-    io::{Read, Seek as _, Write as _},
+    io::{Read, Seek as _},
     os::fd::AsFd as _,
 };
 
 use anyhow::{Context as _, Result, ensure};
 use cli_protocol::projects::{
     CHUNK,
-    requests::{Assemble, Upload},
+    requests::Assemble,
     stream::{Chunks, Consumer},
 };
 use tokio::io::AsyncBufReadExt as _;
@@ -19,7 +19,6 @@ use tokio::io::AsyncBufReadExt as _;
 use super::{
     blocks::{self, BlockCache},
     directory::{Directory, transfer_file},
-    images,
 };
 use crate::host::Input;
 
@@ -94,32 +93,13 @@ impl Transfers {
     }
 }
 
-/// The `cli` of release 0.5.0 sends everything uncompressed, through the transfer file.
-impl Transfers {
-    pub(super) fn upload(&mut self, call: &Upload, input: &mut Input) -> Result<()> {
-        let payload = read_payload(call.size, input)?;
-        if call.is_first {
-            self.file = Some(transfer_file()?);
-        }
-        let file = self.file.as_mut().context("the upload has not begun")?;
-        file.write_all(&payload).context("cannot store the upload")
-    }
-
-    pub(super) fn download(&mut self) -> Result<u64> {
-        let file = self.file.as_mut().context("no image was saved")?;
-        Ok(file.take(CHUNK).read_to_end(&mut self.payload)? as u64)
-    }
-
-    pub(super) async fn save_image(&mut self, name: &str) -> Result<()> {
-        let file = self.file.insert(transfer_file()?);
-        images::save(name, file.try_clone()?).await?;
-        Ok(file.rewind()?)
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::{io, os::fd::OwnedFd, thread};
+    use std::{
+        io::{self, Write as _},
+        os::fd::OwnedFd,
+        thread,
+    };
 
     use super::*;
 

@@ -160,7 +160,7 @@ async fn apply(
     if settings.previous.is_some() {
         let staying = &plan.hosts & &plan.serving;
         let staying: Vec<&Host> = connected(session, &staying).collect();
-        if domains::wait(session, &staying, required, false).await.len() < required.len() {
+        if domains::wait(session, &staying, required).await.len() < required.len() {
             return Err(anyhow!(
                 "the proxies keep their CA, because the new one has not issued every certificate"
             )

@@ -5,9 +5,12 @@ use std::{collections::BTreeSet, fmt::Write as _, fs};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::section::english_list;
-use cli_protocol::projects::{
-    ingress::{AcmeServer, Authority, ISSUER, Options, PORTS, RELAY, REVISION, Settings},
-    requests,
+use cli_protocol::{
+    projects::{
+        ingress::{AcmeServer, Authority, ISSUER, Options, PORTS, RELAY, Settings},
+        requests,
+    },
+    version::V0_8_0,
 };
 use overlay_api::services::domains::{INGRESS, domains_of, needs_relay};
 
@@ -88,10 +91,8 @@ impl Plan {
     }
 
     fn check_hosts(&self, session: &Session<'_>) -> Result<()> {
-        if let Some(old) = connected(session, &self.hosts).find(|host| host.facts.ingress_revision < REVISION)
-        {
-            bail!("{} has an earlier release of Weft: run `cli cluster upgrade`", old.name());
-        }
+        // The proxy relies on overlayd to reset its connections to lost replicas.
+        connected(session, &self.hosts).try_for_each(|host| host.require_release(&V0_8_0))?;
 
         let staying = &self.hosts & &self.serving;
         if let Some(host) = session.cluster.skipped.iter().find(|host| staying.contains(*host)) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use cli_protocol::projects::ingress::{
-    CONFIG, DATA, DIRECTORY, ISSUER, ISSUER_FILE, RELAY, REVISION, REVISION_LABEL, relay_file,
+    CONFIG, DATA, DIRECTORY, ISSUER, ISSUER_FILE, PROXY_LABEL, RELAY, relay_file,
 };
 use overlay_api::services::domains::INGRESS;
 use serde_json::{Value, json};
@@ -36,7 +36,8 @@ pub(super) fn compose_file(
     // Unlike `x-publish`, these ports are open only on the entry hosts, and always keep the client's address.
     let mut proxy = caddy(proxy_file);
     proxy["ports"] = json!(["80:80", "443:443"]);
-    proxy["labels"] = json!({REVISION_LABEL: REVISION.to_string()});
+    let (label, value) = PROXY_LABEL;
+    proxy["labels"] = json!({label: value});
     let mut issuer = caddy(&format!("/{CONFIG}/{ISSUER_FILE}"));
     issuer["depends_on"] = json!(["proxy"]);
     let mut services = json!({"proxy": proxy, ISSUER: issuer});

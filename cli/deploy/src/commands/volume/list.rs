@@ -9,7 +9,7 @@ use cli_common::{
     highlight,
     output::{TextOrJson, print_json, print_stderr, text_table, to_line, with_causes},
 };
-use cli_protocol::projects::{PROTOCOL, ROOT, format_size, project_dir, requests};
+use cli_protocol::projects::{ROOT, format_size, project_dir, requests};
 use cli_ssh::ssh::Ssh;
 use futures_util::future::join_all;
 use overlay_api::{
@@ -195,10 +195,8 @@ async fn find_old_copies<'a>(
             let measured = host.request(requests::Measure { names: names.clone() }).await?;
             found.extend(measured.into_iter().map(|(name, measurement)| copy(name, measurement.bytes)));
         }
-        if host.facts.can_schedule {
-            let kept = host.request(requests::KeptCopies { names }).await?;
-            found.extend(kept.into_iter().map(|kept| copy(kept.path, kept.bytes)));
-        }
+        let kept = host.request(requests::KeptCopies { names }).await?;
+        found.extend(kept.into_iter().map(|kept| copy(kept.path, kept.bytes)));
     }
     Ok(found)
 }
@@ -229,20 +227,11 @@ fn ledger_of(deployment: &Deployment) -> Ledger {
 
 async fn inspect(cluster: &Cluster, row: &mut Row<'_>) -> Result<()> {
     let host = cluster.host(&row.host)?;
-    ensure!(
-        host.facts.protocol >= PROTOCOL,
-        "{} cannot measure its data: run `cli cluster upgrade`",
-        row.host
-    );
-
     let found = host.request(requests::Measure { names: [row.name.clone()].into() }).await?;
     row.bytes = found.get(&row.name).map(|measurement| measurement.bytes);
     row.state = if row.bytes.is_some() { "present" } else { "missing" };
 
     row.backup = "none";
-    if !host.facts.can_schedule {
-        return Ok(());
-    }
     let (assignment, status) = host.request(requests::ReadSchedule { project: row.project.parse()? }).await?;
     let schedule = assignment.filter(|own| own.has_data).and_then(|own| own.versioned.schedule);
     if schedule.is_some_and(|schedule| !schedule.excluded.contains(&row.data)) {

@@ -32,11 +32,6 @@ struct Deletions {
 pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &PruneArgs) -> Result<Exit, Refusal> {
     let cluster = Cluster::connect(ssh, &args.change.cluster, None, &args.change.skip).await?;
     require_whole_cluster(&cluster)?;
-    let old_hosts: Vec<String> =
-        cluster.docker_hosts().filter(|host| !host.facts.can_schedule).map(schedules::too_old).collect();
-    if !old_hosts.is_empty() {
-        return Err(Refusal(old_hosts));
-    }
 
     let mut session = Session::lock(cluster, screen, args.project.clone()).await?;
     let world = session.survey(&BTreeSet::new(), &BTreeSet::new()).await?;

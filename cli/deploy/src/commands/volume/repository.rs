@@ -3,16 +3,19 @@
 
 use std::{collections::BTreeSet, fs, io::Write as _, path::Path};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use cli_common::{
     exit::Exit,
     highlight,
     output::{TextOrJson, print_json, print_stderr, text_table, to_line},
     section::english_list,
 };
-use cli_protocol::projects::{
-    backups::{self, Listing, Repository, Snapshot},
-    format_size, requests,
+use cli_protocol::{
+    projects::{
+        backups::{Listing, Repository, Snapshot},
+        format_size, requests,
+    },
+    version::V0_8_0,
 };
 use cli_ssh::ssh::Ssh;
 use overlay_api::containers::Name;
@@ -49,17 +52,8 @@ pub(super) fn read_file(path: &Path) -> Result<Repository> {
     Ok(repository)
 }
 
-/// Fails if the host's agent is from release 0.7.0. See [`backups::REVISION`].
-pub(super) fn require_current(host: &Host) -> Result<()> {
-    ensure!(host.facts.backup_revision >= backups::REVISION, schedules::too_old(host));
-    Ok(())
-}
-
 /// Fails unless a host can run restic.
 pub(super) fn require_restic(host: &Host) -> Result<()> {
-    if !host.facts.can_schedule {
-        bail!(schedules::too_old(host));
-    }
     match &host.facts.restic_problem {
         Some(why) => bail!("{}: {why}", host.name()),
         None => Ok(()),
@@ -122,7 +116,7 @@ impl<'a> Reader<'a> {
 
     /// Reads all of a snapshot, which has this number of `items`.
     pub(super) async fn verify(&self, snapshot: &Snapshot, items: usize) -> Result<()> {
-        require_current(self.host)?;
+        self.host.require_release(&V0_8_0)?;
         let (project, repository) = (self.project.clone(), self.repository.clone());
         let request = requests::VerifySnapshot { project, repository, snapshot: snapshot.id.clone(), items };
         self.host.request(request).await.with_context(|| format!("the snapshot {}", snapshot.short_id()))

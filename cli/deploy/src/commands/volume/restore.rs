@@ -12,13 +12,16 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{exit::Exit, output::with_causes, section::english_list, shortfall::Shortfall};
-use cli_protocol::projects::{CopyMode, format_size, release::Release, requests};
+use cli_protocol::{
+    projects::{CopyMode, format_size, release::Release, requests},
+    version::V0_8_0,
+};
 use cli_ssh::{screen::Screen, ssh::Ssh};
 
 use super::{
     Manifest,
     remainder::{self, Present},
-    repository::{Reader, require_current},
+    repository::Reader,
     source::Source,
 };
 use crate::{
@@ -331,7 +334,7 @@ fn check_dumps(
     release: Option<&Release>,
 ) -> Result<()> {
     for item in items.iter().filter(|item| item.mode == CopyMode::Dump) {
-        require_current(session.cluster.host(&item.host)?)?;
+        session.cluster.host(&item.host)?.require_release(&V0_8_0)?;
         ensure!(
             release.is_none_or(|release| backups::dump_of(&item.key, release).is_some()),
             "the backup has a dump of {}, but no service has a restore command for it. Add that to x-backup, \
@@ -356,7 +359,7 @@ async fn on_own_disks(session: &Session<'_>, items: &[Item]) -> Result<Vec<Item>
     let mut found = Vec::new();
     for item in items {
         let host = session.cluster.host(&item.host)?;
-        if host.facts.can_schedule && host.request(requests::IsMounted { name: item.name.clone() }).await? {
+        if host.request(requests::IsMounted { name: item.name.clone() }).await? {
             found.push(item.clone());
         }
     }

@@ -26,10 +26,6 @@ pub use self::{
 /// The subcommand of `cli volume` that a host's timer runs.
 pub const RUN_COMMAND: &str = "run-schedule";
 
-/// The revision of the requests about backups. It is 0 in release 0.7.0, whose agent takes any error for a
-/// missing repository, cannot verify a snapshot, and drops `x-backup` from a history.
-pub const REVISION: u32 = 1;
-
 /// One host's part of a backup. It is an ordinary archive of `cli volume backup`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
@@ -77,7 +73,8 @@ pub enum Listing {
     Snapshots(Vec<Snapshot>),
     /// restic has skipped a snapshot, or the whole list, for this reason. That may be the newest one.
     Incomplete { snapshots: Vec<Snapshot>, why: String },
-    /// The storage has answered that there is no repository, in these words. See also [`REVISION`].
+    /// The storage has answered that there is no repository, in these words. The agent of release 0.7.0
+    /// reports any error in this way.
     Missing(String),
 }
 
