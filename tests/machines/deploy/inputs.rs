@@ -64,16 +64,6 @@ fn configuration(site: &Site<'_>) -> Result<()> {
     let output = deploy_unchanged(site, "configured")?;
     ensure!(!output.contains("Note:") && !output.contains("has built"), "{output}");
 
-    // Release 0.6.0 records no base images. Without its cache, the build has other layers.
-    for host in [0, 1] {
-        site.on(host, "sed -i s/base_images/unknown/g /srv/weft/configured/history.json")?;
-    }
-    site.on(0, "docker builder prune -af")?;
-    let output = deploy_unchanged(site, "configured")?;
-    ensure!(output.contains("web1 has built"), "{output}");
-    let output = deploy_unchanged(site, "configured")?;
-    ensure!(!output.contains("has built"), "{output}");
-
     deploy(site, "--rollback configured --accept-data app", "is deployed")?;
     expect_signal("")
 }

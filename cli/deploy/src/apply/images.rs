@@ -60,7 +60,7 @@ pub(crate) async fn fetch_missing(
 
     let failed = |service: &str| format!("cannot get the image of {service}");
     let on_hosts = session.cluster.docker_hosts().map(async |host| {
-        let (mut copies, mut kept) = (Vec::new(), Vec::new());
+        let mut copies = Vec::new();
         for (&name, &(service, _, how)) in
             missing.iter().filter(|(_, (_, other, _))| other.name() == host.name())
         {
@@ -81,31 +81,15 @@ pub(crate) async fn fetch_missing(
                 Err(_) if how == Fetch::Pull && own_image(name, host).is_some() && !pulls => {
                     copies.push(name);
                 }
-                Err(error) => {
-                    let Some(image) = plan.images[service].fallback.clone() else {
-                        return Err(error.context(failed(service)));
-                    };
-                    session.print_notes(&[format!(
-                        "{service} keeps its image unchecked, because its build has failed. To try again, \
-                         pass --pull: {}",
-                        with_causes(&error)
-                    )]);
-                    kept.push((name.clone(), Fetched { image, how }));
-                }
-                Ok(()) => {}
+                result => result.context(failed(service))?,
             }
         }
-        Ok((copies, kept))
+        Ok(copies)
     });
-    let (copies, kept): (Vec<_>, Vec<_>) = all(on_hosts).await?.into_iter().unzip();
-    let copies = copies.concat();
+    let copies = all(on_hosts).await?.concat();
 
-    let mut fetched: BTreeMap<String, Fetched> = kept.into_iter().flatten().collect();
+    let mut fetched = BTreeMap::new();
     for (&name, &(service, first, mut how)) in &missing {
-        if fetched.contains_key(name) {
-            continue;
-        }
-
         let shown = &project.services[service].shown_image;
         if copies.contains(&name) {
             let users = plan.hosts_starting(|image| image.name == *name);

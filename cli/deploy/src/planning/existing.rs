@@ -67,11 +67,6 @@ impl World {
 
             let unhashed = current.followed.iter().filter(|followed| !followed.is_hashed);
             service.unhashed.extend(unhashed.map(|followed| followed.copy.clone()));
-            if self.is_from_0_5_0 && current.followed.is_empty() {
-                service.unhashed.extend(
-                    current.mounts.iter().filter_map(|mount| mount.data.local_name()).map(str::to_owned),
-                );
-            }
         }
         self.add_deployed_copies(&mut existing);
         existing

@@ -40,11 +40,9 @@ pub(crate) struct ImagePlan {
     pub(crate) fetch: Option<Fetch>,
     /// The reference with a digest that the host pulls instead of the tag.
     pub(crate) lost: Option<String>,
-    /// The image to keep if the fetch fails.
-    pub(crate) fallback: Option<Image>,
     /// The first of the service's hosts.
     pub(crate) host: String,
-    /// The warnings that the chosen image may be outdated, or the reason for an unexpected build.
+    /// The warnings that the chosen image may be outdated.
     pub(crate) notes: Vec<String>,
 }
 
@@ -110,7 +108,7 @@ pub(super) fn choose(
     let current = current.filter(|current| current.revision != Revision::Adopted);
     let tag = match (choice.image, current) {
         (None, _) => tag_for(UNKNOWN),
-        // A tag is a part of the revision. The current one may have the hash of an earlier release of Weft.
+        // A tag is a part of the revision. The current one stays valid even if it has another hash.
         (Some(image), Some(current))
             if current.image.tag.starts_with(&tag_for("")) && runs_only(current, image, world) =>
         {
@@ -126,14 +124,12 @@ pub(super) fn choose(
         base_images: candidates.base_images_to_record(choice.image),
         tag,
     };
-    let notes = candidates.doubts(&choice).into_iter().chain(candidates.note_on_check(&choice)).collect();
-    let fallback = candidates.fallback();
+    let notes = candidates.doubts(&choice);
     Ok(ImagePlan {
         pinned,
         image: choice.image.cloned(),
         fetch: choice.fetch,
         lost: choice.lost.cloned(),
-        fallback,
         host: host.clone(),
         notes,
     })
@@ -144,9 +140,8 @@ impl<'a> Candidates<'a> {
         let Self { draft, world, options, .. } = *self;
         let name = &draft.image;
         if let Some(fetched) = options.fetched.get(name) {
-            let image = self.confirmed_by(&fetched.image).unwrap_or(&fetched.image);
             return Ok(Choice {
-                image: Some(image),
+                image: Some(&fetched.image),
                 was_copied: fetched.how == Fetch::Copy,
                 ..Choice::default()
             });
@@ -274,7 +269,7 @@ pub(crate) fn holder<'a>(world: &'a World, image: &Image) -> Option<(&'a str, &'
         .iter()
         .flat_map(|(host, state)| state.survey.images.values().map(move |other| (host.as_str(), other)));
 
-    // A host that reports fewer settings may have another image, so it comes last.
+    // A host whose Docker reports fewer settings may have another image, so it comes last.
     let same = all.filter(|(_, other)| other.is_same(image));
     let (host, found) = same.min_by_key(|(_, other)| other.settings != image.settings)?;
     Some((host, &found.id))

@@ -23,7 +23,7 @@ use std::{
 
 use cli_protocol::projects::{
     Container, Identity, Launch, State,
-    image::{Image, Settings},
+    image::Image,
     release::{Data, History, Release, Revision},
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
@@ -49,12 +49,10 @@ pub(super) struct Model {
     migrated: Option<Revision>,
 }
 
-pub(super) fn image(fingerprint: &str, created: i64) -> Image {
+pub(super) fn image(id: &str, created: i64) -> Image {
     Image {
-        id: fingerprint.to_owned(),
-        fingerprint: fingerprint.to_owned(),
-        settings: Some(Settings::default()),
-        layers: vec![fingerprint.to_owned()],
+        id: id.to_owned(),
+        layers: vec![id.to_owned()],
         created,
         digests: vec!["pulled".to_owned()],
         ..Image::default()

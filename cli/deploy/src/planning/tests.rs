@@ -536,11 +536,11 @@ fn adopted_database_stays_with_its_active_instance() {
 
 #[test]
 fn image_changes_only_for_a_newer_tag_nearby_or_a_local_build() {
-    let built = |fingerprint, created| Image { digests: Vec::new(), ..image(fingerprint, created) };
-    let unknown = |fingerprint, created| Image { is_origin_unknown: true, ..image(fingerprint, created) };
+    let built = |id, created| Image { digests: Vec::new(), ..image(id, created) };
+    let unknown = |id, created| Image { is_origin_unknown: true, ..image(id, created) };
     let services = json!({"web": {"image": "app", "x-hosts": ["web1", "web2"]}});
 
-    for (place, candidate, fingerprint, fetch) in [
+    for (place, candidate, id, fetch) in [
         ("web2", image("newer", 2), "newer", None),
         ("web2", image("stale", 0), "a", None),
         ("web3", image("pulled-elsewhere", 2), "a", None),
@@ -554,7 +554,7 @@ fn image_changes_only_for_a_newer_tag_nearby_or_a_local_build() {
         ("operator", unknown("a", 1), "a", None),
         ("operator", unknown("noted", 0), "a", None),
     ] {
-        let needs_note = candidate.fingerprint == "noted";
+        let needs_note = candidate.id == "noted";
         let mut model = Model::new();
         model.deploy(services.clone(), &Options::default());
         let images = model
@@ -566,8 +566,8 @@ fn image_changes_only_for_a_newer_tag_nearby_or_a_local_build() {
 
         let planned = try_plan(&model, services.clone(), &Options::default()).unwrap();
         let chosen = &planned.images["web"];
-        assert_eq!((chosen.image.as_ref().unwrap().fingerprint.as_str(), chosen.fetch), (fingerprint, fetch));
-        assert_eq!(planned.stages.is_empty(), fingerprint == "a");
+        assert_eq!((chosen.image.as_ref().unwrap().id.as_str(), chosen.fetch), (id, fetch));
+        assert_eq!(planned.stages.is_empty(), id == "a");
         assert_eq!(!chosen.notes.is_empty(), needs_note);
     }
 }

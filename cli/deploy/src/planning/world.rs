@@ -26,8 +26,6 @@ pub(crate) struct World {
     /// there.
     pub(crate) arrived: Vec<Item>,
     pub(crate) current: Option<Release>,
-    /// Whether release 0.5.0 has written the history.
-    pub(crate) is_from_0_5_0: bool,
     /// The single-instance services by their lower-case names, each with the host of its active instance.
     pub(crate) single: BTreeMap<String, Option<String>>,
     /// The services that the command leaves alone, such as those of the profiles that are not enabled.

@@ -72,7 +72,8 @@ pub(super) fn describe(
         former = former.replace(path, former_path);
     }
 
-    // An image that release 0.5.0 has built from the same inputs stays in use.
+    // Release 0.7.0 has kept deploying replicas under the tags of older builds, which were computed from
+    // other paths. Such a tag stays for as long as the inputs do, because another one could replace them.
     let tag_of = |hashed: &Value| pinned_tag(source.name.as_str(), "build", &hash::of_json(hashed));
     let former_tag = tag_of(&serde_json::from_str(&former)?);
     let tag = if current_tag == Some(&former_tag) { former_tag } else { tag_of(&hashed) };
@@ -115,7 +116,7 @@ struct Inputs<'a> {
     base_images: BTreeSet<String>,
     has_unseen: bool,
     uploads: Uploads,
-    /// The path that release 0.5.0 has given each upload.
+    /// The path that each upload has in the hash of an older tag.
     former_paths: BTreeMap<String, String>,
 }
 

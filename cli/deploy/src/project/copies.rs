@@ -56,8 +56,8 @@ impl Copies<'_> {
             path = format!("{prefix}-{attributes}-{number}/{ARCHIVE_ENTRY}");
         }
 
-        // A copy of release 0.5.0 stays in use for as long as it is right, so that an upgrade replaces no
-        // container.
+        // Release 0.7.0 has kept deploying replicas with the short names of older copies. Such a copy stays
+        // in use for as long as it is right, because another path would replace them.
         let short = format!("{prefix}/{ARCHIVE_ENTRY}");
         let is_right = copies.get(&short) == Some(&Some(attributes)) && !is_modified(&short);
         Ok(if is_right && !copies.contains_key(&path) { short } else { path })

@@ -44,7 +44,7 @@ models: {model: {model: ai/small}}
 
 /// A change of one of these hashes would replace the replicas of everyone who upgrades.
 #[test]
-fn revisions_and_build_tags_are_those_of_release_0_6_0() {
+fn revisions_and_build_tags_are_those_of_release_0_7_0() {
     let source = Source::resolved("/shop".into(), document::parse(RESOLVED).unwrap(), &json!({}));
     let project = load(&source, &Existing::default()).unwrap();
 

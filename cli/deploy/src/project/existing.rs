@@ -15,7 +15,7 @@ pub(crate) struct Existing {
     pub(crate) adopted: BTreeSet<PathBuf>,
     /// The paths of the hosts that are known to be files.
     pub(crate) files: BTreeSet<String>,
-    /// The hosts' copies. Each one of release 0.5.0 has the hash of its owners and modes.
+    /// The hosts' copies. Each one with a short name comes with the hash of its owners and modes.
     pub(crate) copies: BTreeMap<String, Option<String>>,
     /// Those of the copies that are known to be more than an empty directory.
     pub(crate) copies_with_contents: BTreeSet<String>,
@@ -33,8 +33,7 @@ pub(crate) struct ExistingService {
     pub(crate) hosts: BTreeSet<String>,
     /// The name of the image, or the tag of the build.
     pub(crate) image: String,
-    /// The paths that release 0.5.0 has mounted, and the followed copies that the revision does not cover
-    /// yet.
+    /// The followed copies that the revision does not cover.
     pub(crate) unhashed: BTreeSet<String>,
     /// The sources of the replicas' bind mounts, by their targets.
     pub(crate) binds: BTreeMap<String, String>,

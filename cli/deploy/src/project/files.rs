@@ -337,8 +337,8 @@ impl<'a> Rewriter<'a> {
         match self.copy(tree) {
             Ok(copy) => {
                 let existing = self.copies.existing.services.get(self.service);
-                let was_unhashed = |path| existing.is_some_and(|service| service.unhashed.contains(path));
-                let is_hashed = !is_empty && !was_unhashed(&copy) && !was_unhashed(&target.path);
+                let was_unhashed = existing.is_some_and(|service| service.unhashed.contains(&copy));
+                let is_hashed = !is_empty && !was_unhashed;
                 self.files
                     .followed
                     .insert(target.path.clone(), Followed { target, shown, copy, is_file, is_hashed });
@@ -377,7 +377,7 @@ impl<'a> Rewriter<'a> {
         let is_elsewhere = |writer: &String| {
             own_hosts.is_some() && self.hosts(writer).is_some_and(|hosts| Some(hosts) != own_hosts)
         };
-        // Release 0.5.0 has always made a copy, and an upgrade must not replace the container.
+        // Release 0.7.0 has kept mounting a copy with a short name, and its replica must not be replaced.
         let copy = self.copies.exact(&upload)?;
         let has_former_copy =
             matches!(existing.copies.get(&copy), Some(Some(_))) && binds(self.service, &copy);

@@ -90,7 +90,6 @@ pub(crate) fn begin_survey(
         record,
         ledger,
         current: history.current.clone(),
-        is_from_0_5_0: !history.has_followed_files,
         ..World::default()
     };
     (world, data)

@@ -32,11 +32,10 @@ pub const REGISTRY: &str = "weft.invalid";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
     pub id: String,
-    /// A hash of the layers, the date and some settings, which is all that releases up to 0.6.0 compare.
-    pub fingerprint: String,
-    /// `None` if the agent of such a release has described the image.
+    /// Always empty. The `cli` of release 0.7.0 requires this field, but ignores its value.
     #[serde(default)]
-    pub settings: Option<Settings>,
+    pub fingerprint: String,
+    pub settings: Settings,
     /// The time at which the image was built, in seconds since 1970.
     pub created: i64,
     pub architecture: String,
@@ -45,10 +44,8 @@ pub struct Image {
     /// The references under which registries have the image. It is empty for an image that was built locally.
     pub digests: Vec<String>,
     /// Whether the image may be a local build although it has digests. See [`find_origins`].
-    #[serde(default)]
     pub is_origin_unknown: bool,
     /// The hashes of the uncompressed layers, beginning with the lowest.
-    #[serde(default)]
     pub layers: Vec<String>,
 }
 
@@ -68,8 +65,8 @@ impl Image {
 
         let mut image = Self {
             id: id.to_owned(),
-            fingerprint: identity::fingerprint(inspected, created),
-            settings: Some(Settings::parse(inspected)),
+            fingerprint: String::new(),
+            settings: Settings::parse(inspected),
             created,
             architecture: inspected["Architecture"].as_str()?.to_owned(),
             volumes: config["Volumes"]

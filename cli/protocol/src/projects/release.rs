@@ -41,8 +41,7 @@ pub struct History {
     pub is_restoring: bool,
     /// A copy of the store's ledger, in case the store is lost and returns from an older backup.
     pub ledger: Ledger,
-    /// Whether the current release lists its followed files, which one that release 0.5.0 has written does
-    /// not.
+    /// Set by each completed deployment. Without it, release 0.7.0 would compute other revisions.
     pub has_followed_files: bool,
     /// The ports that deployments may have published. Those of `cli service add` are not theirs to close.
     pub published: Ports,
@@ -139,8 +138,7 @@ pub struct PinnedImage {
     /// The reference with a digest under which a registry has the image. It outlives the image's hosts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,
-    /// For a build, the identities of those of its base images that its host had, by their names. Releases up
-    /// to 0.6.0 record none, and may have discarded a build that differed only in its configuration.
+    /// For a build, the identities of those of its base images that its host had, by their names.
     pub base_images: Option<BTreeMap<String, String>>,
 }
 
@@ -169,8 +167,8 @@ pub struct Followed {
     /// The copy with the operator's version.
     pub copy: String,
     pub is_file: bool,
-    /// Whether the revision covers the copy, which it does not for a writable directory. Release 0.5.0 has
-    /// left out all copies, which holds until a copy changes.
+    /// Whether the revision covers the copy, which it does not for a writable directory. A copy that a
+    /// deployed revision leaves out stays out until it changes.
     pub is_hashed: bool,
 }
 

@@ -127,8 +127,8 @@ pub(super) async fn find(
     Ok(found)
 }
 
-/// Adds the containers' images that the survey lacks. Releases up to 0.6.0 could move a pinned tag to an
-/// image with another configuration, so a tag does not prove what a container runs.
+/// Adds the containers' images that the survey lacks. A pinned tag may have moved to another image since a
+/// container was created, so it does not prove what that container runs.
 pub(super) async fn add_those_in_use(api: &Docker<'_>, survey: &mut Survey) -> Result<()> {
     for id in survey.containers.iter().map(|container| &container.image_id) {
         if survey.images.values().all(|image| image.id != *id)

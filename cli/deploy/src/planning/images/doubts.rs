@@ -1,6 +1,5 @@
 //! Says why the chosen image may not be the one that the operator wants.
 
-use cli_common::section::english_list;
 use cli_protocol::projects::image::Image;
 
 use super::{Candidates, Choice};
@@ -10,7 +9,6 @@ const FIX: &str = "To deploy it, give it a new tag, and put that in the Compose 
 impl Candidates<'_> {
     pub(super) fn doubts(&self, choice: &Choice<'_>) -> Vec<String> {
         let mut notes = Vec::from_iter(self.unknown_origin(choice.image));
-        notes.extend(self.earlier_agents());
 
         let is_fetched = choice.fetch.is_some() || self.options.fetched.contains_key(&self.draft.image);
         if let Some(chosen) = choice.image
@@ -48,19 +46,6 @@ impl Candidates<'_> {
             "the image {} on {host} is not used, because another host has a different one with the same \
              date. {FIX}",
             self.draft.shown_image
-        ))
-    }
-
-    fn earlier_agents(&self) -> Option<String> {
-        let mut hosts = self.world.hosts.iter().collect::<Vec<_>>();
-        hosts.retain(|(_, state)| state.survey.images.values().any(|image| image.settings.is_none()));
-        if hosts.is_empty() {
-            return None;
-        }
-        Some(format!(
-            "the release of Weft on {} cannot notice a change such as a new HEALTHCHECK in an image: run \
-             `cli cluster upgrade`",
-            english_list(hosts.iter().map(|(host, _)| host))
         ))
     }
 }

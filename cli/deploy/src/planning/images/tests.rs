@@ -1,4 +1,4 @@
-//! Tests which changes of an image replace a replica, including after an upgrade from release 0.6.0.
+//! Tests which changes of an image replace a replica.
 
 use cli_protocol::projects::{image::Image, release::Revision};
 use serde_json::{Value, json};
@@ -45,12 +45,10 @@ fn running(image: Image) -> Model {
     model
 }
 
-/// Returns hosts on which release 0.6.0 has deployed `image`, and which are upgraded now.
-fn upgraded(image: &Image) -> Model {
-    let mut model = running(Image { settings: None, ..image.clone() });
-    assert!(model.world.current_service("web").unwrap().image.tag.ends_with(&image.fingerprint));
-    assert!(planned(&model).notes[0].contains("on web1 and web2 cannot notice"));
-
+/// Returns hosts that run `image` under a pinned tag whose hash is not the image's identity. Release 0.7.0
+/// has kept such tags of its predecessors.
+fn under_other_tag(image: &Image) -> Model {
+    let mut model = running(Image { layers: vec!["other".to_owned()], ..image.clone() });
     for state in model.world.hosts.values_mut() {
         state.survey.images.values_mut().for_each(|described| *described = image.clone());
     }
@@ -85,9 +83,9 @@ fn after_build(model: &Model, project: &Project, image: Image) -> Plan {
 }
 
 #[test]
-fn upgrade_keeps_an_unchanged_image_and_deploys_a_missed_change() {
+fn tag_stays_for_an_unchanged_image_and_changes_with_any_setting() {
     for (before, after) in [(plain(), with_signal()), (with_signal(), plain())] {
-        let mut model = upgraded(&before);
+        let mut model = under_other_tag(&before);
         let earlier = model.world.current.clone().unwrap();
         assert!(planned(&model).stages.is_empty());
         assert_eq!(planned(&model).notes, [""; 0]);
@@ -108,7 +106,7 @@ fn upgrade_keeps_an_unchanged_image_and_deploys_a_missed_change() {
 
 #[test]
 fn replica_whose_tag_has_moved_to_another_image_is_replaced() {
-    let mut model = upgraded(&with_signal());
+    let mut model = under_other_tag(&with_signal());
     put(&mut model, "web2", &plain().id, plain());
     model.world.hosts.get_mut("web2").unwrap().survey.containers[0].image_id = plain().id;
     assert!(!planned(&model).stages.is_empty());
@@ -128,7 +126,7 @@ fn build_with_the_same_date_is_deployed_unless_the_hosts_disagree() {
 #[test]
 fn tag_of_an_adopted_container_does_not_change_the_revision() {
     let tag = |model: &Model| planned(model).release.services["web"].image.tag.clone();
-    let mut model = upgraded(&plain());
+    let mut model = under_other_tag(&plain());
     assert_ne!(tag(&model), tag(&running(plain())));
 
     model.world.current.as_mut().unwrap().services.get_mut("web").unwrap().revision = Revision::Adopted;
@@ -136,31 +134,16 @@ fn tag_of_an_adopted_container_does_not_change_the_revision() {
 }
 
 #[test]
-fn build_of_release_0_6_0_is_checked_once() {
-    let (mut model, project) = (upgraded(&plain()), with_build(false));
+fn build_without_recorded_base_images_stays_until_one_changes() {
+    let (mut model, project) = (running(plain()), with_build(false));
+    put(&mut model, "web1", "base", plain());
+    let unchanged = plan(&project, &model.world, &Options::default()).unwrap();
+    assert_eq!(unchanged.images["web"].fetch, None);
+    assert!(unchanged.stages.is_empty());
+
+    model.world.current = Some(unchanged.release);
+    put(&mut model, "web1", "base", with_signal());
     assert!(builds(&model, &project));
-    assert!(!after_build(&model, &project, with_signal()).stages.is_empty());
-
-    let without_cache = after_build(&model, &project, built("b", &json!({"Labels": {"version": "2"}})));
-    assert!(without_cache.stages.is_empty());
-    assert!(!without_cache.release.has_same_facts(model.world.current.as_ref().unwrap()));
-
-    model.world.current = Some(without_cache.release);
-    assert!(!builds(&model, &project));
-}
-
-#[test]
-fn check_deploys_a_new_base_image_and_may_fail() {
-    let (mut model, project) = (upgraded(&plain()), with_build(false));
-    let fallback = |model: &Model, project: &Project| {
-        plan(project, &model.world, &Options::default()).unwrap().images["web"].fallback.clone()
-    };
-    assert_eq!(fallback(&model, &project), Some(plain()));
-    assert_eq!(fallback(&model, &with_build(true)), None);
-
-    let on_new_base = built("b", &json!({}));
-    put(&mut model, "web1", "base", on_new_base.clone());
-    assert!(!after_build(&model, &project, on_new_base).stages.is_empty());
 }
 
 #[test]

@@ -29,8 +29,6 @@ const IGNORED: [&str; 13] = [
     "StopTimeout",
     "Tty",
 ];
-/// The only settings that releases up to 0.6.0 compare.
-const IN_FINGERPRINT: [&str; 6] = ["Cmd", "Entrypoint", "Env", "Labels", "User", "WorkingDir"];
 
 /// The configuration of an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,46 +58,25 @@ impl Settings {
         }
     }
 
-    fn agrees(&self, other: &Self, except: &[&str]) -> bool {
-        let mut keys = self.hashes.keys().chain(other.hashes.keys());
+    fn agrees(&self, other: &Self) -> bool {
         let intervals = self.start_interval.zip(other.start_interval);
-
-        keys.all(|key| except.contains(&key.as_str()) || self.hashes.get(key) == other.hashes.get(key))
-            && intervals.is_none_or(|(own, other)| own == other)
+        self.hashes == other.hashes && intervals.is_none_or(|(own, other)| own == other)
     }
 }
 
 impl Image {
     /// Returns whether a container would be the same with either image.
     pub fn is_same(&self, other: &Self) -> bool {
-        match (&self.settings, &other.settings) {
-            (Some(own), Some(others)) => {
-                self.layers == other.layers
-                    && self.architecture == other.architecture
-                    && own.agrees(others, &[])
-            }
-            _ => self.fingerprint == other.fingerprint,
-        }
-    }
-
-    /// Returns whether the images differ in a setting that their fingerprints do not cover.
-    pub fn differs_beyond_fingerprint(&self, other: &Self) -> bool {
-        let both = self.settings.as_ref().zip(other.settings.as_ref());
-        both.is_some_and(|(own, others)| !own.agrees(others, &IN_FINGERPRINT))
+        self.layers == other.layers
+            && self.architecture == other.architecture
+            && self.settings.agrees(&other.settings)
     }
 
     /// Returns the hash that names this image in a new pinned tag.
     pub fn identity(&self) -> String {
-        let Some(settings) = &self.settings else { return self.fingerprint.clone() };
+        let settings = &self.settings;
         hash::of_json(&json!([self.layers, settings.hashes, settings.start_interval.unwrap_or(0)]))
     }
-}
-
-/// Returns the hash by which releases up to 0.6.0 identify an image. Their `cli` still gets it from an agent.
-pub(super) fn fingerprint(inspected: &Value, created: i64) -> String {
-    let settings = IN_FINGERPRINT.iter().map(|key| (key, &inspected["Config"][key]));
-    let settings: Vec<_> = settings.filter(|(_, value)| !is_unset(value)).collect();
-    hash::of_json(&json!([inspected["RootFS"]["Layers"], created, settings]))
 }
 
 /// Depending on its version, Docker prints an unset field as null, as an empty value, or not at all.
@@ -174,8 +151,9 @@ mod tests {
     }
 
     #[test]
-    fn fingerprint_is_that_of_release_0_6_0() {
-        let config = json!({"Cmd": ["a"], "User": "", "Labels": {"b": "c"}, "StopSignal": "SIGINT"});
-        assert_eq!(image(&config).fingerprint, "394a4e4594e6dadd");
+    fn description_has_the_fields_that_release_0_7_0_requires() {
+        let described = json!(image(&json!({})));
+        assert!(described["fingerprint"].is_string());
+        assert!(described["settings"].is_object());
     }
 }
