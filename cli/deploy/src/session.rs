@@ -135,7 +135,7 @@ impl<'a> Session<'a> {
         let registry = cluster.registry.clone().map_err(|why| anyhow!("the store cannot be read: {why}"))?;
 
         let Knowledge { history, has_history, record, ledger } =
-            Knowledge::newest(&project, copies, &registry);
+            Knowledge::newest(&project, copies, &registry)?;
         Ok(Self {
             cluster,
             screen,

@@ -126,7 +126,7 @@ pub(super) fn presence(
 }
 
 /// Returns the identity of the data that a host has under this key, if it has any.
-fn identity_on(host: &HostState, key: &DataKey) -> Option<CopyIdentity> {
+pub(super) fn identity_on(host: &HostState, key: &DataKey) -> Option<CopyIdentity> {
     if let DataKey::Anonymous { service, target } = key {
         let mut replicas: Vec<&Container> = host.replicas(service).collect();
         replicas.sort_by_key(|container| (container.name.len(), &container.name));
@@ -222,7 +222,7 @@ fn claimed_identity(key: &DataKey, record: &DataRecord, host: &str, world: &Worl
     }
 }
 
-fn add_writer(record: &mut DataRecord, service: &str, target: &str) {
+pub(super) fn add_writer(record: &mut DataRecord, service: &str, target: &str) {
     record.writers.entry(service.to_owned()).or_default().insert(target.to_owned());
 }
 

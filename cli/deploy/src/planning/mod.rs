@@ -2,6 +2,7 @@
 //!
 //! | Module | Decides |
 //! |---|---|
+//! | [`migration`] | What an older stored project means, so that the other modules see only one format |
 //! | `placement` | Which hosts run each service |
 //! | [`images`] | Which image all replicas of a service run, and where it comes from |
 //! | [`usage`] | Which service uses which data |
@@ -42,6 +43,7 @@ pub(crate) mod item;
 mod layer;
 pub(crate) mod ledger;
 pub(crate) mod lifecycle;
+pub(crate) mod migration;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod model;

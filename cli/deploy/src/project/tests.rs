@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::{Existing, Obstacle, Project, Source, load, paths::Mirror};
-use crate::planning::{HostState, World, ledger};
+use crate::planning::{HostState, World, ledger, migration};
 
 struct Checkout(TempDir);
 
@@ -248,6 +248,7 @@ fn project_of_release_0_5_0_keeps_its_data_and_its_revision_until_a_mode_changes
         current: history.current,
         ..World::default()
     };
+    migration::convert(&mut world);
     world.ledger = ledger::observe(&world);
     assert_eq!(world.ledger.data.len(), 5);
     assert!(world.ledger.data.values().all(|record| record.current.keys().eq(["web1"])));

@@ -8,7 +8,7 @@ use cli_protocol::projects::{
     Peer,
     probes::Baseline,
     project_dir,
-    release::{Data, History},
+    release::{Data, History, require_known_format},
     requests,
 };
 use nix::unistd::{User, getuid};
@@ -20,7 +20,7 @@ use overlay_api::{
     },
 };
 
-use crate::planning::{World, ledger};
+use crate::planning::{World, ledger, migration};
 
 /// What is recorded about a project, before any host is inspected.
 pub(crate) struct Knowledge {
@@ -33,7 +33,9 @@ pub(crate) struct Knowledge {
 
 impl Knowledge {
     /// Chooses the newest of the hosts' `copies` of the history, and the newest ledger.
-    pub(crate) fn newest(project: &Name, copies: Vec<History>, registry: &Registry) -> Self {
+    pub(crate) fn newest(project: &Name, copies: Vec<History>, registry: &Registry) -> Result<Self> {
+        copies.iter().try_for_each(|copy| require_known_format(copy.format))?;
+
         let record = registry.deployments.get(project).cloned().unwrap_or_default();
         let generation = record.generation;
         let newest = copies
@@ -49,7 +51,7 @@ impl Knowledge {
 
         let ledger =
             if history.ledger.version > record.ledger.version { &history.ledger } else { &record.ledger };
-        Self { ledger: ledger.clone(), history, has_history, record }
+        Ok(Self { ledger: ledger.clone(), history, has_history, record })
     }
 }
 
@@ -95,8 +97,27 @@ pub(crate) fn begin_survey(
     (world, data)
 }
 
-/// Completes the ledger with the facts that the surveys of the world's hosts have found.
+/// Converts an older project, and completes the ledger with the facts that the surveys have found.
 pub(crate) fn end_survey(world: &mut World) {
     world.ignore_parents();
+    migration::convert(world);
     world.ledger = ledger::observe(world);
+}
+
+#[cfg(test)]
+mod tests {
+    use cli_protocol::projects::release::FORMAT;
+
+    use super::*;
+
+    #[test]
+    fn later_format_on_any_host_is_refused() -> Result<()> {
+        let (project, registry) = ("shop".parse()?, Registry::default());
+        let copy = |format, generation| History { format, generation, ..History::default() };
+        Knowledge::newest(&project, vec![copy(0, 1), copy(FORMAT, 2)], &registry)?;
+
+        let refused = Knowledge::newest(&project, vec![copy(FORMAT + 1, 1), copy(FORMAT, 2)], &registry);
+        assert!(refused.is_err_and(|error| error.to_string().starts_with("a later release of Weft")));
+        Ok(())
+    }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::Result;
 use cli_protocol::projects::{
     RegistryChange,
-    release::{Release, Service},
+    release::{FORMAT, Release, Service},
     requests,
 };
 use futures_util::future::join_all;
@@ -137,6 +137,7 @@ impl Session<'_> {
 
     /// Writes the history to the hosts. One copy is enough, because the newest one counts.
     pub(crate) async fn save_history(&mut self) -> Result<()> {
+        self.history.format = FORMAT;
         self.history.generation += 1;
         self.history.ledger.clone_from(self.ledger.get_mut());
         let save = async |host: &Host| host.request(requests::SaveHistory(self.history.clone())).await;

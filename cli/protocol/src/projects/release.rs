@@ -6,6 +6,7 @@ use std::{
     fmt,
 };
 
+use anyhow::{Result, ensure};
 use overlay_api::{
     containers::Name,
     services::{
@@ -16,13 +17,21 @@ use overlay_api::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::projects::{
-    LivePath,
-    probes::{Baseline, Pages},
+use crate::{
+    projects::{
+        LivePath,
+        probes::{Baseline, Pages},
+    },
+    version,
 };
 
 /// The stored form of [`Revision::Adopted`].
 const ADOPTED: &str = "adopted";
+
+/// The format in which this release stores a project: its history, the files that this names, and its record
+/// in the store. Increase it only for a change that an earlier release would misread, because that release
+/// then refuses the project.
+pub const FORMAT: u32 = 1;
 
 /// Published ports, each with its service, such as `web.shop`.
 pub type Ports = BTreeSet<(Name, PortMapping)>;
@@ -31,6 +40,8 @@ pub type Ports = BTreeSet<(Name, PortMapping)>;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct History {
+    /// See [`FORMAT`]. It is 0 if release 0.7.0 or an earlier one has written the history.
+    pub format: u32,
     pub generation: u64,
     /// The release of the last deployment that has completed.
     pub current: Option<Release>,
@@ -55,7 +66,7 @@ pub struct History {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Release {
     pub services: BTreeMap<String, Service>,
-    /// The time at which the release was completed, in seconds since 1970. Release 0.6.0 has recorded none.
+    /// The time at which the release was completed, in seconds since 1970, if that was recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deployed_at: Option<i64>,
 }
@@ -383,6 +394,17 @@ impl Release {
         }
         layers
     }
+}
+
+/// Fails if a project is stored in a later format than [`FORMAT`].
+pub fn require_known_format(format: u32) -> Result<()> {
+    ensure!(
+        format <= FORMAT,
+        "a later release of Weft has stored the project in format {format}, and Weft {} knows formats only \
+         up to {FORMAT}: use that release, both as `cli` and on the hosts",
+        version::own()
+    );
+    Ok(())
 }
 
 impl History {

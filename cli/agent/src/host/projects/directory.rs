@@ -26,7 +26,7 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, ensure};
 use cli_protocol::projects::{
     ARCHIVE_ENTRY, BUILDS, Definition, FILES, ROOT, project_dir,
-    release::{History, Revision},
+    release::{History, Revision, require_known_format},
 };
 use nix::fcntl::Flock;
 use overlay_api::containers::Name;
@@ -160,10 +160,20 @@ impl Directory {
     }
 
     pub(super) fn history(&self) -> Result<History> {
+        #[derive(Default, serde::Deserialize)]
+        #[serde(default)]
+        struct Header {
+            format: u32,
+        }
+
+        // A later format may not parse, and must not be mistaken for a damaged file.
+        require_known_format(self.read::<Header>(HISTORY)?.format)?;
         self.read(HISTORY)
     }
 
     pub(super) fn save_history(&self, history: &History) -> Result<()> {
+        // This agent has dropped the fields that it does not know.
+        require_known_format(history.format)?;
         self.write(HISTORY, history)
     }
 

@@ -11,6 +11,7 @@ use std::{
 use cli_protocol::projects::{
     Hold, LivePath, Merge, MergeInput, Provenance,
     listing::{Conflict, Content, Listing, Summary, set_checkout},
+    release::{FORMAT, History},
     tree::Tree,
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
@@ -335,4 +336,21 @@ fn update_of_release_0_5_0_can_be_rolled_back_during_and_after_it() {
             "blog 1"
         );
     }
+}
+
+#[test]
+fn history_in_a_later_format_is_neither_read_nor_saved() {
+    let root = tempfile::tempdir().unwrap();
+    let directory = Directory::at(root.path().to_owned());
+    let known = History { format: FORMAT, ..History::default() };
+    directory.save_history(&known).unwrap();
+
+    let error = directory.save_history(&History { format: FORMAT + 1, ..known.clone() }).unwrap_err();
+    assert!(error.to_string().starts_with("a later release of Weft"), "{error}");
+    assert_eq!(directory.history().unwrap(), known);
+
+    let later = format!(r#"{{"current": [1], "format": {}}}"#, FORMAT + 1);
+    fs::write(root.path().join("history.json"), later).unwrap();
+    let error = directory.history().unwrap_err();
+    assert!(error.to_string().starts_with("a later release of Weft"), "{error}");
 }

@@ -18,7 +18,7 @@ use overlay_api::{
     services::{
         Registry,
         backups::format_age,
-        deployment::{CopyIdentity, Deployment, Ledger},
+        deployment::{Deployment, Ledger},
     },
     wire::problem::Code,
 };
@@ -30,7 +30,7 @@ use crate::{
     args::PsArgs,
     cluster::Cluster,
     commands::replicas,
-    planning::{unused, usage::Usage, volumes},
+    planning::{World, migration, unused, usage::Usage, volumes},
 };
 
 const HEADING: [&str; 6] = ["PROJECT", "DATA", "HOST", "SIZE", "USED BY", "BACKUP"];
@@ -211,18 +211,12 @@ fn data_hosts(cluster: &Cluster, name: Option<&Name>) -> BTreeSet<String> {
         .collect()
 }
 
-/// Release 0.5.0 has recorded only the data of each service.
+/// Returns a project's ledger, as far as it is known without a survey.
 fn ledger_of(deployment: &Deployment) -> Ledger {
-    let mut ledger = deployment.ledger.clone();
-    if ledger.version == 0 {
-        for service in deployment.services.values() {
-            for key in &service.data {
-                let hosts = service.data_hosts.iter().map(|host| (host.clone(), CopyIdentity::Pending));
-                ledger.data.entry(key.as_str().into()).or_default().current.extend(hosts);
-            }
-        }
-    }
-    ledger
+    let mut world =
+        World { record: deployment.clone(), ledger: deployment.ledger.clone(), ..World::default() };
+    migration::convert(&mut world);
+    world.ledger
 }
 
 async fn inspect(cluster: &Cluster, row: &mut Row<'_>) -> Result<()> {

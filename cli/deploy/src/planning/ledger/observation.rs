@@ -15,9 +15,6 @@ use crate::planning::{
 /// Returns the world's ledger with the facts of its surveys.
 pub(crate) fn observe(world: &World) -> Ledger {
     let mut ledger = world.ledger.clone();
-    if ledger.version == 0 {
-        import(world, &mut ledger);
-    }
     add_written_copies(world, &mut ledger);
     for (host, container) in world.containers() {
         add_upgrade(host, container, world, &mut ledger);
@@ -61,32 +58,6 @@ fn has_run_since_copy(writer: &Container, key: &DataKey, other: &HostState) -> b
 fn found_on(hosts: impl IntoIterator<Item = String>) -> DataRecord {
     let current = hosts.into_iter().map(|host| (host, CopyIdentity::Pending)).collect();
     DataRecord { current, ..DataRecord::default() }
-}
-
-/// Converts the record of release 0.5.0, which has the hosts and the data of each service.
-fn import(world: &World, ledger: &mut Ledger) {
-    let mut services: Vec<_> = world.record.services.iter().collect();
-    // The record of a renamed service may name the host from which its successor has moved the data.
-    services.sort_by_key(|(_, service)| service.replicas.is_empty());
-
-    for (name, service) in services {
-        let new_record = |key: &DataKey| {
-            let identity = |host: &String| {
-                let present = world.hosts.get(host).and_then(|state| identity_on(state, key));
-                (host.clone(), present.unwrap_or(CopyIdentity::Unknown))
-            };
-            DataRecord { current: service.data_hosts.iter().map(identity).collect(), ..DataRecord::default() }
-        };
-        for key in &service.data {
-            let record = ledger.data.entry(key.as_str().into()).or_insert_with_key(new_record);
-            record.writers.entry(name.clone()).or_default();
-        }
-
-        let Some(current) = world.current_service(name) else { continue };
-        for (key, target) in Usage::of_service(name, current).written() {
-            add_writer(ledger.data.entry(key.clone()).or_insert_with_key(new_record), name, target);
-        }
-    }
 }
 
 fn add_written_copies(world: &World, ledger: &mut Ledger) {

@@ -134,7 +134,7 @@ async fn lock_and_survey(agent: &Agent, project: &Name) -> Result<(History, Worl
     let holder = format!("the backup's unit weft-volume-backup-{project} on {}", agent.host());
     let copy = agent.request(requests::Lock { holder, ..knowledge::lock_request(project) }).await?;
     let Knowledge { history, record, ledger, .. } =
-        Knowledge::newest(project, vec![copy], &read_registry(agent).await);
+        Knowledge::newest(project, vec![copy], &read_registry(agent).await)?;
 
     let (mut world, data) = knowledge::begin_survey(project, &history, record, ledger);
     let survey = agent.request(requests::Survey { images: BTreeSet::new(), data }).await?;
