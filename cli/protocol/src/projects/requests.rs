@@ -115,8 +115,8 @@ requests! {
         ports: BTreeMap<Location, u16>,
         timeout: Duration,
     } -> BTreeMap<Location, Answer>;
-    /// Excludes other deployments of the project until the connection ends. All of the following requests
-    /// apply to this project.
+    /// Excludes other deployments of the project until the connection ends. The following requests apply to
+    /// this project. The agent's `dispatch` module lists those that fail without the lock.
     Lock {
         project: Name,
         /// The operator, for the message that other commands get.
