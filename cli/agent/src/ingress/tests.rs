@@ -166,6 +166,30 @@ fn entry_host_of_release_0_6_0_keeps_its_routes_key_and_certificate() {
 }
 
 #[test]
+fn prefixes_and_redirects_of_release_0_7_0_keep_their_files() {
+    fn files_below(path: PathBuf) -> Vec<PathBuf> {
+        if !path.is_dir() {
+            return vec![path];
+        }
+        list(&path).unwrap().into_iter().flat_map(files_below).collect()
+    }
+
+    let saved = include_str!("../../../../tests/formats/0.7.0/routes.json").trim_end();
+    let names = include_str!("../../../../tests/formats/0.7.0/route-files.txt");
+    let (directory, files, settings) = entry_host(OffsetDateTime::now_utc());
+    let config = directory.path().join("config");
+    fs::write(config.join("routes.json"), saved).unwrap();
+
+    files.set_routes(&settings, &files.routes().unwrap().unwrap()).unwrap();
+    assert_eq!(fs::read_to_string(config.join("routes.json")).unwrap(), saved);
+
+    // A proxy that release 0.7.0 has started goes on reading these files.
+    let mut found = ["prefixes", "routes"].map(|name| files_below(config.join(name))).concat();
+    found.sort();
+    assert_eq!(found, names.lines().map(|name| config.join(name)).collect::<Vec<_>>());
+}
+
+#[test]
 fn certificate_is_reported_with_the_last_reason_from_its_order_to_its_expiry() {
     let now = OffsetDateTime::now_utc();
     let (_directory, files, settings) = entry_host(now);

@@ -51,3 +51,40 @@ fn build_ledger(world: &World, ledger: &mut Ledger) {
         }
     }
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use cli_protocol::projects::release::History;
+    use overlay_api::services::deployment::Deployment;
+    use serde_json::{Value, from_str, json};
+
+    use super::*;
+    use crate::planning::{domains, records};
+
+    const HISTORY: &str = include_str!("../../../../tests/formats/0.7.0/history.json");
+    const RECORD: &str = include_str!("../../../../tests/formats/0.7.0/record.json");
+
+    #[test]
+    fn history_of_release_0_7_0_only_gains_a_format_number() {
+        let history: History = from_str(HISTORY).unwrap();
+        assert_eq!(history.rollback_target().unwrap().deployed_at, Some(1_799_087_900));
+
+        let mut expected: Value = from_str(HISTORY).unwrap();
+        expected["format"] = 0.into();
+        assert_eq!(json!(history), expected);
+    }
+
+    #[test]
+    fn record_of_release_0_7_0_is_what_this_release_writes_for_the_same_project() {
+        let release = from_str::<History>(HISTORY).unwrap().current.unwrap();
+        let record: Deployment = from_str(RECORD).unwrap();
+        let mut world = World { ledger: record.ledger.clone(), record, ..World::default() };
+        convert(&mut world);
+
+        let domains = domains::of_release(&"shop".parse().unwrap(), &release, &world).unwrap();
+        let written = Deployment { domains, ..records::deployment(&release, &world, 4) };
+        assert_eq!(written, world.record);
+        assert_eq!(serde_json::to_string(&written).unwrap(), RECORD.trim_end());
+    }
+}
