@@ -100,9 +100,7 @@ fn projects_keep_their_containers_certificates_and_data() -> Result<()> {
 fn deploy_with(site: &Site<'_>, old: &str) -> Result<()> {
     site.ok(&format!("{old} {UP}"))?;
 
-    // The previous release runs a floating tag.
     site.import_caddy(0)?;
-    site.on(0, "docker tag caddy:2.11.2 caddy:2.11")?;
     site.ok(&format!("{old} ingress up web1 web2 --yes {}", Pebble::options()))?;
 
     site.import(0, "echo-app/image.tar", "echo", &[r#"CMD ["/app"]"#])?;
