@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::{Existing, Obstacle, Project, Source, load, paths::Mirror};
-use crate::planning::{HostState, World, ledger};
+use crate::planning::{HostState, World, ledger, migration};
 
 struct Checkout(TempDir);
 
@@ -199,7 +199,7 @@ fn checkout_without_deployed_files_is_refused() {
         host.survey.containers.push(Container { service: "web".to_owned(), binds, ..Container::default() });
         World { hosts: [("web1".to_owned(), host)].into(), ..World::default() }.existing()
     };
-    // An agent of release 0.6.0 reports only the source of a file.
+    // The source of a file is enough to notice that it is missing.
     let (file, directory) = (deployed(Some("./conf"), false), deployed(None, true));
     let problem = |checkout: &Checkout, services: Value, existing: &Existing| {
         let source = Source::resolved(checkout.path(""), json!({"services": services}), &json!({}));
@@ -248,6 +248,7 @@ fn project_of_release_0_5_0_keeps_its_data_and_its_revision_until_a_mode_changes
         current: history.current,
         ..World::default()
     };
+    migration::convert(&mut world);
     world.ledger = ledger::observe(&world);
     assert_eq!(world.ledger.data.len(), 5);
     assert!(world.ledger.data.values().all(|record| record.current.keys().eq(["web1"])));

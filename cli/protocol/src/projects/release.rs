@@ -17,16 +17,21 @@ use overlay_api::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::projects::{
-    LivePath,
-    probes::{Baseline, Pages},
+use crate::{
+    projects::{
+        LivePath,
+        probes::{Baseline, Pages},
+    },
+    version,
 };
 
 /// The stored form of [`Revision::Adopted`].
 const ADOPTED: &str = "adopted";
 
-/// The first revision of the protocol whose `cli` knows domains, interrupted restores and the ledger.
-const DOMAINS_PROTOCOL: u32 = 2;
+/// The format in which this release stores a project: its history, the files that this names, and its record
+/// in the store. Increase it only for a change that an earlier release would misread, because that release
+/// then refuses the project.
+pub const FORMAT: u32 = 1;
 
 /// Published ports, each with its service, such as `web.shop`.
 pub type Ports = BTreeSet<(Name, PortMapping)>;
@@ -35,6 +40,8 @@ pub type Ports = BTreeSet<(Name, PortMapping)>;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct History {
+    /// See [`FORMAT`]. It is 0 if release 0.7.0 or an earlier one has written the history.
+    pub format: u32,
     pub generation: u64,
     /// The release of the last deployment that has completed.
     pub current: Option<Release>,
@@ -45,8 +52,7 @@ pub struct History {
     pub is_restoring: bool,
     /// A copy of the store's ledger, in case the store is lost and returns from an older backup.
     pub ledger: Ledger,
-    /// Whether the current release lists its followed files, which one that release 0.5.0 has written does
-    /// not.
+    /// Set by each completed deployment. Without it, release 0.7.0 would compute other revisions.
     pub has_followed_files: bool,
     /// The ports that deployments may have published. Those of `cli service add` are not theirs to close.
     pub published: Ports,
@@ -60,7 +66,7 @@ pub struct History {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Release {
     pub services: BTreeMap<String, Service>,
-    /// The time at which the release was completed, in seconds since 1970. Release 0.6.0 has recorded none.
+    /// The time at which the release was completed, in seconds since 1970, if that was recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deployed_at: Option<i64>,
 }
@@ -143,8 +149,7 @@ pub struct PinnedImage {
     /// The reference with a digest under which a registry has the image. It outlives the image's hosts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,
-    /// For a build, the identities of those of its base images that its host had, by their names. Releases up
-    /// to 0.6.0 record none, and may have discarded a build that differed only in its configuration.
+    /// For a build, the identities of those of its base images that its host had, by their names.
     pub base_images: Option<BTreeMap<String, String>>,
 }
 
@@ -173,8 +178,8 @@ pub struct Followed {
     /// The copy with the operator's version.
     pub copy: String,
     pub is_file: bool,
-    /// Whether the revision covers the copy, which it does not for a writable directory. Release 0.5.0 has
-    /// left out all copies, which holds until a copy changes.
+    /// Whether the revision covers the copy, which it does not for a writable directory. A copy that a
+    /// deployed revision leaves out stays out until it changes.
     pub is_hashed: bool,
 }
 
@@ -391,6 +396,17 @@ impl Release {
     }
 }
 
+/// Fails if a project is stored in a later format than [`FORMAT`].
+pub fn require_known_format(format: u32) -> Result<()> {
+    ensure!(
+        format <= FORMAT,
+        "a later release of Weft has stored the project in format {format}, and Weft {} knows formats only \
+         up to {FORMAT}: use that release, both as `cli` and on the hosts",
+        version::own()
+    );
+    Ok(())
+}
+
 impl History {
     /// Records that `release` now runs.
     pub fn complete(&mut self, release: Release) {
@@ -405,38 +421,6 @@ impl History {
         self.is_unfinished = false;
         self.baseline = Baseline::default();
         self.has_followed_files = true;
-    }
-
-    /// Refuses a `cli` that speaks an earlier protocol if it would damage the project.
-    pub fn require_protocol(&self, protocol: u32) -> Result<()> {
-        if protocol >= DOMAINS_PROTOCOL {
-            return Ok(());
-        }
-
-        let advice = "use the release of cli that runs on the hosts";
-        ensure!(
-            !self.is_restoring,
-            "this cli is too old to complete the project's interrupted restore: {advice}"
-        );
-
-        let mut services = self.current.iter().flat_map(|release| release.services.values());
-        ensure!(
-            services.all(|service| service.domains.is_empty()),
-            "this cli is too old for x-domains, and would take the project's domains offline: {advice}"
-        );
-        ensure!(
-            self.ledger.data.is_empty(),
-            "this cli is too old, and would forget which copies of the project's data are outdated: {advice}"
-        );
-        Ok(())
-    }
-
-    /// Returns whether a release has a path prefix or a redirect, which release 0.6.0 does not know.
-    pub fn has_extended_domains(&self) -> bool {
-        self.services().any(|(_, service)| {
-            let mut locations = service.domains.keys().chain(service.former_domains.keys());
-            !service.redirects.is_empty() || locations.any(Location::has_prefix)
-        })
     }
 
     /// Returns the release that `--rollback` restores.
@@ -489,24 +473,6 @@ mod tests {
             history.complete(release);
         }
         assert_eq!(history.rollback_target(), Some(&with_files(Some("two"))));
-    }
-
-    #[test]
-    fn cli_of_an_earlier_release_may_change_only_what_it_understands() -> Result<()> {
-        let plain = History { current: Some(release("a")), ..History::default() };
-        let restoring = History { is_restoring: true, ..plain.clone() };
-        let with_domain: History = serde_json::from_str(
-            r#"{"current": {"services": {"web": {"domains": {"shop.example.com": 80}}}}}"#,
-        )?;
-        let with_data: History = serde_json::from_str(r#"{"ledger": {"data": {"shop_data": {}}}}"#)?;
-
-        plain.require_protocol(0)?;
-        for history in [restoring, with_domain, with_data] {
-            assert!(history.require_protocol(0).is_err(), "{history:?}");
-            // Release 0.6.0 speaks revision 2.
-            history.require_protocol(2)?;
-        }
-        Ok(())
     }
 
     #[test]

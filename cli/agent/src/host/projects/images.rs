@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::File,
     io::{self, Read},
     process::Stdio,
 };
@@ -19,11 +18,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::{
-    compose::{finish, output},
-    failure::failure,
-    logins,
-};
+use super::{compose::output, failure::failure, logins};
 use crate::runtime_api::docker::{Docker, filter};
 
 /// Docker 28 is the first that says which of an image's platforms are complete.
@@ -132,8 +127,8 @@ pub(super) async fn find(
     Ok(found)
 }
 
-/// Adds the containers' images that the survey lacks. Releases up to 0.6.0 could move a pinned tag to an
-/// image with another configuration, so a tag does not prove what a container runs.
+/// Adds the containers' images that the survey lacks. A pinned tag may have moved to another image since a
+/// container was created, so it does not prove what that container runs.
 pub(super) async fn add_those_in_use(api: &Docker<'_>, survey: &mut Survey) -> Result<()> {
     for id in survey.containers.iter().map(|container| &container.image_id) {
         if survey.images.values().all(|image| image.id != *id)
@@ -163,14 +158,6 @@ pub(super) async fn tag(api: &Docker<'_>, name: &str, tag: &str) -> Result<bool>
         api.post(&format!("images/{name}/tag?repo={repository}&tag={version}"), None).await?;
     }
     Ok(true)
-}
-
-pub(super) async fn save(name: &str, file: File) -> Result<()> {
-    finish(docker(["save", "--", name]).stdout(file)).await.map(drop).context("cannot save the image")
-}
-
-pub(super) async fn load(file: File) -> Result<()> {
-    output(docker(["load", "--quiet"]).stdin(file)).await.map(drop).context("cannot load the image")
 }
 
 /// Removes the project's pinned tags that none of these definitions has. Docker deletes an image with its

@@ -9,7 +9,7 @@ use cli_common::{
     highlight,
     output::{TextOrJson, print_json, print_stderr, text_table, to_line, with_causes},
 };
-use cli_protocol::projects::{PROTOCOL, ROOT, format_size, project_dir, requests};
+use cli_protocol::projects::{ROOT, format_size, project_dir, requests};
 use cli_ssh::ssh::Ssh;
 use futures_util::future::join_all;
 use overlay_api::{
@@ -18,7 +18,7 @@ use overlay_api::{
     services::{
         Registry,
         backups::format_age,
-        deployment::{CopyIdentity, Deployment, Ledger},
+        deployment::{Deployment, Ledger},
     },
     wire::problem::Code,
 };
@@ -30,7 +30,7 @@ use crate::{
     args::PsArgs,
     cluster::Cluster,
     commands::replicas,
-    planning::{unused, usage::Usage, volumes},
+    planning::{World, migration, unused, usage::Usage, volumes},
 };
 
 const HEADING: [&str; 6] = ["PROJECT", "DATA", "HOST", "SIZE", "USED BY", "BACKUP"];
@@ -195,10 +195,8 @@ async fn find_old_copies<'a>(
             let measured = host.request(requests::Measure { names: names.clone() }).await?;
             found.extend(measured.into_iter().map(|(name, measurement)| copy(name, measurement.bytes)));
         }
-        if host.facts.can_schedule {
-            let kept = host.request(requests::KeptCopies { names }).await?;
-            found.extend(kept.into_iter().map(|kept| copy(kept.path, kept.bytes)));
-        }
+        let kept = host.request(requests::KeptCopies { names }).await?;
+        found.extend(kept.into_iter().map(|kept| copy(kept.path, kept.bytes)));
     }
     Ok(found)
 }
@@ -213,36 +211,21 @@ fn data_hosts(cluster: &Cluster, name: Option<&Name>) -> BTreeSet<String> {
         .collect()
 }
 
-/// Release 0.5.0 has recorded only the data of each service.
+/// Returns a project's ledger, as far as it is known without a survey.
 fn ledger_of(deployment: &Deployment) -> Ledger {
-    let mut ledger = deployment.ledger.clone();
-    if ledger.version == 0 {
-        for service in deployment.services.values() {
-            for key in &service.data {
-                let hosts = service.data_hosts.iter().map(|host| (host.clone(), CopyIdentity::Pending));
-                ledger.data.entry(key.as_str().into()).or_default().current.extend(hosts);
-            }
-        }
-    }
-    ledger
+    let mut world =
+        World { record: deployment.clone(), ledger: deployment.ledger.clone(), ..World::default() };
+    migration::convert(&mut world);
+    world.ledger
 }
 
 async fn inspect(cluster: &Cluster, row: &mut Row<'_>) -> Result<()> {
     let host = cluster.host(&row.host)?;
-    ensure!(
-        host.facts.protocol >= PROTOCOL,
-        "{} cannot measure its data: run `cli cluster upgrade`",
-        row.host
-    );
-
     let found = host.request(requests::Measure { names: [row.name.clone()].into() }).await?;
     row.bytes = found.get(&row.name).map(|measurement| measurement.bytes);
     row.state = if row.bytes.is_some() { "present" } else { "missing" };
 
     row.backup = "none";
-    if !host.facts.can_schedule {
-        return Ok(());
-    }
     let (assignment, status) = host.request(requests::ReadSchedule { project: row.project.parse()? }).await?;
     let schedule = assignment.filter(|own| own.has_data).and_then(|own| own.versioned.schedule);
     if schedule.is_some_and(|schedule| !schedule.excluded.contains(&row.data)) {
