@@ -36,6 +36,23 @@ fn rule_of_another_program_is_named_on_either_host() -> Result<()> {
     let out = pair.cli(&outside)?;
     ensure!(out.exits(1)?.contains("--dport 3306 -j REJECT"), "{out}");
 
+    // A reply counts, also if DNAT has chosen the server.
+    let dnat = format!("PREROUTING -d 10.0.0.10 -p tcp -j DNAT --to {server}");
+    fabric.hosts[0].ns.sh(&format!("iptables -t nat -I {dnat}"))?;
+    let translated = ["reach", &client.to_string(), "10.0.0.10:3307"];
+    pair.cli(&translated)?.ok()?;
+    fabric.hosts[0].ns.sh("iptables -I DOCKER-USER -p tcp --dport 3307 -j DROP")?;
+    let out = pair.cli(&translated)?;
+    ensure!(out.exits(1)?.contains("--dport 3307 -j DROP"), "{out}");
+
+    fabric.hosts[0].ns.sh("iptables -I DOCKER-USER -p tcp --sport 3308 -j DROP")?;
+    let out = pair.cli(&["reach", &client.to_string(), &format!("{ROUTER}:3308")])?;
+    ensure!(out.exits(1)?.contains("--sport 3308 -j DROP"), "{out}");
+
+    fabric.hosts[1].ns.sh("iptables -I INPUT -p tcp --dport 3309 -j DROP")?;
+    let out = pair.cli(&["reach", &client.to_string(), &format!("{}:3309", HOSTS[1])])?;
+    ensure!(out.exits(1)?.contains("no reply has arrived"), "{out}");
+
     let tunnel_rule = "INPUT -p udp --dport 8472 -j DROP";
     fabric.hosts[0].ns.sh(&format!("iptables -I {tunnel_rule}"))?;
     wait_for("a missing reply", TIMEOUT, || {

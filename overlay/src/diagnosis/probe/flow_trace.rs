@@ -19,6 +19,7 @@ use super::rule_lookup;
 use crate::diagnosis::explain::legacy;
 use crate::diagnosis::explain::rule::Rule;
 use crate::host::kernel::nftables::{ISOLATION, SERVICES};
+use crate::host::kernel::probe_table::sees_new_packets;
 use crate::host::kernel::sysctl;
 use crate::host::kernel::traced::{RuleId, TraceEvent, TracedPacket};
 
@@ -78,20 +79,23 @@ impl Prober {
         };
 
         for flow in flows {
-            let mut packets =
-                events.iter().filter_map(|event| event.packet).filter(|packet| belongs_to(&flow, *packet));
-            let is_seen = packets.clone().next().is_some();
-            // Only a reply shows that the way back is open, on which a rule may drop the tunnel's packets.
+            let own_events = events_of(&flow, &events);
+            let is_seen = !own_events.is_empty();
+            // Only a reply shows that the route and the way back work.
             let lacks_reply = flow.port.protocol == Protocol::Tcp
                 && self.me.subnet.contains(flow.client)
                 && !self.me.subnet.contains(flow.server)
-                && network.contains(flow.server)
-                && !packets.any(|packet| packet.ip == Some([flow.server, flow.client]));
-            let result = match (dropping_rule(&flow, &events), &by_legacy) {
+                && !own_events.iter().any(|event| is_reply(&flow, event));
+            let result = match (dropping_rule(&own_events), &by_legacy) {
                 (Some(id), _) => verdict_of(&rule_lookup::rule(id).await),
                 (None, Some(result)) => result.clone(),
                 (None, None) if is_seen && lacks_reply => {
-                    Trace::Untested("no reply has arrived; `cli ping-mesh` tests the path".to_owned())
+                    let hint = if network.contains(flow.server) {
+                        "`cli ping-mesh` tests the path"
+                    } else {
+                        "check the destination's firewall, and the routes in both directions"
+                    };
+                    Trace::Untested(format!("no reply has arrived; {hint}"))
                 }
                 (None, None) if is_seen => Trace::Passed,
                 (None, None) => {
@@ -143,28 +147,52 @@ impl Prober {
     }
 }
 
-/// Returns whether a packet is one of the flow's test packets, or a reply to one.
-fn belongs_to(&Flow { client, server, port }: &Flow, packet: TracedPacket) -> bool {
-    let directions =
-        [(Some([client, server]), [PORT, port.number]), (Some([server, client]), [port.number, PORT])];
-    packet.protocol == port.protocol as u8 && directions.contains(&(packet.ip, packet.ports))
-}
+/// Returns the events of the flow's test packets and of their replies. It follows a packet through DNAT.
+fn events_of<'a>(flow: &Flow, events: &'a [TraceEvent]) -> Vec<&'a TraceEvent> {
+    let client = SocketAddr::new(flow.client, PORT);
+    let server = SocketAddr::new(flow.server, flow.port.number);
+    // These are the server, and the addresses to which DNAT has translated it.
+    let mut servers = BTreeSet::from([server]);
+    let mut own_ids = BTreeSet::new();
 
-/// Returns the rule that has dropped the first of the flow's packets. Network isolation is evaluated
-/// separately.
-fn dropping_rule<'a>(flow: &Flow, events: &'a [TraceEvent]) -> Option<&'a RuleId> {
-    // The kernel reuses an ID as soon as its packet is gone.
-    let mut is_ours = BTreeMap::new();
+    let mut own_events = Vec::new();
     for event in events {
         if let Some(packet) = event.packet {
-            is_ours.insert(event.id, belongs_to(flow, packet));
+            // The kernel reuses an ID as soon as its packet is gone.
+            if sees_new_packets(&event.rule) {
+                own_ids.remove(&event.id);
+            }
+            match ends_of(packet).filter(|_| packet.protocol == flow.port.protocol as u8) {
+                Some([from, to]) if from == client && (to == server || own_ids.contains(&event.id)) => {
+                    servers.insert(to);
+                    own_ids.insert(event.id)
+                }
+                Some([from, to]) if to == client && servers.contains(&from) => own_ids.insert(event.id),
+                _ => own_ids.remove(&event.id),
+            };
         }
-        let is_foreign = ![ISOLATION, SERVICES].iter().any(|prefix| event.rule.table.starts_with(prefix));
-        if event.is_dropped && is_foreign && is_ours.get(&event.id) == Some(&true) {
-            return Some(&event.rule);
+        if own_ids.contains(&event.id) {
+            own_events.push(event);
         }
     }
-    None
+    own_events
+}
+
+/// Returns the source and the destination of a packet.
+fn ends_of(packet: TracedPacket) -> Option<[SocketAddr; 2]> {
+    let addresses = packet.ip?;
+    Some([0, 1].map(|end| SocketAddr::new(addresses[end], packet.ports[end])))
+}
+
+fn is_reply(flow: &Flow, event: &TraceEvent) -> bool {
+    event.packet.and_then(ends_of).is_some_and(|[_, to]| to == SocketAddr::new(flow.client, PORT))
+}
+
+/// Returns the rule that has dropped the first of these packets. Network isolation is evaluated separately.
+fn dropping_rule<'a>(events: &[&'a TraceEvent]) -> Option<&'a RuleId> {
+    let is_foreign =
+        |rule: &RuleId| ![ISOLATION, SERVICES].iter().any(|prefix| rule.table.starts_with(prefix));
+    events.iter().find(|event| event.is_dropped && is_foreign(&event.rule)).map(|event| &event.rule)
 }
 
 fn verdict_of(rule: &Rule) -> Trace {

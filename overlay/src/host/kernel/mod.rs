@@ -36,7 +36,7 @@ pub(crate) mod notifications;
 pub(crate) mod offloads;
 pub(crate) mod own_routes;
 pub(crate) mod packet_queue;
-mod probe_table;
+pub(crate) mod probe_table;
 mod requests;
 mod responses;
 mod route_tags;

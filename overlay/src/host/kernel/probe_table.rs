@@ -13,6 +13,7 @@ use super::nftables::batch::{
 };
 use super::nftables::expression::{Expression, encode_rule};
 use super::nftables::{ARP, BRIDGE, INET, NETDEV, PROBE_TABLE_PREFIX, PROTOCOL};
+use super::traced::RuleId;
 
 /// The chain priority that runs before all other chains.
 const FIRST_PRIORITY: u32 = i32::MIN.cast_unsigned();
@@ -20,6 +21,8 @@ const FIRST_PRIORITY: u32 = i32::MIN.cast_unsigned();
 pub(super) const IN: u32 = 0;
 /// The hook `NF_ARP_OUT`.
 pub(super) const ARP_OUT: u32 = 1;
+/// The hook `NF_INET_FORWARD`.
+pub(super) const FORWARD: u32 = 2;
 /// The hook `NF_INET_LOCAL_OUT`.
 pub(super) const OUT: u32 = 3;
 
@@ -30,6 +33,15 @@ pub(super) struct ProbeTable {
     table: String,
     /// The families in which this process has created the table.
     families: BTreeSet<u8>,
+}
+
+fn chain_name(hook: u32, device: Option<&str>) -> String {
+    format!("hook{hook}{}", device.unwrap_or_default())
+}
+
+/// Returns whether this rule sees packets as they arrive or are created, before any address is translated.
+pub(crate) fn sees_new_packets(rule: &RuleId) -> bool {
+    rule.table.starts_with(PROBE_TABLE_PREFIX) && rule.chain != chain_name(FORWARD, None)
 }
 
 impl ProbeTable {
@@ -52,7 +64,7 @@ impl ProbeTable {
         device: Option<&str>,
         rules: &[Vec<Expression<'_>>],
     ) -> io::Result<()> {
-        let chain = format!("hook{hook}{}", device.unwrap_or_default());
+        let chain = chain_name(hook, device);
         // The attribute numbers are `NFTA_TABLE_*`, `NFTA_CHAIN_*`, `NFTA_HOOK_*` and `NFTA_RULE_*`.
         let table = text(1, &self.table);
         let device = device.map_or_else(Vec::new, |device| text(3, device));
