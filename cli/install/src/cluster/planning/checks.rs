@@ -396,7 +396,7 @@ pub(crate) fn versions(
     for (host, inspected) in hosts {
         let Some(version) = releases::installed(inspected) else { continue };
 
-        let text = match releases::numbers(version).cmp(&releases::numbers(own_version)) {
+        let text = match releases::parse(version).cmp(&releases::parse(own_version)) {
             // `releases` reports this host, for which `cli cluster upgrade` would be the wrong advice.
             _ if releases::is_too_old(version) => continue,
             Ordering::Greater => {

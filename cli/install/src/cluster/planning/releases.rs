@@ -1,6 +1,7 @@
 //! Refuses hosts whose release is older than the oldest one that `cli cluster` supports. All other modules
 //! rely on this check, and never ask what a host's binaries can do. This module performs no I/O.
 
+use cli_protocol::version::{OLDEST_SUPPORTED, Version};
 use cli_ssh::finding::Finding;
 
 use super::{
@@ -9,14 +10,12 @@ use super::{
     layout::{Layout, Status},
 };
 
-/// The oldest release that can share a cluster with this one.
-const OLDEST_SUPPORTED: &str = "0.7.0";
 /// The commit from which [`OLDEST_SUPPORTED`] is built.
 const OLDEST_SUPPORTED_COMMIT: &str = "c978b70d";
 
-/// Returns the numbers of a version such as `0.7.0`, which compare like the releases.
-pub(super) fn numbers(version: &str) -> Vec<u32> {
-    version.split('.').map_while(|part| part.parse().ok()).collect()
+/// Parses a version such as `0.7.0`. An invalid one compares as older than all releases.
+pub(super) fn parse(version: &str) -> Option<Version> {
+    version.parse().ok()
 }
 
 /// Returns the release of the host's binaries, unless they are missing or left over from a former cluster.
@@ -28,7 +27,7 @@ pub(super) fn installed(machine: &InspectedHost) -> Option<&str> {
 }
 
 pub(super) fn is_too_old(version: &str) -> bool {
-    numbers(version) < numbers(OLDEST_SUPPORTED)
+    parse(version) < Some(OLDEST_SUPPORTED)
 }
 
 fn refusal(machine: &InspectedHost, version: &str, how: &str) -> Finding {

@@ -15,7 +15,7 @@ use crate::cluster::planning::{
     credentials::{Credentials, certificates},
     plan::VERSION,
     recognize::listens_at,
-    releases::{self, numbers},
+    releases,
 };
 
 /// Returns the certificate of the one CA that all daemons trust.
@@ -178,13 +178,14 @@ pub(super) fn of_releases(candidates: &[Candidate]) -> Vec<Finding> {
         let next = releases::installed(&candidate.machine).unwrap_or(VERSION);
         let mut running = candidate.installation.daemons.iter().map(|daemon| &daemon.version);
 
-        let text = if let Some(newer) = running.find(|version| numbers(version) > numbers(next)) {
-            format!("it runs Weft {newer}, and would get {next}: use the binaries of its release")
-        } else if installs_binaries && numbers(next) != numbers(VERSION) {
-            format!("it would keep Weft {next}, and other hosts would get {VERSION}: upgrade it first")
-        } else {
-            continue;
-        };
+        let text =
+            if let Some(newer) = running.find(|version| releases::parse(version) > releases::parse(next)) {
+                format!("it runs Weft {newer}, and would get {next}: use the binaries of its release")
+            } else if installs_binaries && releases::parse(next) != releases::parse(VERSION) {
+                format!("it would keep Weft {next}, and other hosts would get {VERSION}: upgrade it first")
+            } else {
+                continue;
+            };
         findings.push(Finding::problem("version", candidate.name(), text));
     }
     findings
