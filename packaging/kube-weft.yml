@@ -79,7 +79,7 @@ spec:
       - {operator: Exists}
       initContainers:
       - name: install-cni-plugin
-        image: localhost/weft:0.7.0
+        image: localhost/weft:0.8.0
         command: [cp]
         args: [-f, /flannel, /opt/cni/bin/flannel]
         securityContext:
@@ -87,7 +87,7 @@ spec:
         volumeMounts:
         - {name: cni-plugin, mountPath: /opt/cni/bin}
       - name: install-cni
-        image: localhost/weft:0.7.0
+        image: localhost/weft:0.8.0
         command: [/opt/bin/install-conf]
         args: [/etc/kube-flannel/cni-conf.json, /etc/cni/net.d/10-flannel.conflist]
         securityContext:
@@ -97,7 +97,7 @@ spec:
         - {name: flannel-cfg, mountPath: /etc/kube-flannel/}
       containers:
       - name: kube-flannel
-        image: localhost/weft:0.7.0
+        image: localhost/weft:0.8.0
         command: [/opt/bin/flanneld]
         args: [--ip-masq, --kube-subnet-mgr, --healthz-port=8081, --saved-subnet-file=/var/lib/weft/overlay/]
         env:

@@ -1,4 +1,4 @@
-image: localhost/weft:0.7.0
+image: localhost/weft:0.8.0
 imagePullSecrets: []
 
 # If network, ipv6Network, a key of backend or networkPolicy is not set, the running network keeps its setting.
