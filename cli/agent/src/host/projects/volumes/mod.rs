@@ -4,6 +4,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `pack`, `extract` | Convert between files and a section of an archive |
+//! | `sparse` | Writes a file with holes |
 //! | `attributes` | Converts between extended attributes and their records |
 //! | [`dumps`] | Runs the commands that write and read a dump |
 //! | [`staging`] | Keeps new data beside the old until all of it is complete |
@@ -20,6 +21,7 @@ pub(super) mod kept;
 mod pack;
 mod reserved;
 pub(super) mod snapshots;
+mod sparse;
 pub(super) mod staging;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]

@@ -30,10 +30,12 @@ use super::{
     BUFFER_BYTES,
     attributes::{self, Records, Source},
     reserved::is_reserved,
+    sparse,
 };
 
 /// The unit of `st_blocks`.
-const BLOCK_BYTES: u64 = 512;
+pub(super) const TRUNCATED: &str = "it was truncated while it was being read";
+pub(super) const BLOCK_BYTES: u64 = 512;
 const CHANGED: &str = "it has changed meanwhile: stop the program that writes to it";
 
 /// Measures a tree whose entries may vanish meanwhile.
@@ -236,7 +238,7 @@ impl<W: Write> Packer<'_, W> {
         let mut contents = file.take(metadata.len());
 
         if has_holes(file, metadata)? {
-            self.archive.append_file(name, &mut file.try_clone()?)?;
+            sparse::append(self.archive, header, name, file, metadata.len())?;
         } else if metadata.len() <= BUFFER_BYTES as u64 {
             self.buffer.clear();
             header.set_size(contents.read_to_end(&mut self.buffer)? as u64);
@@ -244,7 +246,7 @@ impl<W: Write> Packer<'_, W> {
         } else {
             let buffered = BufReader::with_capacity(BUFFER_BYTES, &mut contents);
             self.archive.append_data(&mut header, name, buffered)?;
-            ensure!(contents.limit() == 0, "it was truncated while it was being read");
+            ensure!(contents.limit() == 0, TRUNCATED);
         }
 
         let state = |metadata: &Metadata| (metadata.len(), metadata.ctime(), metadata.ctime_nsec());

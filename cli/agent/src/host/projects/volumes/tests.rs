@@ -79,6 +79,29 @@ impl io::Write for Interrupted<'_> {
 }
 
 #[test]
+fn live_copy_of_a_truncated_sparse_file_fails_or_can_be_restored() {
+    let before =
+        "mkdir data; cd data; echo kept >z; dd if=/dev/urandom of=a bs=64K seek=16 count=1 status=none";
+    let mut failures = 0;
+    for after_bytes in (512..4000).step_by(512) {
+        let root = tempfile::tempdir().unwrap();
+        shell(root.path(), before);
+        let script = Some((root.path(), "truncate -s -1024 data/a"));
+        let mut out = Interrupted { archive: Vec::new(), after_bytes, script };
+
+        if let Err(error) = pack(&root.path().join("data"), Path::new("data"), CopyMode::Live, &mut out) {
+            assert!(format!("{error:#}").contains("it was truncated"), "{error:#}");
+            failures += 1;
+            continue;
+        }
+        let copy = root.path().join("copy");
+        extract(&mut &out.archive[..], Path::new("data"), &copy, &Elsewhere::new()).unwrap();
+        assert_eq!(shell(&copy, "cat z"), "kept\n");
+    }
+    assert_ne!(failures, 0);
+}
+
+#[test]
 fn live_copy_survives_writers_at_any_point_and_never_leaves_its_volume() {
     let before = "mkdir -p outside data/b data/d; echo secret | tee outside/1 outside/2; cd data
         echo old | tee a b/1 b/2 c d/1 kept; ln c linked";
