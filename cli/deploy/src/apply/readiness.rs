@@ -120,10 +120,10 @@ pub(super) fn is_on_probation(container: &Container) -> bool {
 }
 
 /// Judges whether a replica that is ready can read its dump. The images of databases initialize empty data
-/// with a temporary server, which passes many health checks, but does not listen on the network.
+/// with a temporary server, which passes many health checks, but does not listen on the network. Nothing
+/// tells a service that never listens from such a server, so that service waits for the whole timeout.
 pub(super) fn judge_for_dump(container: &Container, expected: &Expectation, waited: Duration) -> Verdict {
-    let is_server = !container.exposed.is_empty() || !expected.listening.is_empty();
-    if is_server && container.listening.is_empty() && waited < expected.port_timeout {
+    if container.listening.is_empty() && waited < expected.port_timeout {
         return Verdict::Pending("it to listen on a port".to_owned());
     }
     Verdict::Ready

@@ -115,6 +115,13 @@ impl Move {
         let Self { source, target, .. } = self;
         for item in &self.items {
             let shown = volumes::shown(&item.key, &world.ledger, &world.project_dir);
+            if world.hosts.get(&item.host).is_some_and(|state| state.survey.dumps.contains_key(&item.name)) {
+                return Some(format!(
+                    "{shown} cannot move, because its restored dump on {source} is not loaded yet. Deploy \
+                     the service on {source} first, and change its x-hosts afterwards"
+                ));
+            }
+
             let is_recorded = world.ledger.data.contains_key(&item.key);
             if let Some(doubt) = volumes::doubt(item, world).filter(|_| is_recorded) {
                 return Some(format!(

@@ -1,4 +1,4 @@
-//! `cli volume verify`: reads a whole backup as a restore would, and changes nothing.
+//! `cli volume verify`: reads a whole backup and verifies its checksums, but changes nothing.
 
 use std::collections::BTreeSet;
 

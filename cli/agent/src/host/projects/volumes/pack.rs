@@ -34,8 +34,8 @@ use super::{
 };
 
 /// The unit of `st_blocks`.
-pub(super) const TRUNCATED: &str = "it was truncated while it was being read";
 pub(super) const BLOCK_BYTES: u64 = 512;
+pub(super) const TRUNCATED: &str = "it was truncated while it was being read";
 const CHANGED: &str = "it has changed meanwhile: stop the program that writes to it";
 
 /// Measures a tree whose entries may vanish meanwhile.
