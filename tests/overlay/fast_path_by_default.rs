@@ -1,10 +1,9 @@
-//! Tests on which hosts `-datapath=auto` uses the eBPF fast path: on new ones whose firewall allows it, but
-//! not on those that were upgraded. Also tests that `-datapath=rust` is as safe.
+//! Tests on which hosts `-datapath=auto` uses the eBPF fast path: on those whose firewall allows it. Also
+//! tests that `-datapath=rust` is as safe.
 
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::Value;
 use weft_tests::fabric::{Container, Fabric, HOSTS};
 use weft_tests::fast_path::{
     check_not_taken, has_programs, sent_by, status, through, wait_blocker_reported, wait_listed, wait_taken,
@@ -20,7 +19,6 @@ use weft_tests::wait::{SOON, wait_for};
 
 const QUIET: &str = "FLANNELD_MONITOR_PATHS=false";
 const COUNTING_RULE: &str = "DOCKER-USER -p tcp --dport 443";
-const UPGRADE_ADVICE: &str = "restart overlayd with FLANNELD_DATAPATH_FAST_PATH=true";
 
 fn path<'a>(from: &'a Container, to: &'a Container) -> Path<'a> {
     Path { from: &from.ns, to: &to.ns, address: to.address.into() }
@@ -145,7 +143,7 @@ fn rust_data_path_without_ebpf_uses_the_kernels_device_and_checks_sources() -> R
 }
 
 #[test]
-fn upgraded_host_keeps_the_kernel_path_until_the_operator_asks() -> Result<()> {
+fn host_keeps_the_fast_path_after_a_restart_and_a_reboot() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
     let overlay = Overlay::new(&fabric, NETWORK_CONFIG)?;
     let mut node = overlay.node(0, &[QUIET])?;
@@ -167,37 +165,10 @@ fn upgraded_host_keeps_the_kernel_path_until_the_operator_asks() -> Result<()> {
     wait_health(&fabric, &["used by 1 of 1 host"])?;
     node.stop()?;
     node.start()?;
-    wait_on(&node).context("a new host after a restart")?;
+    wait_on(&node).context("after a restart")?;
     reboot(&mut node)?;
     node.start()?;
-    wait_on(&node).context("a new host after a reboot")?;
-
-    // An earlier release leaves the same files, except for this one.
-    node.stop()?;
-    fs::remove_file(directory.join("overlayd.origin"))?;
-    node.start()?;
-    wait_declined(&node, UPGRADE_ADVICE).context("after an upgrade")?;
-    wait_health(&fabric, &["used by 0 of 1 host", UPGRADE_ADVICE])?;
-    reboot(&mut node)?;
-    node.start()?;
-    wait_declined(&node, UPGRADE_ADVICE).context("after an upgrade and a reboot")?;
-
-    // The report of an earlier release is the same, except for this field.
-    wait_health(&fabric, &[UPGRADE_ADVICE])?;
-    reboot(&mut node)?;
-    let key = overlay_api::wire::mesh::node_report::report_key(
-        "/coreos.com/network",
-        format!("{}/24", node.env.base).parse()?,
-    );
-    let mut report: Value = serde_json::from_str(&overlay.store().value(&key, true)?)?;
-    report.as_object_mut().and_then(|fields| fields.remove("fast_path")).context("no field fast_path")?;
-    overlay.store().set(&key, &report.to_string())?;
-    node.start()?;
-    wait_declined(&node, UPGRADE_ADVICE).context("after an upgrade during a reboot")?;
-
-    node.stop()?;
-    node.start_with(&[QUIET, "FLANNELD_DATAPATH_FAST_PATH=true"])?;
-    wait_on(&node)
+    wait_on(&node).context("after a reboot")
 }
 
 #[test]

@@ -8,11 +8,7 @@ use overlay_types::DatapathChoice;
 use crate::backend::fast_path::{Options, Policy};
 
 /// Returns the options of the fast path, or why the host keeps the kernel's path and how to change that.
-pub(super) fn choose(
-    config: &Config,
-    network: &NetworkConfig,
-    was_upgraded: bool,
-) -> Result<Options, &'static str> {
+pub(super) fn choose(config: &Config, network: &NetworkConfig) -> Result<Options, &'static str> {
     let flags = &config.datapath;
     let is_requested = match flags.choice.or(network.datapath).unwrap_or_default() {
         DatapathChoice::Kernel if flags.choice.is_some() => {
@@ -22,22 +18,14 @@ pub(super) fn choose(
         DatapathChoice::Rust => true,
         DatapathChoice::Auto => false,
     };
-    if flags.fast_path == Some(false) {
+    if !flags.fast_path {
         return Err("overlayd runs with -datapath-fast-path=false");
     }
 
-    if !is_requested {
-        if matches!(&network.backend, BackendConfig::Vxlan(vxlan) if vxlan.gbp || vxlan.learning) {
-            return Err("it does not support Backend.GBP and Backend.Learning");
-        }
-        if was_upgraded && flags.fast_path.is_none() {
-            return Err(if config.kube.is_some() {
-                "an upgrade does not enable it; to do so, run `cli kube install --datapath rust`"
-            } else {
-                "an upgrade does not enable it; to do so, restart overlayd with \
-                 FLANNELD_DATAPATH_FAST_PATH=true"
-            });
-        }
+    let has_unsupported_option =
+        matches!(&network.backend, BackendConfig::Vxlan(vxlan) if vxlan.gbp || vxlan.learning);
+    if !is_requested && has_unsupported_option {
+        return Err("it does not support Backend.GBP and Backend.Learning");
     }
 
     let external = match (flags.fast_path_external, network.external_fast_path) {

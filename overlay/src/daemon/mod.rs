@@ -40,7 +40,6 @@ mod missing_address;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod model;
-mod origin;
 mod serving;
 pub(crate) mod source_check;
 mod stack;
@@ -100,7 +99,6 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
         if let Some(path) = &config.status_socket {
             retry_while_taken(|| unix_socket::check_unused(path, "-subnet-file"), |_| true).await?;
         }
-        origin::record_local_traces(&config);
         let local = LocalServices::start(&config, Role::Daemon, files);
         crash_loop::record_start(&config);
         let mut tasks = JoinSet::new();

@@ -27,7 +27,7 @@ use super::stack_setup::StackSetup;
 use super::start::Startup;
 use crate::backend::DualStack;
 use crate::catalog::Catalog;
-use crate::daemon::{leftovers, origin};
+use crate::daemon::leftovers;
 use crate::diagnosis::Reporter;
 use crate::diagnosis::probe::{self, Identity, ProbeContext, Prober};
 use crate::host::CloudRoute;
@@ -58,8 +58,6 @@ pub(super) struct ConfiguredHost {
     env: SubnetEnv,
     /// The source of the status that the status socket and `/metrics` report.
     pub(super) source: Arc<dyn Source>,
-    /// See [`origin`].
-    was_upgraded: bool,
 }
 
 impl ConfiguredHost {
@@ -136,25 +134,13 @@ impl Startup<'_> {
             );
         }
         let checks = stacks.iter().filter_map(|stack| stack.source_check.clone()).collect();
-        let was_upgraded =
-            origin::was_upgraded(config, &self.exchange, name.subnet, endpoint.public_ip).await;
         let source = Arc::new(SourceCheckStatus { source, checks });
-        let source = setup.fast_path(&stacks, was_upgraded, source, tasks)?;
+        let source = setup.fast_path(&stacks, source, tasks)?;
         self.status_tx.send_replace(Some(Arc::clone(&source)));
         let mtu = self.leases.containers_mtu(primary_mtu, ipv6_mtu);
         let env =
             SubnetEnv { network: network.network, subnet: name.subnet, ipv6, mtu, ip_masq: config.ip_masq };
-        Ok(ConfiguredHost {
-            endpoint,
-            maintainer,
-            name,
-            stacks,
-            probe_contexts,
-            cloud_route,
-            env,
-            source,
-            was_upgraded,
-        })
+        Ok(ConfiguredHost { endpoint, maintainer, name, stacks, probe_contexts, cloud_route, env, source })
     }
 
     /// Installs the network isolation rules, before any container can start.
@@ -217,17 +203,8 @@ impl Startup<'_> {
     ) -> Result<MainLoop, DaemonError> {
         let Self { config, leases, .. } = self;
         let identities = self.identities(&host, bridge);
-        let ConfiguredHost {
-            endpoint,
-            maintainer,
-            name,
-            stacks,
-            probe_contexts,
-            cloud_route,
-            env,
-            source,
-            was_upgraded,
-        } = host;
+        let ConfiguredHost { endpoint, maintainer, name, stacks, probe_contexts, cloud_route, env, source } =
+            host;
         let (updates, updates_rx) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
         tasks.spawn(leases.watch(updates, cloud_route.clone()).boxed());
 
@@ -279,7 +256,6 @@ impl Startup<'_> {
             handshakes: self.handshakes.subscribe(),
             probers,
             datapath: source,
-            was_upgraded,
             metrics_port: config
                 .healthz
                 .filter(|address| !address.ip().is_loopback())

@@ -209,7 +209,6 @@ impl StackSetup<'_> {
     pub(super) fn fast_path(
         &self,
         stacks: &[Stack],
-        was_upgraded: bool,
         source: Arc<dyn Source>,
         tasks: &mut JoinSet<()>,
     ) -> Result<Arc<dyn Source>, DaemonError> {
@@ -228,7 +227,7 @@ impl StackSetup<'_> {
                 .map_or(FastPathSupport::Device, |stack| stack.datapath.fast_path_support()),
         };
 
-        let choice = fast_path_choice::choose(self.config, self.network, was_upgraded);
+        let choice = fast_path_choice::choose(self.config, self.network);
         let (source, task) = fast_path::start(host, choice, source);
         tasks.spawn(task);
         Ok(source)

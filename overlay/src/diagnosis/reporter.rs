@@ -66,8 +66,6 @@ pub(crate) struct Reporter {
     pub(crate) handshakes: watch::Receiver<HandshakeStatus>,
     pub(crate) probers: Vec<Arc<Prober>>,
     pub(crate) datapath: Arc<dyn Source>,
-    /// See [`FastPathStatus::was_upgraded`].
-    pub(crate) was_upgraded: bool,
     pub(crate) metrics_port: Option<u16>,
 }
 
@@ -181,7 +179,7 @@ impl Reporter {
             Some(fast_path) => (fast_path.on, fast_path.reason),
             None => (false, report.fast_path_declined.unwrap_or_default()),
         };
-        FastPathStatus { on, reason, was_upgraded: self.was_upgraded }
+        FastPathStatus { on, reason }
     }
 
     pub(crate) async fn report(&self) -> NodeReport {

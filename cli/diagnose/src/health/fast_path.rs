@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn hosts_with_the_same_reason_share_a_line() -> io::Result<()> {
-        let status = |on, reason: &str| FastPathStatus { on, reason: reason.to_owned(), was_upgraded: false };
+        let status = |on, reason: &str| FastPathStatus { on, reason: reason.to_owned() };
         let [on, limited, off] =
             [status(true, ""), status(true, "UDP is slow"), status(false, "a rule counts")];
         let hosts =

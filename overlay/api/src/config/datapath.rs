@@ -51,7 +51,7 @@ pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
         queues,
         cpus: cpus(parsed.value("datapath-cpus"), queues)?,
         source_check: parsed.bool("datapath-source-check"),
-        fast_path: given_bool(parsed, "datapath-fast-path"),
+        fast_path: given_bool(parsed, "datapath-fast-path").unwrap_or(true),
         fast_path_external: given_bool(parsed, "datapath-fast-path-external"),
         max_flows,
         user_space,
@@ -152,8 +152,8 @@ pub struct DatapathOptions {
     /// address.
     pub source_check: bool,
     /// `-datapath-fast-path`: whether packets of established flows may bypass the host's bridge, firewall and
-    /// routing. If it is `None`, they may, except under `auto` on a host that was upgraded.
-    pub fast_path: Option<bool>,
+    /// routing.
+    pub fast_path: bool,
     /// `-datapath-fast-path-external`: whether the fast path also handles packets from and to addresses
     /// outside the overlay. If it is `None`, the network config decides.
     pub fast_path_external: Option<bool>,
@@ -175,7 +175,7 @@ impl Default for DatapathOptions {
             queues: 1,
             cpus: Vec::new(),
             source_check: true,
-            fast_path: None,
+            fast_path: true,
             fast_path_external: None,
             max_flows: 65_536,
             user_space: false,

@@ -264,8 +264,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Bool,
         "true",
         "allow the eBPF fast path, on which established flows bypass the host's bridge, firewall and \
-         routing; with the data path auto, a host that has run release 0.6.0 or earlier uses it only if this \
-         flag is given",
+         routing",
     ),
     flag(
         "datapath-flows",

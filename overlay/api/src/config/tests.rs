@@ -160,7 +160,7 @@ fn the_data_path_is_chosen_and_tuned_by_flags() {
         queues: 2,
         cpus: vec![0, 2],
         source_check: false,
-        fast_path: None,
+        fast_path: true,
         max_flows: 65_536,
         user_space: false,
         obsolete_flags: vec!["datapath-inject"],

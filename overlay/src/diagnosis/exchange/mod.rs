@@ -55,17 +55,6 @@ impl Exchange {
         }
     }
 
-    /// Returns the node report that was last published for this subnet. Kubernetes keeps none.
-    ///
-    /// # Errors
-    /// Fails if the store rejects the request or does not respond.
-    pub(crate) async fn last_report(&self, subnet: Subnet) -> Result<Option<String>, ClientError> {
-        match self {
-            Self::Store(store) => store.last_report(subnet).await,
-            Self::Kube(_) => Ok(None),
-        }
-    }
-
     /// Returns the advice to append to the warning about rejected reports. It may be empty.
     pub(crate) fn fix(&self) -> String {
         match self {

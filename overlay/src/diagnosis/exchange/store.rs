@@ -67,11 +67,6 @@ impl StoreKeys {
         self.keys.rewrite(&report_key(&self.prefix, subnet), json, REPORT_TTL_S, &REPORT_LEASE).await
     }
 
-    pub(super) async fn last_report(&self, subnet: Subnet) -> Result<Option<String>, ClientError> {
-        let (report, _) = self.keys.value(&report_key(&self.prefix, subnet)).await?;
-        Ok(report)
-    }
-
     /// Returns advice with the command that allows the role `overlay` to write reports.
     pub(super) fn fix(&self) -> String {
         let prefix = &self.prefix;

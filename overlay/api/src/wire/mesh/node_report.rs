@@ -108,10 +108,6 @@ pub struct FastPathStatus {
     /// Why the fast path is off. If it is on, this names the traffic that is excluded and why, or is empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// Whether a release up to 0.6.0 has run on the host, so that `auto` keeps the kernel's path. overlayd
-    /// reads this after a reboot, if it has no files that survive one.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub was_upgraded: bool,
 }
 
 /// The WireGuard handshakes that keep failing. overlayd does not list them as errors, because only `cli`
