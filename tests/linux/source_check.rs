@@ -251,28 +251,3 @@ fn warns_when_a_saved_copy_of_the_table_breaks_nftables_conf() {
     wait_for_problem_count(0);
     assert!(loads());
 }
-
-#[test]
-fn the_external_devices_of_release_0_2_0_are_replaced_and_keep_their_addresses() {
-    let dual_stack = VXLAN_CONFIG.replacen('{', r#"{"EnableIPv6":true,"IPv6Network":"fd00:17::/48","#, 1);
-    let devices = [("flannel.1", "02:11:22:33:44:04"), ("flannel-v6.1", "02:11:22:33:44:06")];
-    for (config, devices) in [(VXLAN_CONFIG, &devices[..1]), (&dual_stack, &devices[..])] {
-        let hosts = crate::ipv6::hosts(config);
-        for (name, mac) in devices {
-            let add = format!("link add {name} address {mac} up type vxlan external vnifilter dstport 8472");
-            hosts.ip(0, &add.split(' ').collect::<Vec<_>>());
-        }
-        hosts.sh(0, "bridge vni add dev flannel.1 vni 1");
-        let [_first, (_second, b)] = [0, 1].map(|host| hosts.ready(host, RUST));
-        hosts.wait_until_reachable(0, &b);
-        if devices.len() == 2 {
-            crate::ipv6::reach_each_other(&hosts, "flannel-v6.1");
-        }
-        for (name, mac) in devices {
-            let link = hosts.ip(0, &["-d", "link", "show", name]);
-            assert!(link.contains("vxlan id 1 ") && link.contains(mac), "{link}");
-        }
-        assert!(engine(&hosts).settings.source_check);
-        assert_eq!(hosts.exec(0, &["nft", "list tables"]).matches("overlayd-sources").count(), devices.len());
-    }
-}

@@ -155,12 +155,6 @@ fn dns_and_isolation_continue_between_two_processes() -> Result<()> {
     }
     run("! journalctl | grep 'nftables refuses'")?;
 
-    // A release that rejects the handover must be able to replace the tables.
-    run(r"printf '#!/bin/sh\nexit 2\n' >/old; install /old /usr/bin/overlayd
-        touch /run/hold; systemctl stop overlayd")?;
-    host.ns.nft("delete table inet overlayd-separation-1").context("after a rollback")?;
-    run("install /new /usr/bin/overlayd; rm /run/hold")?;
-
     // A process that freezes during the handover delays its successor only for a limited time.
     run("echo WEFT_HANDOVER_SEC=10 >>/etc/weft/overlayd.env; systemctl restart overlayd")?;
     wait_until(IS_HANDED_OVER)?;

@@ -143,33 +143,6 @@ fn masqueraded_connections_survive_device_recreation() -> Result<()> {
 }
 
 #[test]
-fn masqueraded_connections_survive_replacing_the_device_of_release_0_2_0() -> Result<()> {
-    let fabric = Fabric::new(&HOSTS[..2])?;
-    let mut testbed = Testbed::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
-    testbed.nodes[A].stop()?;
-    let host = &fabric.hosts[A].ns;
-    let peer_host = &fabric.hosts[B];
-    let own = testbed.nodes[A].env.base;
-    let peer = testbed.nodes[B].env.base;
-    host.sh(&format!(
-        "ip link del flannel.1
-         ip link add flannel.1 address {} mtu 1450 up type vxlan external dstport 8472
-         ip address add {own}/32 dev flannel.1
-         ip neighbour add {peer} lladdr {} dev flannel.1
-         ip route add {peer}/24 encap ip id 1 dst {} via {peer} dev flannel.1 onlink
-         iptables -t nat -I POSTROUTING -p tcp -o flannel.1 -j MASQUERADE --to-ports 999",
-        flannel::mac(host)?,
-        flannel::mac(&peer_host.ns)?,
-        peer_host.address
-    ))?;
-    let connection = Connection::open(testbed.path(A, B))?;
-    ensure!(connection.server.peer_addr()? == (own, 999).into(), "{connection:?}");
-    host.sh("iptables -t nat -D POSTROUTING -p tcp -o flannel.1 -j MASQUERADE --to-ports 999")?;
-    testbed.nodes[A].start()?;
-    connection.exchange(1 << 20)
-}
-
-#[test]
 fn a_restart_keeps_the_device_and_running_flows() -> Result<()> {
     let each_tier =
         [(&DATA_PATH_COMBINATIONS[0], A), (&DATA_PATH_COMBINATIONS[1], A), (&DATA_PATH_COMBINATIONS[2], B)];

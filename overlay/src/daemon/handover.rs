@@ -14,8 +14,6 @@ use std::num::NonZeroU32;
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
-use std::path::Path;
-use std::process::Stdio;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
@@ -40,15 +38,14 @@ use crate::catalog::Catalog;
 use crate::dns::{DnsService, DnsSockets, EXIT_CHECK_INTERVAL, Role};
 use crate::host::handover::{SOCKETS_CHANGED, TIMEOUT, socket_name};
 use crate::host::saved_config::read_config;
-use crate::host::system::binary;
 use crate::isolation::owner;
 use crate::leases::load_snapshot;
 
 /// The number of seconds for which the process waits. Only a unit with `KillMode=process` should set it.
 const VARIABLE: &str = "WEFT_HANDOVER_SEC";
 const PROCESS_NAME: &str = "weft-handover";
-/// With this argument, the process exits successfully. Releases without a handover reject it as an unknown
-/// flag.
+/// With this argument, the process exits successfully. Release 0.7.0 passes it to the binary that has
+/// replaced its own, and hands its sockets over only if that succeeds.
 const SUPPORT_QUERY: &str = "-supports-handover";
 /// The delay before a process that has died is replaced.
 const RESPAWN_DELAY: Duration = Duration::from_secs(1);
@@ -136,7 +133,10 @@ async fn supply_process(
     let connection = tokio::net::UnixStream::from_std(ours.try_clone()?)?;
 
     // This link still leads to the running release after an upgrade has replaced the file.
-    let mut child = command(Path::new("/proc/self/exe"))
+    let mut child = Command::new("/proc/self/exe")
+        .arg0(PROCESS_NAME)
+        .env_remove("NOTIFY_SOCKET")
+        .env_remove(weft_common::watchdog::VARIABLE)
         .args(env::args_os().skip(1))
         .stdin(OwnedFd::from(theirs))
         .spawn()?;
@@ -158,12 +158,6 @@ async fn supply_process(
             status = child.wait() => return Err(io::Error::other(status?.to_string())),
         }
     }
-}
-
-fn command(binary: &Path) -> Command {
-    let mut command = Command::new(binary);
-    command.arg0(PROCESS_NAME).env_remove("NOTIFY_SOCKET").env_remove(weft_common::watchdog::VARIABLE);
-    command
 }
 
 /// Returns whether another overlayd only asks whether this release supports the handover.
@@ -195,7 +189,8 @@ pub fn run_handover(config: &Config) -> LocalBoxFuture<'_, io::Result<()>> {
         // Listen first, because systemd may already be starting the successor.
         let Some(vni) = saved_vni(config) else { return Ok(()) };
         let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(socket_name(vni))?)?;
-        if files.is_empty() || !expects_successor(config).await {
+        // A host without a snapshot is leaving its cluster.
+        if files.is_empty() || load_snapshot(config).is_none() {
             return Ok(());
         }
 
@@ -239,18 +234,6 @@ fn receive_until_closed(parent: &UnixStream) -> io::Result<Vec<OwnedFd>> {
         files = receive_files(parent.as_fd())?;
     }
     Ok(files)
-}
-
-async fn expects_successor(config: &Config) -> bool {
-    // A host without a snapshot is leaving its cluster.
-    if load_snapshot(config).is_none() {
-        return false;
-    }
-
-    // After a rollback to 0.5.0, this process would only lock the next one out of the tables.
-    let Some(binary) = binary::replacement() else { return true };
-    let answer = command(&binary).arg(SUPPORT_QUERY).stdin(Stdio::null()).stderr(Stdio::null()).status();
-    matches!(timeout(TIMEOUT, answer).await, Ok(Ok(status)) if status.success())
 }
 
 /// Sends the descriptors to the first trusted client, and returns its connection.

@@ -264,7 +264,9 @@ fn unusable_tls_file(files: &TlsFiles) -> Option<Fault> {
 
 /// Returns a fault if another file has taken the place of the running binary.
 fn replaced_binary() -> Option<Fault> {
-    binary::replacement()?;
+    if !binary::is_replaced() {
+        return None;
+    }
 
     let what = "overlayd has not been restarted since its binary was replaced";
     let fix = "finish the upgrade with `cli cluster upgrade`, or restart overlayd";

@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use overlay_datapath::kernel::shared_files;
 use overlay_datapath::kernel::socket_holder::{self, SocketHolder};
-use overlay_types::{Subnet, Vni, number};
+use overlay_types::{Subnet, Vni};
 use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 use tracing::warn;
@@ -132,16 +132,8 @@ pub(crate) fn belongs_to_other_network(bridge: &str, own: Vni, interfaces: &[Int
 /// Returns the devices of the networks other than `own` that an overlayd on this host serves.
 pub(crate) fn other_network_devices(own: Vni, interfaces: &[Interface]) -> Vec<&Interface> {
     let sockets = fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
-    claimed_devices(own, interfaces, &sockets).collect()
-}
-
-fn claimed_devices<'i>(
-    own: Vni,
-    interfaces: &'i [Interface],
-    sockets: &str,
-) -> impl Iterator<Item = &'i Interface> {
-    let is_served = move |vni| is_claimed_by_other(vni, own, sockets);
-    interfaces.iter().filter(move |device| device.name.strip_prefix("flannel.").is_some_and(is_served))
+    let is_served = |vni| is_claimed_by_other(vni, own, &sockets);
+    interfaces.iter().filter(|device| device.name.strip_prefix("flannel.").is_some_and(is_served)).collect()
 }
 
 fn is_claimed_by_other(vni: &str, own: Vni, sockets: &str) -> bool {
@@ -154,16 +146,8 @@ fn bridge_serves_other_network(bridge: &str, own: Vni, interfaces: &[Interface],
     let has_address_in = |subnet: Subnet| bridge.addresses.iter().any(|address| subnet.contains(*address));
     let mut advertised =
         sockets.lines().filter_map(|line| line.split_once(SUBNET_NAME_PREFIX)?.1.split_once('/'));
-    if advertised.any(|(vni, subnet)| {
+    advertised.any(|(vni, subnet)| {
         is_claimed_by_other(vni, own, sockets) && subnet.parse().is_ok_and(has_address_in)
-    }) {
-        return true;
-    }
-    // Release 0.2.0 does not advertise its subnet, so infer it: the overlay device has the subnet's first
-    // address, and the bridge has the second.
-    let mut others = claimed_devices(own, interfaces, sockets).flat_map(|device| &device.addresses);
-    others.any(|base| {
-        bridge.addresses.iter().any(|address| number(*address).checked_sub(1) == Some(number(*base)))
     })
 }
 
@@ -220,14 +204,11 @@ mod tests {
             mtu: 1450,
             addresses: vec![address.into()],
         };
-        let interfaces = [
-            interface("flannel.1", [172, 17, 5, 0]),
-            interface("flannel.2", [172, 21, 9, 0]),
-            interface("docker0", [172, 17, 5, 1]),
-        ];
+        let interfaces = [interface("docker0", [172, 17, 5, 1])];
         let vni = |number: u64| Vni::try_from(number).unwrap();
         let sockets = "0: 00000002 00000000 00010000 0001 01 7 @weft/vni/1\n\
-            0: 00000002 00000000 00010000 0001 01 8 @weft/vni/2\n";
+            0: 00000002 00000000 00010000 0001 01 8 @weft/vni/2\n\
+            0: 00000002 00000000 00000000 0002 01 9 @weft/subnet/1/172.17.5.0/24\n";
         assert!(bridge_serves_other_network("docker0", vni(2), &interfaces, sockets));
         assert!(
             !bridge_serves_other_network("docker0", vni(1), &interfaces, sockets),
@@ -238,19 +219,12 @@ mod tests {
             "the other overlayd must be running"
         );
         assert!(
-            !bridge_serves_other_network("docker0", vni(2), &interfaces[..2], sockets),
+            !bridge_serves_other_network("docker0", vni(2), &[], sockets),
             "a missing bridge must not match"
         );
-        // The network with VNI 1 uses a backend without a `flannel.1` device, and advertises its subnet
-        // instead.
-        let belongs_to_vni_1 = |own, subnet| {
-            let sockets =
-                format!("{sockets}0: 00000002 00000000 00000000 0002 01 9 @weft/subnet/1/{subnet}\n");
-            bridge_serves_other_network("docker0", vni(own), &interfaces[1..], &sockets)
-        };
-        assert!(belongs_to_vni_1(2, "172.17.5.0/24") && !belongs_to_vni_1(1, "172.17.5.0/24"));
+        let other_subnet = sockets.replace("172.17.5.0/24", "172.17.6.0/24");
         assert!(
-            !belongs_to_vni_1(2, "172.17.6.0/24"),
+            !bridge_serves_other_network("docker0", vni(2), &interfaces, &other_subnet),
             "a bridge outside the advertised subnet must not match"
         );
     }

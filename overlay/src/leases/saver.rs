@@ -22,7 +22,7 @@ use crate::host::system::{file, state_file};
 const SNAPSHOT_FILE: &str = "snapshot.json";
 
 /// Loads the snapshot, unless the saved config or lease has changed since it was written. That happens if a
-/// start was interrupted, if an earlier release has run in between, or if the host has left its cluster.
+/// start was interrupted, or if the host has left its cluster.
 pub(crate) fn load_snapshot(config: &Config) -> Option<Snapshot> {
     let lease_file = config.saved_subnet_file.as_ref()?;
     let snapshot: Snapshot = state_file::load(&config.persistent_file(SNAPSHOT_FILE))?;

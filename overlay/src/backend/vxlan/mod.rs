@@ -21,7 +21,7 @@ use futures_util::future::BoxFuture;
 use overlay_api::config::network::vxlan::{VxlanConfig, device_name};
 use overlay_api::wire::problem::Code;
 use overlay_datapath::kernel::tunnel::TunnelCounters;
-use overlay_types::{DatapathChoice, Family, HostId, Mtu, Vni, VtepMac};
+use overlay_types::{DatapathChoice, HostId, Mtu, VtepMac};
 use tracing::{info, warn};
 
 use self::kernel::KernelVxlan;
@@ -29,8 +29,8 @@ use self::userspace::{HostOptions, UserspaceVxlan};
 use super::routed::{RouteMode, Routed};
 use super::{Backend, BackendContext, DataPath, DeviceError, DualStackPaths, HostSetup, open_each};
 use crate::host::kernel::netlink::Netlink;
-use crate::host::kernel::state::{Change, KindSpec, KindState, LinkSpec, LinkState};
-use crate::host::system::{file, service_manager};
+use crate::host::kernel::state::{Change, KindSpec, LinkSpec};
+use crate::host::system::file;
 use crate::host::underlay::iface::External;
 use crate::problem::log_persistent;
 
@@ -139,11 +139,8 @@ pub async fn open(
     for flag in &host_options.options.obsolete_flags {
         log_persistent(Code::Setting, &format!("the flag -{flag} has no effect any more: remove it"));
     }
-    // Earlier releases attached programs to the uplinks, and left their descriptors with systemd.
-    service_manager::remove_stored_fds("weft");
     let wanted = requested_datapath(config, &host_options);
     let user_space_reason = user_space_reason(context, config, &host_options).await?;
-    free_port(&netlink, config.vni).await?;
     if let Some(why) = user_space_reason {
         if !host_options.options.user_space {
             log_persistent(
@@ -214,19 +211,6 @@ fn load_rust_programs(wanted: DatapathChoice) -> Option<TunnelCounters> {
         log_persistent(Code::SlowPath, &text);
     };
     TunnelCounters::load().inspect_err(report).ok()
-}
-
-/// Takes down this network's VXLAN devices in `external` (collect-metadata) mode, which Weft 0.2.0 created.
-/// Such a device binds the UDP port exclusively, for both address families. Each device is replaced later,
-/// when the data path of its address family is opened.
-async fn free_port(netlink: &Netlink, vni: Vni) -> Result<(), DeviceError> {
-    for name in Family::ALL.map(|family| device_name(vni, family)) {
-        let state = netlink.link(&name).await?;
-        if matches!(state, Some(LinkState { kind: KindState::Vxlan(state), .. }) if state.external) {
-            netlink.take_down(&name).await?;
-        }
-    }
-    Ok(())
 }
 
 /// Checks that `-datapath=rust` supports the config's options.

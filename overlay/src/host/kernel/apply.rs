@@ -11,7 +11,6 @@ use std::net::IpAddr;
 use netlink_packet_route::address::AddressHeaderFlags;
 use netlink_packet_route::link::{InfoVxlan, LinkMessage};
 use nix::errno::Errno;
-use overlay_api::host_networks::is_overlay_device;
 use overlay_types::vxlan::LINUX_PORT;
 use overlay_types::{Subnet, ipv4};
 use rtnetlink::{LinkIpIp, LinkMessageBuilder, LinkUnspec, LinkVxlan, LinkWireguard};
@@ -93,16 +92,6 @@ impl Netlink {
     /// Fails if an incompatible device uses the port, or the netlink query fails.
     pub async fn check_port(&self, spec: &LinkSpec) -> Result<(), NetlinkError> {
         let others = self.port_holders(spec, |state| state.external).await?;
-        if let Some(other) = others.iter().find(|name| is_overlay_device(name)) {
-            return Err(NetlinkError::Other {
-                what: format!("{}: bring it up", spec.name),
-                why: format!(
-                    "UDP port {} is taken by {other}, which an earlier release created: restart that \
-                     network's overlayd too",
-                    port(spec)
-                ),
-            });
-        }
         if others.is_empty() { Ok(()) } else { Err(port_taken(spec, &others)) }
     }
 

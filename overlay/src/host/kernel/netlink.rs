@@ -12,7 +12,7 @@ use netlink_packet_route::route::RouteMessage;
 use nix::errno::Errno;
 use overlay_types::{Family, Subnet, VtepMac};
 use rtnetlink::packet_core::Parseable;
-use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
+use rtnetlink::{Handle, RouteMessageBuilder};
 use tokio::task::spawn_blocking;
 use tracing::debug;
 
@@ -340,17 +340,6 @@ impl Netlink {
             }
         }
         Ok(())
-    }
-
-    /// Brings down the device `name`, if it exists, before it is replaced. This releases its UDP port.
-    ///
-    /// # Errors
-    /// Fails if the kernel rejects the request.
-    pub async fn take_down(&self, name: &str) -> Result<(), NetlinkError> {
-        let Some(link) = self.link(name).await? else { return Ok(()) };
-        self.keep_masqueraded(link.index).await?;
-        let down = LinkUnspec::new_with_ifindex(link.index).down().build();
-        self.handle.link().change(down).execute().await.map_err(failed(format!("take down {name}")))
     }
 
     /// Whether the kernel has VXLAN devices. Loads the module if there is one.

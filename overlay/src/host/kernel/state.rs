@@ -75,8 +75,7 @@ pub struct VxlanState {
     pub group: Option<IpAddr>,
     pub gbp: bool,
     pub learning: bool,
-    /// Whether it is an `external` device, whose destinations come from packet metadata. Release 0.2.0
-    /// created such devices.
+    /// Whether it is an `external` device, whose destinations come from packet metadata.
     pub external: bool,
     /// Whether it sends netlink notifications for unknown destination MAC addresses.
     pub l2miss: bool,

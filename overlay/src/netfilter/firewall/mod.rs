@@ -13,7 +13,7 @@ use std::time::Duration;
 use overlay_api::host_networks::is_overlay_device;
 use overlay_api::wire::mesh::ProbeTarget;
 use overlay_api::wire::problem::Code;
-use overlay_types::{Family, Subnet, Vni};
+use overlay_types::{Family, Subnet};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
@@ -196,7 +196,9 @@ impl Firewall {
         }
 
         self.spare_other_networks().await;
-        self.remove_leftover_rules().await;
+        if self.uses_nft {
+            self.clean_iptables().await;
+        }
         let state = FirewallReconciler {
             firewall: self,
             interval,
@@ -333,21 +335,6 @@ impl Firewall {
         });
         if is_used {
             self.previous = None;
-        }
-    }
-
-    /// Removes this network's rules from `iptables` if it is not in use, and from the default network's
-    /// table, where earlier versions put them.
-    async fn remove_leftover_rules(&self) {
-        let shared = nftables::table(&FirewallConfig { vni: Vni::DEFAULT, ..self.disabled_config() });
-        let outdated = installer::find_in(&shared, |existing| {
-            nftables::is_outdated(&self.wanted, existing).then_some(())
-        });
-        if outdated.await.is_some() {
-            remove_table(&shared).await;
-        }
-        if self.uses_nft {
-            self.clean_iptables().await;
         }
     }
 

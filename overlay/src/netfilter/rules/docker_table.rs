@@ -148,8 +148,8 @@ fn rule_comment(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
 }
 
 /// Returns the `nft` commands that update our rules in dockerd's table, given the output of
-/// `nft -a list table`. The result is empty if nothing needs to change. It also deletes the rule that earlier
-/// versions put into `raw-PREROUTING`.
+/// `nft -a list table`. The result is empty if nothing needs to change. Copies of our rules in other chains
+/// are deleted.
 pub(crate) fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
     let FirewallConfig { network, subnet, .. } = wanted;
     let ip = nftables::family(network.family());
@@ -238,7 +238,7 @@ mod tests {
         let want = wanted("172.17.71.0/24");
         let insert = format!("insert rule ip docker-bridges filter-FORWARD {RULE}\n");
         assert_eq!(docker_changes(&want, &listing("", "")), insert);
-        // Rules left by an earlier version, after another network's rule.
+        // Our rule is in both chains, after another network's rule.
         let ours = format!("\t\t{RULE} # handle 12\n");
         let blue = ours.replace("flannel.1", "flannel.2").replace("172.17", "172.21").replace("12", "13");
         let both = listing(&format!("{blue}{ours}"), "");

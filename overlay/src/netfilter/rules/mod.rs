@@ -44,9 +44,8 @@
 //! rule that replaces one of ours takes its position.
 //!
 //! By default, the MASQUERADE rules also have `--random-fully`, as in flannel 0.11 and later. All rules in
-//! POSTROUTING then carry a comment that names N. Earlier releases of overlayd recognise them by it, and
-//! replace them after a rollback. flanneld ignores them, so it cannot move a RETURN behind the MASQUERADE
-//! rule that it must precede.
+//! POSTROUTING then carry a comment that names N. flanneld ignores such rules, so it cannot move a RETURN
+//! behind the MASQUERADE rule that it must precede.
 //!
 //! The rule with the mark exempts packets that kube-proxy has marked, so that kube-proxy masquerades them
 //! itself and clears the mark. Otherwise the tunnel's outer packet would inherit the mark, and would be

@@ -5,7 +5,7 @@ use overlay_types::{Family, Vni};
 
 use super::FirewallConfig;
 pub(crate) use super::rule::nft_family as family;
-use super::table::{Chain, Table, TableListing};
+use super::table::{Chain, Table};
 
 /// Builds the table of one overlay network. The default network uses the same table name as newer flannel
 /// releases, and other networks append their VNI.
@@ -18,10 +18,4 @@ pub(crate) fn table(wanted: &FirewallConfig) -> Table {
     let forward = Chain::filter("forward", "forward", 0, wanted.accept());
     let chains = wanted.ip_masq.then_some(nat).into_iter().chain(wanted.forward.then_some(forward));
     Table { family, name, chains: chains.collect() }
-}
-
-/// Whether the default network's table holds this other network's rules, as it did in earlier versions.
-pub(crate) fn is_outdated(wanted: &FirewallConfig, listed: &TableListing) -> bool {
-    let start = format!("{} saddr {} ", family(wanted.network.family()), wanted.network);
-    wanted.vni != Vni::DEFAULT && listed.rules.values().flatten().any(|rule| rule.starts_with(&start))
 }

@@ -24,9 +24,8 @@ pub(crate) const ENFORCED: &str = "enforced";
 /// The chain that drops datagrams with a peer's MAC from another address.
 pub(crate) const SPOOFED: &str = "spoofed";
 
-/// How long the check stays enforced after its last renewal. It must expire because flanneld and earlier
-/// releases do not update the table. After a switch to them, it would otherwise drop the packets of every new
-/// host.
+/// How long the check stays enforced after its last renewal. It must expire because flanneld does not update
+/// the table. After a switch to flanneld, it would otherwise drop the packets of every new host.
 const ENFORCEMENT_TTL: Duration = Duration::from_secs(300);
 
 /// The chain's priority. It runs after the host's firewall, so that it counts only datagrams that would have

@@ -117,7 +117,7 @@ fn rules_without_random_ports_match_flannel_0_10() {
 }
 
 #[test]
-fn rules_with_random_ports_all_have_the_comment_by_which_release_0_6_0_removes_them() {
+fn rules_with_random_ports_all_have_the_comment_that_names_their_network() {
     let random = FirewallConfig { random_ports: true, ..wanted("172.17.71.0/24") };
     let [nat, _] = chains_of(&random, None);
     for rule in &nat.rules {
@@ -201,7 +201,7 @@ fn forward_rules_precede_a_catch_all_reject() {
     let reject = "-A FORWARD -j REJECT --reject-with icmp-host-prohibited\n";
     let expected = format!("-P FORWARD ACCEPT\n{state}{ours}{reject}");
     assert_eq!(reconcile(&want, "filter", REJECTING, ""), expected);
-    // Our rules are moved if they follow the REJECT, because of an earlier version or another program.
+    // Our rules are moved if they follow the REJECT, because another program has reordered them.
     assert_eq!(reconcile(&want, "filter", &format!("{REJECTING}{ours}"), ""), expected);
     // The chain `last` applies to every packet, through a jump with a comment. The chain `some` applies to
     // one interface.
@@ -311,12 +311,6 @@ fn table_name_has_a_vni_suffix_except_for_the_default_network() {
         FirewallConfig { vni: Vni::try_from(7).unwrap(), device: DeviceName::new("flannel.7"), ..want };
     assert!(ruleset(&want).contains("delete table ip flannel-ipv4\ntable ip flannel-ipv4 {"));
     assert!(ruleset(&seventh).contains("delete table ip flannel-ipv4-7\ntable ip flannel-ipv4-7 {"));
-    let listed = |wanted| nftables::table(wanted).read_nft(&ruleset(wanted));
-    // The default table is outdated for VNI 7 only if it holds that network's rules.
-    assert!(nftables::is_outdated(&seventh, &listed(&want)));
-    assert!(!nftables::is_outdated(&want, &listed(&want)));
-    let other = FirewallConfig { network: "10.5.0.0/16".parse().unwrap(), ..want };
-    assert!(!nftables::is_outdated(&seventh, &listed(&other)));
 }
 
 proptest! {
