@@ -81,11 +81,9 @@ fn failure_reason(dir: &str, error: &ClientError) -> String {
         return format!("because the store does not answer: {error}");
     }
 
-    // Released members mark the refusal of a worker certificate only by this phrase.
+    // No role helps a worker certificate. Members mark its refusal only by this phrase.
     let is_worker_refusal = error.to_string().contains("a node's certificate");
-    let fix = if is_worker_refusal {
-        "; store members of earlier releases do not let worker hosts write there: upgrade them".to_owned()
-    } else if error.is_permission_denied() {
+    let fix = if error.is_permission_denied() && !is_worker_refusal {
         format!(
             "; if overlayd's role there is `overlay`, run: cli role grant-permission overlay readwrite {dir} \
              --prefix"
@@ -289,8 +287,7 @@ impl Publisher {
             self.stored = None;
             return false;
         }
-        // Forget the lease: a member of an earlier release also rejects a worker host's renewal, with a
-        // misleading message.
+        // Forget the lease, because a worker host may use only the leases that were granted to it.
         if error.is_permission_denied() {
             self.lease = None;
             self.stored = None;

@@ -154,7 +154,7 @@ impl World {
             for (peer, other) in &self.hosts {
                 let checks = host.checks.entry(*peer).or_insert_with(|| HostChecks::new(lease(*peer).subnet));
                 let other = if Some(*peer) == down { None } else { Some(&other.table) };
-                run_round(checks, &mut host.table, other, true);
+                run_round(checks, &mut host.table, other);
             }
 
             let now = self.started + Duration::from_millis(self.now_ms);

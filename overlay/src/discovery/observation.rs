@@ -112,7 +112,7 @@ impl ObservedHost {
     /// Returns whether records are missing that the summary announces. A host needs several transactions to
     /// publish many containers.
     pub(super) fn lacks_records(&self) -> bool {
-        // A host with release 0.4.0 announces only the number of its listings.
+        // Adding listings to existing records does not change the number of records, so count them too.
         self.is_arriving
             || self.summary.as_ref().is_some_and(|summary| self.with_listing().count() < summary.records)
     }

@@ -215,8 +215,7 @@ impl Cluster {
                 .checks
                 .entry(lease(*number).subnet)
                 .or_insert_with_key(|subnet| HostChecks::new(*subnet));
-            // Host 3 answers as release 0.3.0 does.
-            run_round(checks, table, other.table.as_ref(), *number != 3);
+            run_round(checks, table, other.table.as_ref());
         }
         self.hosts.insert(number, host);
     }

@@ -16,8 +16,8 @@ use overlay_api::dns::records::HostContainers;
 use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
 
-/// How long a container is kept after a complete list has omitted it. Release 0.4.0 does not say whether
-/// all parts of a long list have arrived.
+/// How long a container is kept after a complete list has omitted it. A list without a version does not say
+/// whether all of its parts have arrived.
 pub(super) const GRACE_PERIOD_MS: u64 = 1000;
 /// The time within which a running list writer notices that a container has exited. If the list is still
 /// unchanged by then, only the container's bridge port was recreated.

@@ -29,7 +29,7 @@ pub(super) fn check_prefixes(inventory: &Inventory, problems: &mut Problems) {
         let fix = if inventory.is_managed {
             "run `cli cluster up` with `--discovery PREFIXES` or `--no-discovery`"
         } else {
-            "give all hosts the same FLANNELD_DISCOVERY, which needs Weft 0.4.0 or later"
+            "give all hosts the same FLANNELD_DISCOVERY"
         };
         let text = format!(
             "{shared} are shared here, but \"{common}\" on {}, so proxies may miss containers: {fix}",

@@ -117,11 +117,7 @@ fn list_problems(host: &Host, is_managed: bool) -> Vec<String> {
         return Vec::new();
     }
     if host.published.is_none() {
-        let fix = if is_managed {
-            "run `cli cluster up`"
-        } else {
-            "set FLANNELD_DNS=true, or FLANNELD_NAMES=true up to 0.3.0 (`cli help dns`)"
-        };
+        let fix = if is_managed { "run `cli cluster up`" } else { "set FLANNELD_DNS=true (`cli help dns`)" };
         return vec![format!(
             "no list of containers, so they have no names: the host or its overlayd is down, or DNS is \
              disabled there. If it is up, {fix}"

@@ -6,8 +6,7 @@
 //! - In the `weft` network, the embedded DNS server of Docker or podman responds before overlayd, unless the
 //!   client has mounted Weft's `resolv.conf`. That server knows only its own host, and resolves the name of a
 //!   Compose service regardless of the client's project.
-//! - overlayd takes the client's project into account, but it knows the services of a host with an older
-//!   release only while that host is up.
+//! - overlayd takes the client's project into account.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -29,7 +29,7 @@ fn published(number: u8, list: Value) -> HostContainers {
     }
 }
 
-/// Returns the records as hosts of release 0.2.0 publish them: only container lists.
+/// Returns records that consist only of container lists.
 fn lists_only(hosts: Vec<HostContainers>) -> Published {
     Published { hosts, ..Published::default() }
 }

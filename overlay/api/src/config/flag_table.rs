@@ -310,7 +310,7 @@ pub(crate) const FLAGS: &[Flag] = &[
     flag("version", Kind::Bool, "false", "print the version on standard error and exit"),
 ];
 
-/// The names that these flags have in releases up to 0.3.0.
+/// Other spellings of flags, which the reference documents.
 pub(super) const ALIASES: &[Alias] = &[
     Alias { name: "names", flag: "dns" },
     Alias { name: "names-only", flag: "dns-only" },

@@ -27,8 +27,7 @@ pub enum ClientSelector {
     Named(Name),
     /// Matches only a project with this name, and never a service or container.
     Project(String),
-    /// The containers that list this network in their `weft.networks` label, written as `@proxy`. Releases up
-    /// to 0.3.0 cannot parse that, and therefore allow no client.
+    /// The containers that list this network in their `weft.networks` label, written as `@proxy`.
     Network(Text),
 }
 

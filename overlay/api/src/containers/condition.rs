@@ -32,7 +32,7 @@ impl Condition {
         if self.is_cooling_down && health.is_ready() { Health::Starting } else { health }
     }
 
-    /// Returns the `health` of the container's record. Release 0.2.0 recognizes a withdrawal only by it.
+    /// Returns the `health` of the container's record. A withdrawn container counts as unhealthy.
     pub fn published_health(self) -> Health {
         if self.is_withdrawn { Health::Unhealthy } else { self.serving_health() }
     }
@@ -44,7 +44,7 @@ struct Record {
     health: Health,
     #[serde(default, skip_serializing_if = "is_default")]
     is_withdrawn: bool,
-    /// The health of a withdrawn container. Releases up to 0.3.0 do not publish it.
+    /// The health of a withdrawn container.
     #[serde(skip_serializing_if = "Option::is_none")]
     own_health: Option<Health>,
 }

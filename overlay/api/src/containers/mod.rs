@@ -80,7 +80,7 @@ pub(crate) const MAX_FILE_BYTES: usize = MAX_LIST_BYTES + discovery::MAX_HOST_BY
 #[expect(clippy::struct_excessive_bools, reason = "independent fields of a stored record")]
 pub struct List {
     pub containers: Vec<Container>,
-    /// Releases up to 0.4.0 give their lists no version.
+    /// `None` if the writer could not read the host's boot ID or uptime.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<ListVersion>,
     /// The runtimes that are installed but do not answer. Their containers may be missing.

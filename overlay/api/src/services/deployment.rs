@@ -24,8 +24,8 @@ pub struct Deployment {
     pub domains: Routes,
 }
 
-/// The stored form of the routes. To release 0.6.0, a domain with a path prefix or a redirect is only
-/// reserved, so that release neither gives it away nor sends a prefix's requests to the wrong service.
+/// The stored form of the routes. The routes of a domain with a path prefix or a redirect have their own
+/// field.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct StoredRoutes {
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn earlier_release_finds_a_domain_with_a_prefix_or_a_redirect_reserved() {
+    fn domain_with_a_prefix_or_a_redirect_is_stored_in_its_own_field() {
         let web = json!([{"service": "web.shop", "port": 80}]);
         let redirect = json!([{"service": "web.shop", "redirect": "a.test"}]);
         let routes =

@@ -68,7 +68,7 @@ pub fn domains_of(routes: &Routes) -> BTreeSet<Domain> {
     routes.keys().map(|location| location.domain.clone()).collect()
 }
 
-/// Returns the domains that have a path prefix or a redirect, which release 0.6.0 does not know.
+/// Returns the domains that have a path prefix or a redirect.
 pub fn extended_domains(routes: &Routes) -> BTreeSet<Domain> {
     let extended = routes.iter().filter(|(location, targets)| {
         location.has_prefix() || targets.iter().any(|target| target.port().is_none())

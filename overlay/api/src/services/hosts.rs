@@ -25,7 +25,7 @@ pub struct Host {
     pub key: String,
     pub hostname: Text,
     pub has_list: bool,
-    /// The version of the host's list. Releases up to 0.4.0 publish none.
+    /// The version of the host's list.
     pub version: Option<ListVersion>,
     /// The number of container records in that version.
     pub containers: Option<usize>,
@@ -33,13 +33,13 @@ pub struct Host {
     unreachable: Vec<Runtime>,
     #[serde(default)]
     left_out: usize,
-    /// The runtimes that have listed their containers. Releases up to 0.4.0 do not publish them.
+    /// The runtimes that have listed their containers.
     #[serde(default)]
     answered: BTreeSet<Runtime>,
     /// The services that the host's containers belong to or depend on, whether or not they run.
     #[serde(default)]
     pub services: BTreeSet<Name>,
-    /// `None` if the host runs a release without service addresses.
+    /// `None` in a saved record that predates service addresses.
     pub balancer: Option<BalancerFacts>,
 }
 
@@ -56,7 +56,7 @@ pub struct BalancerFacts {
     /// Whether the store has refused to let this host change the registry.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_read_only: bool,
-    /// Whether the host can publish a port on selected addresses. Release 0.4.0 cannot.
+    /// Only the `cli` of release 0.7.0 reads this. Without it, it refuses to bind a port to an address.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub binds_ports: bool,
 }

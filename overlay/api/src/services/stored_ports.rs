@@ -1,6 +1,4 @@
-//! The format of a service's published ports in the store. Release 0.4.0 would discard a service whose
-//! `published` field names an address, so such ports have their own field. They stay closed on hosts with
-//! that release.
+//! The format of a service's published ports in the store. Ports that name an address have their own field.
 
 use std::collections::BTreeSet;
 

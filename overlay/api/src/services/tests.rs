@@ -121,7 +121,7 @@ fn restore_keeps_the_current_deployments_and_fills_gaps_from_the_backup() {
 }
 
 #[test]
-fn ports_with_an_address_are_stored_where_release_0_4_0_ignores_them() {
+fn ports_with_an_address_are_stored_in_their_own_field() {
     let stored = r#"{"addresses":[],"state":"assigned","published":["80:1/tcp"],"bound":["192.0.2.1:81:1/tcp","10.0.0.0/24:82:1/tcp","[fd00::1]:83:1/udp"]}"#;
     let service: super::Service = serde_json::from_str(stored).unwrap();
     assert_eq!(service.published.len(), 4);

@@ -205,9 +205,9 @@ codes! {
     DiscoveryConstraint Error "A Traefik constraint tests a label that the discovery API does not share, so \
         Traefik may serve containers that it should exclude." => "Add the label to the prefixes of `cli \
             cluster up --discovery`.",
-    ServiceAddress Error "A service has no stable address, its address or published port conflicts with \
-        another use, or a host does not support service addresses." => "Reserve more addresses, resolve the \
-            conflict, or upgrade the host, as the message describes. See `cli help services`.",
+    ServiceAddress Error "A service has no stable address, or its address or published port conflicts with \
+        another use." => "Reserve more addresses, or resolve the conflict, as the message describes. See \
+            `cli help services`.",
     ServiceInstance Error "A service that was added with `--single` has a running instance that receives no \
         traffic." => "Remove the extra container, or make it the active instance with `cli service add \
             SERVICE --instance HOST`.",

@@ -36,6 +36,12 @@ pub(crate) fn digest_question() -> Question {
     (format!("{}.{ZONE}", Digest::NAME), Family::V6)
 }
 
+/// Returns the question for the digest of one container.
+pub(crate) fn container_question(claim: &Claim) -> Question {
+    let id = claim.key.rsplit('/').next().unwrap_or_default();
+    (format!("{id}.{}.{ZONE}", Digest::NAME), Family::V6)
+}
+
 /// Returns the questions for a container's new addresses, if its host denies the old ones and the store
 /// cannot tell.
 pub(crate) fn address_questions(claim: &Claim, table: &Table) -> Option<[Question; 2]> {
@@ -63,7 +69,7 @@ pub(crate) fn record_addresses(claim: &Claim, responses: &[Response], table: &mu
 pub(crate) struct HostChecks {
     host: Subnet,
     round: u64,
-    /// The host's latest digest. Releases up to 0.3.0 serve none.
+    /// The host's latest digest, or `None` if its last response had none.
     digest: Option<Digest>,
     /// The version of the table in which `digest` confirmed all of the host's containers, if it did.
     confirmed_version: Option<u64>,
@@ -73,8 +79,6 @@ pub(crate) struct HostChecks {
     in_doubt: Vec<Arc<Claim>>,
     /// Whether the host has answered every round since it told its boot ID.
     is_boot_known: bool,
-    /// Whether the host runs a release without summaries.
-    lacks_summary: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -94,23 +98,19 @@ impl HostChecks {
             claims: BTreeMap::new(),
             in_doubt: Vec::new(),
             is_boot_known: false,
-            lacks_summary: false,
         }
     }
 
     /// Returns a question that can replace [`digest_question`], and has a much shorter response.
     pub(crate) fn summary_question(&self) -> Option<Question> {
-        if self.digest.is_none() || self.lacks_summary {
-            return None;
-        }
+        self.digest.as_ref()?;
         Some((format!("{}.{ZONE}", Digest::SUMMARY_NAME), Family::V6))
     }
 
     /// Returns the response to [`digest_question`] that follows from the one to [`Self::summary_question`],
     /// if any does.
-    pub(crate) fn expand_summary(&mut self, response: Response) -> Option<Response> {
+    pub(crate) fn expand_summary(&self, response: Response) -> Option<Response> {
         let Response::Addresses(summary) = &response else { return Some(response) };
-        self.lacks_summary = summary.is_empty();
 
         let unchanged = self.digest.as_ref().filter(|digest| *summary == [digest.summary()])?;
         Some(Response::Addresses(unchanged.to_addresses()))
@@ -131,8 +131,6 @@ impl HostChecks {
         if digest == self.digest && self.confirmed_version == Some(table.version()) {
             return false;
         }
-        // The host may have been upgraded.
-        self.lacks_summary &= digest == self.digest;
         self.digest = digest;
         self.in_doubt.clear();
         // An inconclusive response preserves what is known. After a gap, the host may have rebooted, so only
@@ -203,17 +201,7 @@ impl HostChecks {
         due
     }
 
-    /// Returns the question for one container: for its digest if the host serves digests, or else its
-    /// address.
-    pub(crate) fn container_question(&self, claim: &Claim) -> Question {
-        let id = claim.key.rsplit('/').next().unwrap_or_default();
-        match self.digest {
-            Some(_) => (format!("{id}.{}.{ZONE}", Digest::NAME), Family::V6),
-            None => (format!("{id}.{ZONE}"), Family::of(claim.address)),
-        }
-    }
-
-    /// Records the response to [`Self::container_question`].
+    /// Records the response to [`container_question`].
     pub(crate) fn record_container(
         &mut self,
         claim: &Arc<Claim>,
@@ -226,10 +214,9 @@ impl HostChecks {
                 self.claims.insert(Arc::clone(claim), Some(check));
                 let condition = Digest::from_addresses(addresses)
                     .and_then(|digest| digest.condition_of(claim.fingerprint));
-                let is_confirmed = condition.is_some() || addresses.contains(&claim.address);
                 let has_new_condition =
                     condition.is_some_and(|condition| table.set_condition(claim, condition));
-                let verdict = if is_confirmed { Verdict::Confirmed } else { Verdict::Denied };
+                let verdict = if condition.is_some() { Verdict::Confirmed } else { Verdict::Denied };
                 let has_new_verdict = table.set_verdict(claim, Some(verdict));
                 self.mark_as_answering(table) || has_new_verdict || has_new_condition
             }

@@ -2,9 +2,9 @@
 //! [table](super::table) uses the results to leave out stale addresses.
 //!
 //! A check is a DNS query, sent through the overlay. It therefore tests the path that the containers' clients
-//! take, and a host of any release responds in some way. Each round asks a host for the digest of its
-//! containers, and then for the IDs of those that the digest does not confirm. While this host has no
-//! traffic, it relies on the store, and checks the other hosts in turn.
+//! take. Each round asks a host for the digest of its containers, and then for the IDs of those that the
+//! digest does not confirm. While this host has no traffic, it relies on the store, and checks the other
+//! hosts in turn.
 
 mod demand;
 mod host;
@@ -181,7 +181,7 @@ impl LivenessChecker {
             let started_at = Instant::now();
             let was_answering = table.borrow().is_answering(host);
             prober.set_source(table.borrow().server_address());
-            let response = ask_for_digest(&mut checks, &mut prober, time_limit).await;
+            let response = ask_for_digest(&checks, &mut prober, time_limit).await;
             time_limit = RESPONSE_TIMEOUT;
             lock(&self.demand).set_failed(host, !response.is_answer());
             table.send_if_modified(|table| checks.record_digest(&response, table));
@@ -219,7 +219,7 @@ impl LivenessChecker {
     }
 }
 
-async fn ask_for_digest(checks: &mut HostChecks, prober: &mut Prober, time_limit: Duration) -> Response {
+async fn ask_for_digest(checks: &HostChecks, prober: &mut Prober, time_limit: Duration) -> Response {
     if let Some(question) = checks.summary_question() {
         let summary = prober.ask(&[question], time_limit).await.remove(0);
         if let Some(response) = checks.expand_summary(summary) {
@@ -241,7 +241,7 @@ async fn check_containers(
     table: &watch::Sender<Table>,
 ) {
     for batch in claims.chunks(BATCH_SIZE) {
-        let questions: Vec<_> = batch.iter().map(|claim| checks.container_question(claim)).collect();
+        let questions: Vec<_> = batch.iter().map(|claim| host::container_question(claim)).collect();
         let responses = prober.ask(&questions, RESPONSE_TIMEOUT).await;
         if !responses.iter().any(Response::is_answer) {
             table.send_if_modified(|table| checks.record_digest(&responses[0], table));

@@ -12,7 +12,9 @@ use tokio::time::Instant;
 use super::LivenessChecker;
 use super::demand::{Demand, IDLE_TIMEOUT, MAX_QUERIED, Scope};
 pub(crate) use super::host::HostChecks;
-use super::host::{Question, Response, address_questions, digest_question, record_addresses};
+use super::host::{
+    Question, Response, address_questions, container_question, digest_question, record_addresses,
+};
 use crate::catalog::saved::{Saver, restore, restore_as_stale};
 use crate::catalog::table::{Liveness, Origin, Table, Verdict};
 use crate::dns::answer::answer_liveness_check;
@@ -20,19 +22,12 @@ use crate::dns::tests::{container, lease, replica, resolve_a, table};
 
 const HOST: &str = "10.1.1.1";
 
-/// Runs one round against `other`, the table of a host that is `None` while it is down. Without `has_digest`,
-/// that host treats the digest's name as an unknown ID, as release 0.3.0 does. Returns the number of checks,
-/// and whether the table's subscribers would be woken.
-pub(crate) fn run_round(
-    checks: &mut HostChecks,
-    table: &mut Table,
-    other: Option<&Table>,
-    has_digest: bool,
-) -> (usize, bool) {
+/// Runs one round against `other`, the table of a host that is `None` while it is down. Returns the number of
+/// checks, and whether the table's subscribers would be woken.
+pub(crate) fn run_round(checks: &mut HostChecks, table: &mut Table, other: Option<&Table>) -> (usize, bool) {
     let ask = |(name, family): Question| {
         let Some(other) = other else { return Response::TimedOut };
-        let (id, message) =
-            build_query(&if has_digest { name } else { name.replace('+', "") }, family).unwrap();
+        let (id, message) = build_query(&name, family).unwrap();
         let reply = answer_liveness_check(&Query::parse(&message, Transport::Udp).unwrap(), other);
         addresses_in(&reply, id)
             .map_or(Response::Inconclusive, |addresses| Response::Addresses(addresses.unwrap()))
@@ -45,7 +40,7 @@ pub(crate) fn run_round(
 
     let due = checks.due(&BTreeSet::new(), table);
     for claim in &due {
-        has_changed |= checks.record_container(claim, &ask(checks.container_question(claim)), table);
+        has_changed |= checks.record_container(claim, &ask(container_question(claim)), table);
         if let Some(questions) = address_questions(claim, table) {
             has_changed |= record_addresses(claim, &questions.map(ask), table);
         }
@@ -68,7 +63,7 @@ fn table_of(host: u8, containers: &[Container]) -> Table {
 fn resolve_while(up: &[u8], table: &mut Table) -> String {
     for host in [2, 3] {
         let other = up.contains(&host).then(|| table_of(host, &replicas(host, 1)));
-        run_round(&mut HostChecks::new(lease(host).subnet), table, other.as_ref(), true);
+        run_round(&mut HostChecks::new(lease(host).subnet), table, other.as_ref());
     }
     resolve_a(table, HOST, "web.shop")
 }
@@ -89,42 +84,37 @@ fn unresponsive_host_is_avoided_only_after_a_first_response() {
 
 #[test]
 fn changes_are_noticed_without_the_store_and_with_few_queries() {
-    for (has_digest, idle_queries, rounds) in [(true, 1, 1), (false, 33, 8)] {
-        let mut containers = replicas(2, 250);
-        let mut table = table(&[], vec![(2, containers.clone())]);
-        let mut checks = HostChecks::new(lease(2).subnet);
-        let count = |table: &Table, liveness| {
-            table.instances().filter(|instance| instance.liveness == liveness).count()
-        };
-        let before = table_of(2, &containers);
-        assert!(table.replicas("web.shop").all(|replica| !replica.is_checked));
-        assert!(run_round(&mut checks, &mut table, Some(&before), has_digest).1);
-        assert_eq!(
-            table.replicas("web.shop").filter(|replica| replica.is_checked && replica.is_ready()).count(),
-            250
-        );
-        assert_eq!(run_round(&mut checks, &mut table, Some(&before), has_digest), (idle_queries, false));
+    let mut containers = replicas(2, 250);
+    let mut table = table(&[], vec![(2, containers.clone())]);
+    let mut checks = HostChecks::new(lease(2).subnet);
+    let count =
+        |table: &Table, liveness| table.instances().filter(|instance| instance.liveness == liveness).count();
+    let before = table_of(2, &containers);
+    assert!(table.replicas("web.shop").all(|replica| !replica.is_checked));
+    assert!(run_round(&mut checks, &mut table, Some(&before)).1);
+    assert_eq!(
+        table.replicas("web.shop").filter(|replica| replica.is_checked && replica.is_ready()).count(),
+        250
+    );
+    assert_eq!(run_round(&mut checks, &mut table, Some(&before)), (1, false));
 
-        // One replica stops, and another project takes the address of a second one.
-        containers.pop();
-        containers[0] = replica("blog", "web", 1, "10.1.2.2");
-        let after = table_of(2, &containers);
-        for _ in 0..rounds {
-            assert!(run_round(&mut checks, &mut table, Some(&after), has_digest).0 < 80);
-        }
-        let gone = table.instances().filter(|instance| instance.liveness == Liveness::Gone);
-        assert_eq!(
-            gone.map(|instance| instance.container.id.as_str()).collect::<Vec<_>>(),
-            ["id-shop-web-1", "id-shop-web-250"]
-        );
+    // One replica stops, and another project takes the address of a second one.
+    containers.pop();
+    containers[0] = replica("blog", "web", 1, "10.1.2.2");
+    let after = table_of(2, &containers);
+    assert!(run_round(&mut checks, &mut table, Some(&after)).0 < 80);
+    let gone = table.instances().filter(|instance| instance.liveness == Liveness::Gone);
+    assert_eq!(
+        gone.map(|instance| instance.container.id.as_str()).collect::<Vec<_>>(),
+        ["id-shop-web-1", "id-shop-web-250"]
+    );
 
-        assert_eq!(run_round(&mut checks, &mut table, None, has_digest), (1, true));
-        assert_eq!((count(&table, Liveness::Unresponsive), count(&table, Liveness::Gone)), (248, 2));
-        run_round(&mut checks, &mut table, Some(&before), has_digest);
-        assert_eq!(count(&table, Liveness::Alive), 250);
-        checks.clear_verdicts(&mut table);
-        assert!(table.instances().all(|instance| !instance.is_checked));
-    }
+    assert_eq!(run_round(&mut checks, &mut table, None), (1, true));
+    assert_eq!((count(&table, Liveness::Unresponsive), count(&table, Liveness::Gone)), (248, 2));
+    run_round(&mut checks, &mut table, Some(&before));
+    assert_eq!(count(&table, Liveness::Alive), 250);
+    checks.clear_verdicts(&mut table);
+    assert!(table.instances().all(|instance| !instance.is_checked));
 }
 
 #[test]
@@ -137,10 +127,10 @@ fn drain_and_health_reach_other_hosts_without_the_store() {
     let mut checks = HostChecks::new(lease(2).subnet);
     for (containers, expected) in [(changed, "10.1.2.4"), (healthy, "10.1.2.2 10.1.2.3 10.1.2.4")] {
         let other = table_of(2, &containers);
-        assert!(run_round(&mut checks, &mut table, Some(&other), true).1);
+        assert!(run_round(&mut checks, &mut table, Some(&other)).1);
         assert_eq!(resolve_a(&table, HOST, "web.shop"), expected);
         assert!(table.instances().map(|instance| &**instance.container).eq(&containers));
-        assert_eq!(run_round(&mut checks, &mut table, Some(&other), true), (1, false));
+        assert_eq!(run_round(&mut checks, &mut table, Some(&other)), (1, false));
     }
 }
 
@@ -148,7 +138,7 @@ fn drain_and_health_reach_other_hosts_without_the_store() {
 fn host_whose_kernel_responds_keeps_its_containers_until_there_is_a_gap() {
     let mut table = table(&[], vec![(2, replicas(2, 1))]);
     let mut checks = HostChecks::new(lease(2).subnet);
-    run_round(&mut checks, &mut table, Some(&table_of(2, &replicas(2, 1))), true);
+    run_round(&mut checks, &mut table, Some(&table_of(2, &replicas(2, 1))));
     table.set_records(&[].into());
     for (response, expected) in [
         (Response::Inconclusive, Liveness::Alive),
@@ -172,7 +162,7 @@ fn overlayd_that_hangs_before_its_first_check_keeps_the_containers_of_its_curren
         table.set_origin(origin);
         let mut checks = HostChecks::new(lease(2).subnet);
         if has_gap {
-            run_round(&mut checks, &mut table, Some(&table_of(2, &replicas(2, 1))), true);
+            run_round(&mut checks, &mut table, Some(&table_of(2, &replicas(2, 1))));
         }
         // The first round is too short for a ping, so it times out even without a gap.
         checks.record_digest(&Response::TimedOut, &mut table);
@@ -187,8 +177,8 @@ fn overlayd_that_hangs_before_its_first_check_keeps_the_containers_of_its_curren
 fn first_response_after_a_reboot_does_not_revive_the_old_records() {
     let mut table = table(&[], vec![(2, replicas(2, 2))]);
     let mut checks = HostChecks::new(lease(2).subnet);
-    run_round(&mut checks, &mut table, Some(&table_of(2, &replicas(2, 2))), true);
-    run_round(&mut checks, &mut table, None, true);
+    run_round(&mut checks, &mut table, Some(&table_of(2, &replicas(2, 2))));
+    run_round(&mut checks, &mut table, None);
 
     let empty = Response::Addresses(table_of(2, &[]).own_digest(None).unwrap().to_addresses());
     checks.record_digest(&empty, &mut table);
@@ -254,17 +244,8 @@ fn settled() -> (Table, HostChecks) {
     table.set_origin(Origin::Store);
 
     let mut checks = HostChecks::new(lease(2).subnet);
-    run_round(&mut checks, &mut table, Some(&table_of(2, &replicas(2, 1))), true);
+    run_round(&mut checks, &mut table, Some(&table_of(2, &replicas(2, 1))));
     (table, checks)
-}
-
-#[test]
-fn host_without_summaries_is_asked_for_its_digest() {
-    let (_, mut checks) = settled();
-    assert!(checks.summary_question().is_some());
-
-    assert_eq!(checks.expand_summary(Response::Addresses(Vec::new())), None);
-    assert_eq!(checks.summary_question(), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -316,11 +297,11 @@ fn queries_beyond_the_limit_of_priority_checks_still_wait_and_notice_a_change() 
     assert_eq!(queried.len(), MAX_QUERIED);
 
     let mut checks = HostChecks::new(lease(2).subnet);
-    run_round(&mut checks, &mut table, Some(&table_of(2, &containers)), true);
+    run_round(&mut checks, &mut table, Some(&table_of(2, &containers)));
     assert!(demand.mark_in_use(claims.iter().collect(), &table, Instant::now()));
 
     let left_out = claims.iter().find(|claim| !queried.contains(*claim)).unwrap();
     containers.retain(|container| left_out.key.rsplit('/').next() != Some(container.id.as_str()));
-    run_round(&mut checks, &mut table, Some(&table_of(2, &containers)), true);
+    run_round(&mut checks, &mut table, Some(&table_of(2, &containers)));
     assert_eq!(table.verdict(left_out), Some(Verdict::Denied));
 }

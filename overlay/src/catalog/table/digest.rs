@@ -46,8 +46,7 @@ impl Digest {
     /// The name in the zone under which a host serves its digest. `ID.+digest` has the digest of only
     /// that container. No ID contains a `+`.
     pub(crate) const NAME: &str = "+digest";
-    /// The name under which a host serves its [summary](Self::summary). Release 0.4.0 responds without an
-    /// address.
+    /// The name under which a host serves its [summary](Self::summary).
     pub(crate) const SUMMARY_NAME: &str = "+summary";
 
     /// Returns a hash of all buckets, which shows with one record whether the digest has changed.

@@ -138,9 +138,6 @@ impl Table {
                 .get(&host)
                 .is_some_and(|old| old.is_verified && old.newest.boot == version.boot);
             self.versions.insert(host, HostVersions { recorded: version, newest: version, is_verified });
-        } else if record.has_list {
-            // The host runs an earlier release.
-            self.versions.remove(&host);
         }
     }
 

@@ -68,8 +68,6 @@ fn check_hosts(cluster: &Cluster<'_>) -> Result<()> {
         inventory.has_dns() || inventory.hosts.is_empty(),
         "service addresses need DNS, but no host that has it enabled is running: {fix}"
     );
-    let outdated = findings::outdated_hosts(cluster);
-    ensure!(outdated.is_empty(), "{}: {}", english_list(outdated), findings::OUTDATED);
     Ok(())
 }
 

@@ -13,10 +13,6 @@ use super::{
 };
 use crate::problem::{Code, Problems};
 
-pub(super) const OUTDATED: &str = "this release of overlayd does not support service addresses, so \
-    containers there would bypass them and --single. Upgrade Weft there, for example with `cli cluster \
-    upgrade`";
-
 fn is_in_use(registry: &Registry) -> bool {
     !registry.projects.is_empty() || registry.assigned().next().is_some()
 }
@@ -26,8 +22,6 @@ pub(super) fn check(cluster: &Cluster<'_>, registry: &Registry) -> Problems {
     if !is_in_use(registry) {
         return problems;
     }
-    let outdated = outdated_hosts(cluster).into_iter();
-    problems.add_each(outdated.map(|host| (host.to_owned(), Code::ServiceAddress, OUTDATED.to_owned())));
     problems.add_each(registry.assigned().flat_map(|(name, service)| {
         let addresses =
             service.addresses.iter().filter_map(|address| cluster.pool.conflict(*address)).map(|conflict| {
@@ -68,19 +62,10 @@ pub(super) fn notes(cluster: &Cluster<'_>, registry: &Registry) -> Vec<String> {
 /// Returns the reason why a port cannot be published on the addresses that it names.
 pub(super) fn binding_obstacle(cluster: &Cluster<'_>, mapping: PortMapping) -> Option<String> {
     let family = mapping.bound_to?.family();
-    if !cluster.families.contains(&family) {
-        return Some(format!(
-            "{mapping} needs {family} in the overlay network: enable it, or name another address"
-        ));
+    if cluster.families.contains(&family) {
+        return None;
     }
-
-    let is_outdated = |host: &&Host| host.balancer.as_ref().is_some_and(|facts| !facts.binds_ports);
-    let outdated = cluster.inventory.service_hosts.values().find(is_outdated)?;
-    Some(format!(
-        "the release of overlayd on {} cannot bind {mapping} to an address: upgrade all hosts, for example \
-         with `cli cluster upgrade`",
-        outdated.hostname
-    ))
+    Some(format!("{mapping} needs {family} in the overlay network: enable it, or name another address"))
 }
 
 /// Returns notes on who can and cannot reach the service's published ports.
@@ -113,16 +98,8 @@ pub(super) fn port_notes(cluster: &Cluster<'_>, service: &Service) -> Vec<String
     notes
 }
 
-/// Returns the names of the hosts that run a release without service addresses.
-pub(super) fn outdated_hosts<'a>(cluster: &Cluster<'a>) -> Vec<&'a str> {
-    let inventory = cluster.inventory;
-    let is_outdated =
-        |subnet| inventory.service_hosts.get(subnet).is_some_and(|host| host.balancer.is_none());
-    inventory.hosts.iter().filter(|host| is_outdated(&host.subnet)).map(|host| host.name.as_str()).collect()
-}
-
-/// Reports the ports that are published twice. `cli` refuses that, but release 0.4.0 does not see the ports
-/// that are bound to an address.
+/// Reports the ports that are published twice. `cli` refuses that, but the stored registry may have been
+/// written by a release that did not.
 fn check_shared_ports(registry: &Registry, problems: &mut Problems) {
     let mut owners = BTreeMap::new();
     for (name, service) in registry.assigned() {

@@ -17,9 +17,9 @@ struct Line {
 }
 
 /// Returns two hosts that each run `db.shop`. The second publishes `facts`.
-fn inventory(facts: Option<BalancerFacts>) -> Inventory {
+fn inventory(facts: BalancerFacts) -> Inventory {
     let mut all = records::Records::new();
-    for (number, facts) in [(1, Some(BalancerFacts::default())), (2, facts)] {
+    for (number, facts) in [(1, BalancerFacts::default()), (2, facts)] {
         let list: List = serde_json::from_value(json!({"containers": [{
             "id": format!("id{number}"), "runtime": "docker", "name": "shop-db-1", "host_ports": ["5432"],
             "compose": {"project": "shop", "service": "db", "replica": 1},
@@ -27,9 +27,7 @@ fn inventory(facts: Option<BalancerFacts>) -> Inventory {
         }]}))
         .unwrap();
         all.extend(records::for_host(&lease(number).name(), &format!("web{number}"), Some(&list)));
-        if let Some(facts) = facts {
-            facts.add_to(&mut all, &lease(number).name());
-        }
+        facts.add_to(&mut all, &lease(number).name());
     }
     let published =
         Published { hosts: records::hosts(&all), service_hosts: hosts::parse(&all), ..Published::default() };
@@ -54,7 +52,7 @@ fn add(inventory: &Inventory, registry: &mut Registry, line: &str) -> String {
 
 #[test]
 fn options_are_validated_and_kept_until_they_are_changed() {
-    let inventory = inventory(Some(BalancerFacts { metrics_port: Some(9000), ..BalancerFacts::default() }));
+    let inventory = inventory(BalancerFacts { metrics_port: Some(9000), ..BalancerFacts::default() });
     let mut registry = Registry::default();
     for (line, expected) in [
         ("shop", "db.shop 172.17.0.2 2/2 - -"),
@@ -86,29 +84,22 @@ fn options_are_validated_and_kept_until_they_are_changed() {
 }
 
 #[test]
-fn outdated_host_or_overlapping_network_is_refused_first_and_reported_later() {
+fn overlapping_network_is_refused_first_and_reported_later() {
     let lan =
         BalancerFacts { networks: ["172.17.0.0/25".parse().unwrap()].into(), ..BalancerFacts::default() };
-    for (facts, expected) in [(None, "web2: this release"), (Some(lan), "a network of the host web2")] {
-        let faulty = inventory(facts);
-        let mut registry = Registry::default();
-        let output = add(&faulty, &mut registry, "blog");
-        assert!(output.starts_with("refused") && output.contains(expected), "{output}");
-        add(&inventory(Some(BalancerFacts::default())), &mut registry, "shop");
-        let output = add(&faulty, &mut registry, "db.shop");
-        assert!(output.contains("[service-address]") && output.contains(expected), "{output}");
-    }
+    let expected = "a network of the host web2";
+    let faulty = inventory(lan);
+    let mut registry = Registry::default();
+    let output = add(&faulty, &mut registry, "blog");
+    assert!(output.starts_with("refused") && output.contains(expected), "{output}");
+    add(&inventory(BalancerFacts::default()), &mut registry, "shop");
+    let output = add(&faulty, &mut registry, "db.shop");
+    assert!(output.contains("[service-address]") && output.contains(expected), "{output}");
 }
 
 #[test]
 fn publishing_a_port_says_who_can_reach_it() {
-    let mut inventory = inventory(Some(BalancerFacts::default()));
-    let output = add(&inventory, &mut Registry::default(), "db.shop --publish 192.168.31.1:80:80");
-    assert!(output.starts_with("refused: the release of overlayd on web1"), "{output}");
-
-    for host in inventory.service_hosts.values_mut() {
-        host.balancer.as_mut().unwrap().binds_ports = true;
-    }
+    let inventory = inventory(BalancerFacts::default());
     for (mapping, expected) in [
         ("80:80", "note: IPv6 clients cannot reach"),
         ("80:80", "bypass ufw"),
@@ -122,8 +113,8 @@ fn publishing_a_port_says_who_can_reach_it() {
 }
 
 #[test]
-fn port_that_an_earlier_release_has_published_twice_is_reported_until_one_is_closed() {
-    let inventory = inventory(Some(BalancerFacts::default()));
+fn port_that_is_published_twice_is_reported_until_one_is_closed() {
+    let inventory = inventory(BalancerFacts::default());
     let mut registry = Registry::default();
     add(&inventory, &mut registry, "web.blog --publish 80:8080");
     add(&inventory, &mut registry, "db.shop");

@@ -39,7 +39,7 @@ pub struct Listing {
     pub name: Text,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compose: Option<Compose>,
-    /// The creation time in RFC 3339 format. Release 0.4.0 does not publish it.
+    /// The creation time in RFC 3339 format.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created: Option<String>,
     /// The result of the container's health check, even while the container is drained.
