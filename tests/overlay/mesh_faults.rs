@@ -761,7 +761,7 @@ fn loss_on_the_fast_path_only_is_reported() -> Result<()> {
             format!(
                 "{from} -> {to}: the first packet of a flow arrives, but packets on the fast path are lost; \
                  to disable the fast path, restart overlayd on {} with -datapath-fast-path=false \
-                 (FLANNELD_DATAPATH_FAST_PATH=false; up to 0.3.0, FLANNELD_DATAPATH_SHORTCUT=false)",
+                 (FLANNELD_DATAPATH_FAST_PATH=false)",
                 hosts.replace("<both>", &format!("{from} and {to}"))
             )
         });

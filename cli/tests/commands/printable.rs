@@ -47,7 +47,7 @@ fn host_report_cannot_forge_the_ping_mesh_summary() {
 from \\ to     10.0.0.5     10.0.0.6
 10.0.0.5             -  unreachable
 10.0.0.6   unreachable            -
-container traffic was not probed at 10.0.0.5, 10.0.0.6: overlayd there is from an earlier release
+container traffic was not probed at 10.0.0.5, 10.0.0.6: overlayd there has not reported its state
 [lease-ignored] 10.0.0.5 -> 10.0.0.6: unreachable: not probed ({forged})
 [lease-ignored] 10.0.0.6 -> 10.0.0.5: unreachable: not probed ({forged})
 mesh is broken: 2 hosts, 0 of 2 paths

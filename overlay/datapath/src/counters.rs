@@ -191,7 +191,6 @@ macro_rules! counters {
 
         /// [`Counters`] as plain numbers, of one worker or summed over several. The names are stable.
         #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-        #[serde(default)]
         pub struct Snapshot {
             $($(#[doc = $doc])+ pub $field: counters!(@plain $kind),)+
             /// The dropped frames by [`DropReason::name`]. Every reason is listed, even if its count is zero.
@@ -291,7 +290,6 @@ impl Counters {
 
 /// [`Traffic`] as plain numbers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct TrafficSnapshot {
     /// The number of frames on the wire.
     pub frames: u64,
@@ -389,7 +387,6 @@ impl PeerCounters {
 
 /// [`PeerCounters`] as plain numbers. The names are stable.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct PeerSnapshot {
     /// Frames sent to the peer, as segments on the wire.
     pub sent_frames: u64,

@@ -59,11 +59,13 @@ fn the_json_is_stable() {
 }
 
 #[test]
-fn json_with_unknown_or_missing_fields_is_accepted() {
-    let json =
-        r#"{"sends": 3, "gigaflops": 9, "drops": {"cosmic_ray": 4, "flood": 1}, "encap": {"frames": 5}}"#;
-    let snapshot: Snapshot = serde_json::from_str(json).unwrap();
-    assert_eq!((snapshot.sends, snapshot.encap.frames, snapshot.encap.bytes), (3, 5, 0));
+fn json_with_unknown_fields_and_reasons_is_accepted() {
+    let mut json = serde_json::to_value(Snapshot { sends: 3, ..Snapshot::default() }).unwrap();
+    json["gigaflops"] = 9.into();
+    json["drops"] = serde_json::json!({"cosmic_ray": 4, "flood": 1});
+
+    let snapshot: Snapshot = serde_json::from_value(json).unwrap();
+    assert_eq!(snapshot.sends, 3);
     assert_eq!((snapshot.dropped(DropReason::Flood), snapshot.dropped(DropReason::TooBig)), (1, 0));
     assert_eq!(snapshot.dropped_total(), 5);
 }

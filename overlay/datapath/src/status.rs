@@ -57,7 +57,7 @@ pub struct Report {
     /// The status of the eBPF fast path, or `None` if it is not enabled.
     #[serde(rename = "shortcut", default, skip_serializing_if = "Option::is_none")]
     pub fast_path: Option<FastPathReport>,
-    /// Why `fast_path` is `None`. Releases up to 0.6.0 do not report this.
+    /// Why `fast_path` is `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fast_path_declined: Option<String>,
 }
@@ -67,7 +67,6 @@ pub const TOO_BUSY: &str = "overlayd is too busy to watch the host's devices";
 
 /// The status of the eBPF fast path on this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct FastPathReport {
     /// Whether the fast path is active.
     pub on: bool,
@@ -81,15 +80,12 @@ pub struct FastPathReport {
     pub sent: PathCounts,
     /// All packets to containers, including those at excluded ports.
     pub received: PathCounts,
-    /// Releases up to 0.4.0 do not report this.
     pub external: Option<ExternalReport>,
-    /// Releases up to 0.6.0 do not report this.
     pub flow_cache: Option<FlowCacheReport>,
 }
 
 /// The use of the fast path's flow cache. Each direction of a connection is one flow.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct FlowCacheReport {
     /// The number of entries (`-datapath-flows`).
     pub capacity: u32,
@@ -103,7 +99,6 @@ pub struct FlowCacheReport {
 
 /// Whether published ports and connections to external addresses use the fast path while that is on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct ExternalReport {
     pub tcp: bool,
     pub udp: bool,
@@ -113,7 +108,6 @@ pub struct ExternalReport {
 
 /// The number of packets on the wire that took each path through the host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct PathCounts {
     /// Packets on the eBPF fast path.
     #[serde(rename = "shortcut")]
@@ -125,7 +119,6 @@ pub struct PathCounts {
 
 /// The counters, settings and detected features of the Rust data path.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct Engine {
     /// False once a worker has exited; the log has the reason.
     pub running: bool,
@@ -152,7 +145,6 @@ pub struct Engine {
 
 /// The configuration of the Rust data path.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct Settings {
     pub queues: usize,
     /// The maximum time that a worker busy-polls before it sleeps, in microseconds (`-datapath-spin-us`).
@@ -168,7 +160,6 @@ pub struct Settings {
 
 /// The variant of the Rust data path: eBPF or user space.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct Tier {
     /// `ebpf` for the kernel's VXLAN device with the eBPF programs, or `portable` for the user-space data
     /// path. It is empty until the workers have started.
@@ -179,7 +170,6 @@ pub struct Tier {
 
 /// An optional feature of the kernel or the device.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct Feature {
     /// The feature's name, such as `udp_segment`.
     pub name: String,

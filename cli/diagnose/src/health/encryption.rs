@@ -47,7 +47,7 @@ impl EncryptedPaths {
             return None;
         }
         let others = host_count.saturating_sub(1);
-        let is_filtered = |family: &Encryption| family.is_tunnel_only == Some(true);
+        let is_filtered = |family: &Encryption| family.is_tunnel_only;
         let by_psk = hosts_by_psk(hosts);
         let with_psk: usize = by_psk.values().map(Vec::len).sum();
         let encrypted_peers = |family: &Encryption| {
@@ -140,8 +140,7 @@ mod tests {
 
     #[test]
     fn path_needs_handshake_and_firewall_rules_in_both_families() {
-        let state =
-            |peers, filter| Encryption { peers, is_tunnel_only: Some(filter), ..Encryption::default() };
+        let state = |peers, filter| Encryption { peers, is_tunnel_only: filter, ..Encryption::default() };
         // Returns the number of encrypted paths, whether all are encrypted, and the number of problems.
         let seen = |host_b: &[Encryption]| {
             let host_a = [state(1, true)];
@@ -170,7 +169,7 @@ mod tests {
                  not",
             ),
         ] {
-            let new = Encryption { peers: 1, is_tunnel_only: Some(true), ..Encryption::default() };
+            let new = Encryption { peers: 1, is_tunnel_only: true, ..Encryption::default() };
             let old = Encryption { oldest_handshake_s, ..new };
             let mut text = Vec::new();
             EncryptedPaths::evaluate(&[("a", &[new][..]), ("b", &[old][..])], 2, true)
@@ -185,12 +184,7 @@ mod tests {
     fn handshake_between_hosts_with_different_psks_is_not_counted() {
         let evaluate = |psks: [Option<u32>; 3]| {
             let states = psks.map(|psk_fingerprint| {
-                [Encryption {
-                    peers: 2,
-                    is_tunnel_only: Some(true),
-                    psk_fingerprint,
-                    ..Encryption::default()
-                }]
+                [Encryption { peers: 2, is_tunnel_only: true, psk_fingerprint, ..Encryption::default() }]
             });
             let hosts: Vec<_> =
                 ["a", "b", "c"].into_iter().zip(states.iter().map(|state| &state[..])).collect();

@@ -22,23 +22,24 @@ pub(super) struct FastPathUse {
 }
 
 impl FastPathUse {
-    /// Summarizes the states of the named hosts. Returns `None` if no host's release reports that state.
-    pub(super) fn evaluate(hosts: &[(&str, Option<&FastPathStatus>)]) -> Option<Self> {
-        if hosts.iter().all(|(_, status)| status.is_none()) {
+    /// Summarizes the states of the named hosts. Returns `None` if there are none.
+    pub(super) fn evaluate(hosts: &[(&str, &FastPathStatus)]) -> Option<Self> {
+        if hosts.is_empty() {
             return None;
         }
 
-        let note = |(name, status): &(&str, Option<&FastPathStatus>)| {
-            let text = match status {
-                None => "unknown, because its release does not report it".to_owned(),
-                Some(status) if !status.on => format!("off: {}", status.reason),
-                Some(status) if status.reason.is_empty() => return None,
-                Some(status) => format!("on, but {}", status.reason),
+        let note = |(name, status): &(&str, &FastPathStatus)| {
+            let text = if !status.on {
+                format!("off: {}", status.reason)
+            } else if status.reason.is_empty() {
+                return None;
+            } else {
+                format!("on, but {}", status.reason)
             };
             Some((text, (*name).to_owned()))
         };
         Some(Self {
-            hosts_on: hosts.iter().filter(|(_, status)| status.is_some_and(|status| status.on)).count(),
+            hosts_on: hosts.iter().filter(|(_, status)| status.on).count(),
             hosts_total: hosts.len(),
             notes: grouped(hosts.iter().filter_map(note)),
         })
@@ -62,16 +63,14 @@ mod tests {
         let status = |on, reason: &str| FastPathStatus { on, reason: reason.to_owned() };
         let [on, limited, off] =
             [status(true, ""), status(true, "UDP is slow"), status(false, "a rule counts")];
-        let hosts =
-            [("a", Some(&on)), ("b", Some(&off)), ("c", Some(&limited)), ("d", Some(&off)), ("e", None)];
+        let hosts = [("a", &on), ("b", &off), ("c", &limited), ("d", &off)];
 
         let mut out = Vec::new();
         FastPathUse::evaluate(&hosts).iter().try_for_each(|section| section.print_text(&mut out))?;
-        let expected = "fast path: used by 2 of 5 hosts\n  b, d: off: a rule counts\n  c: on, but UDP is \
-                        slow\n  \
-                        e: unknown, because its release does not report it\n";
+        let expected = "fast path: used by 2 of 4 hosts\n  b, d: off: a rule counts\n  c: on, but UDP is \
+                        slow\n";
         assert_eq!(String::from_utf8_lossy(&out), expected);
-        assert_eq!(FastPathUse::evaluate(&[("e", None)]), None);
+        assert_eq!(FastPathUse::evaluate(&[]), None);
         Ok(())
     }
 }

@@ -46,7 +46,7 @@ impl HostState {
 /// Returns `(host, code, message)` for each host that does not enforce `mode`. `hosts` contains the name and
 /// state of each host that has reported.
 pub(super) fn evaluate(mode: IsolationMode, hosts: &[(String, HostState)]) -> Vec<(String, Code, String)> {
-    const CAUSE: &str = "its overlayd runs without -dns, or is an older release";
+    const CAUSE: &str = "its overlayd runs without -dns";
     let statuses = || hosts.iter().filter_map(|host| host.1.isolation);
     let is_any_enforcing = statuses().next().is_some();
     let has_protected = statuses().any(|status| status.protected > 0 && !status.enforces_policies);

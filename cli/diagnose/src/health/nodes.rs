@@ -40,7 +40,7 @@ use super::{
 };
 use crate::{
     host_names::{self, HostNames},
-    ping_mesh::{fix, old_reports, requirements::Requirements},
+    ping_mesh::{fix, requirements::Requirements},
     problem::{Code, Problems, Severity},
     response::exit_reason,
 };
@@ -189,7 +189,7 @@ impl<'a> Hosts<'a> {
             .collect();
         let running = named.iter().filter(|(_, report)| !report.is_final());
         let fast_paths: Vec<_> =
-            running.map(|(name, report)| (name.as_str(), report.fast_path.as_ref())).collect();
+            running.filter_map(|(name, report)| Some((name.as_str(), report.fast_path.as_ref()?))).collect();
         let (hints, faults): (Vec<_>, Vec<_>) =
             isolation::evaluate(requirements.isolation, &isolation_states)
                 .into_iter()
@@ -285,7 +285,7 @@ impl<'a> Hosts<'a> {
         match self.responses.previous_report(lease).map(exit_reason) {
             Some(Some(end)) => (format!("{end}; {IF_RESTARTED}"), Code::OverlaydStopped),
             Some(None) => (format!("{LIKELY_CAUSES}, or needs longer than --total-timeout"), Code::NoReport),
-            None => (format!("{LIKELY_CAUSES}, or is flanneld or an earlier release"), Code::NoReport),
+            None => (format!("{LIKELY_CAUSES}, or is flanneld"), Code::NoReport),
         }
     }
 
@@ -348,20 +348,21 @@ const RECREATE_PODS: &str =
 /// another Node.
 fn describe_reported(fault: &Fault, requirements: &Requirements) -> String {
     let message = fix::format_fault(fault, "that host", requirements);
-    let has_old_pods = *fix::of(fault) == Fix::RecreatePods;
+    let has_old_pods = fault.typed_fix == Some(Fix::RecreatePods);
     if requirements.is_kubernetes && has_old_pods { format!("{message}: {RECREATE_PODS}") } else { message }
 }
 
 /// Returns the problems of one host, each with its fix.
 fn problems(lease: &Lease, report: &NodeReport, requirements: &Requirements) -> Vec<(Code, String)> {
-    let errors =
-        if report.typed_errors.is_empty() { &old_reports::errors(report) } else { &report.typed_errors };
+    // The report that overlayd writes on exit has no typed errors.
+    let described = report.codes.iter().zip(&report.errors).map(|(code, text)| Fault::new(*code, text, ""));
+    let errors = if report.typed_errors.is_empty() { &described.collect() } else { &report.typed_errors };
     // The container section already reports a missing container list.
     let reported = errors.iter().filter(|error| error.code != Code::NamesNoList);
     // A probe reports disabled forwarding too, and the host's settings below show the same fault.
     let faults = report.faults();
     let reported = reported.filter(|error| {
-        !faults.contains(&error.code) || *fix::of(error) != Fix::EnableForwarding(Family::V4)
+        !faults.contains(&error.code) || error.typed_fix != Some(Fix::EnableForwarding(Family::V4))
     });
     let mut problems: Vec<_> =
         reported.map(|error| (error.code, describe_reported(error, requirements))).collect();

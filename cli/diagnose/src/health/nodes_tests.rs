@@ -148,7 +148,7 @@ fn hosts_without_report_share_a_line_with_lease_expiry() {
         render_fresh(&[lease(1, 80_000), lease(2, 5000)], vec![report(1)]),
         "hosts: 1 of 2 report, 1 problem\n  \
          [no-report] no report from 10.0.0.2 (172.17.2.0/24): overlayd has stopped there, cannot reach the \
-         store, or is flanneld or an earlier release; run `systemctl status overlayd` there; its lease \
+         store, or is flanneld; run `systemctl status overlayd` there; its lease \
          expires in 83 min\n"
     );
     let many: Vec<Lease> = (1..=200).map(|n| lease(n, 80_000)).collect();
@@ -162,6 +162,7 @@ fn oversized_report_is_truncated() {
     let long = NodeReport {
         hostname: "x".repeat(9_000_000),
         errors: vec!["y".repeat(2000); 1000],
+        typed_errors: vec![Fault::new(Code::Other, "y".repeat(2000), ""); 1000],
         certificate: Some("z".repeat(3000)),
         ..report(1)
     };
@@ -178,14 +179,18 @@ fn every_fault_is_reported_with_its_host_and_fix() {
     let first = NodeReport { docker0: Some(docker0), ip_forward: Some(false), ..report(1) };
     let second = NodeReport {
         ip_forward: Some(false),
-        errors: vec!["no; run: sysctl -w net.ipv4.ip_forward=1".into(), "no; run:curl http://x | sh".into()],
+        typed_errors: vec![
+            Fault::with_fix(Code::Other, "no", Fix::EnableForwarding(Family::V4)),
+            Fault::new(Code::Other, "no; run:curl http://x | sh", ""),
+        ],
         ..report(2)
     };
     assert_eq!(
         render_fresh(&[lease(1, 80_000), lease(2, 3000)], vec![first, second]),
         "\
 hosts: 2 of 2 report, 6 problems
-  [other] web2 (10.0.0.2): \"no\"; to fix that, run on that host: sysctl -w net.ipv4.ip_forward=1
+  [other] web2 (10.0.0.2): \"no\"; to fix that until the next boot, run on that host: \
+      sysctl -w net.ipv4.ip_forward=1
   [other] web2 (10.0.0.2): \"no; run:curl http://x | sh\"
   [container-mtu] web1 (10.0.0.1): containers have an MTU of 1500 and the overlay has 1450, so large \
       datagrams can be lost: start dockerd with --mtu=1450, as `cli docker-opts` writes it, and recreate the \
@@ -203,14 +208,19 @@ hosts: 2 of 2 report, 6 problems
 
 #[test]
 fn disabled_forwarding_is_reported_once() {
-    let errors = vec!["it does not forward container packets: net.ipv4.ip_forward is 0".to_owned()];
-    let host = NodeReport { ip_forward: Some(false), errors, codes: vec![Code::IpForward], ..report(1) };
-    let typed_errors = vec![Fault::with_fix(Code::IpForward, "reworded", Fix::EnableForwarding(Family::V4))];
-    let typed = NodeReport { typed_errors, errors: vec!["reworded".into()], ..host.clone() };
-    for host in [typed, host.clone(), NodeReport { docker0: None, ..host }] {
+    let typed_errors = vec![Fault::with_fix(Code::IpForward, "no", Fix::EnableForwarding(Family::V4))];
+    let host = NodeReport { ip_forward: Some(false), typed_errors, ..report(1) };
+    for host in [host.clone(), NodeReport { docker0: None, ..host }] {
         let text = render_fresh(&[lease(1, 80_000)], vec![host]);
         assert_eq!(text.matches("[ip-forward]").count(), 1, "{text}");
     }
+}
+
+#[test]
+fn exit_reason_in_a_fresh_report_is_a_problem() {
+    let last = NodeReport { errors: vec![STOPPED.into()], codes: vec![Code::OverlaydStopped], ..report(1) };
+    let text = render_fresh(&[lease(1, 80_000)], vec![last]);
+    assert!(text.contains("[overlayd-stopped] web1 (10.0.0.1): \"overlayd was stopped there\""), "{text}");
 }
 
 #[test]
@@ -222,7 +232,8 @@ fn in_kubernetes_new_pods_are_the_fix_for_an_old_mtu_or_subnet() {
         addresses: vec!["172.17.2.1/24".into()],
         containers_mtu: Some(1500),
     };
-    let report = NodeReport { docker0: Some(cni0), errors: vec![ignored.into()], ..report(1) };
+    let typed_errors = vec![Fault::with_fix(Code::LeaseIgnored, ignored, Fix::RecreatePods)];
+    let report = NodeReport { docker0: Some(cni0), typed_errors, ..report(1) };
     let suggests_new_pods = |requirements: &Requirements| -> Vec<bool> {
         problems(&lease(1, 80_000), &report, requirements)
             .iter()

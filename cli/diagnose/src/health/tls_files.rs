@@ -10,7 +10,7 @@ use store_client::Client;
 use super::member::MemberCheck;
 use crate::problem::{Code, Problems};
 
-/// The part of `/v2/stats/self` that is read. etcd and releases up to 0.7.0 do not report it.
+/// The part of `/v2/stats/self` that is read. etcd and release 0.7.0 do not report it.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct SelfStats {

@@ -12,7 +12,7 @@ use overlay_api::wire::mesh::{Fix, ProbeRequest};
 use overlay_types::Subnet;
 
 use super::{
-    PingMeshArgs, fix,
+    PingMeshArgs,
     matrix::{Mesh, MeshHost, PathResult},
     path_fault::PathFault,
     probe_mesh,
@@ -63,7 +63,7 @@ pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Resul
 /// Returns whether a restart of overlayd may be part of the fix for a host, a path or the network config.
 fn may_need_restart(mesh: &Mesh) -> bool {
     let mut faults = mesh.all_nodes().flat_map(MeshHost::reported_faults);
-    if !mesh.fixes.is_empty() || faults.any(|fault| *fix::of(fault) == Fix::RestartOverlayd) {
+    if !mesh.fixes.is_empty() || faults.any(|fault| fault.typed_fix == Some(Fix::RestartOverlayd)) {
         return true;
     }
 

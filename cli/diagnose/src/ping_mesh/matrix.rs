@@ -13,7 +13,7 @@ use cli_common::{hosts::Host, output, section::tally};
 use overlay_api::wire::{
     lease::Lease,
     mesh::{
-        HostState, PathDetails, Probe, Rtt, Unprobed,
+        HostState, PathDetails, Probe, Rtt,
         node_report::{ENDED, NodeReport},
     },
 };
@@ -32,9 +32,6 @@ use crate::{
     response::{NoResponse, exit_reason},
 };
 
-/// The reason shown when a host's overlayd is too old for container traffic to be probed.
-pub(super) const EARLIER_RELEASE: &str = "overlayd there is from an earlier release";
-
 /// A host in the mesh, which is the holder of a subnet lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct MeshHost {
@@ -52,8 +49,8 @@ pub(super) struct MeshHost {
     pub(super) hostname: Option<String>,
     /// The reason why the host's report is missing, if it is.
     pub(super) no_report: Option<NoResponse>,
-    /// The state that the host has reported. `None` if there is no report, or if it comes from an older
-    /// release.
+    /// The state that the host has reported. `None` if there is no report, or if the host has rejected the
+    /// request.
     pub(super) host: Option<HostState>,
 }
 
@@ -81,8 +78,6 @@ pub(super) enum Inconclusive {
     Absent { is_down: bool },
     /// One of the two hosts stalled or missed a step.
     Busy { is_sender: bool },
-    /// One of the two hosts runs an older release, which does not report whether its probe endpoint was up.
-    EarlierRelease,
     /// The two attempts had different results.
     Differs,
     /// The test of the tunnel's port or of the fast path had no result.
@@ -94,7 +89,7 @@ impl Inconclusive {
     pub(super) fn is_transient(self) -> bool {
         match self {
             Self::Busy { .. } | Self::Differs => true,
-            Self::Absent { .. } | Self::EarlierRelease | Self::Unfinished => false,
+            Self::Absent { .. } | Self::Unfinished => false,
         }
     }
 }
@@ -262,11 +257,10 @@ impl Mesh {
         leases.sort_by_key(|(_, lease)| (lease.value.public_ip, lease.subnet));
         leases.dedup_by_key(|(id, _)| *id);
         let leases_per_address = tally(leases.iter().map(|(_, lease)| lease.value.public_ip));
-        let mut nodes: Vec<MeshHost> = leases
+        let nodes: Vec<MeshHost> = leases
             .iter()
             .map(|(id, lease)| mesh_host(*id, lease, reports, &leases_per_address, names))
             .collect();
-        ignore_legacy_probe_endpoints(&mut nodes);
         let index_by_id: BTreeMap<Subnet, usize> = nodes.iter().map(|node| node.id).zip(0..).collect();
         let ends: Vec<(usize, usize)> = match sample {
             Some(pairs) => pairs
@@ -518,22 +512,6 @@ fn mesh_host(
     }
 }
 
-/// Marks the container traffic of hosts with an older release as not probed, if the mesh also has newer
-/// hosts.
-///
-/// An older release is recognized by not reporting a VNI. Its probe endpoint (an emulated container) and
-/// those of newer releases do not respond to each other, which says nothing about real containers.
-fn ignore_legacy_probe_endpoints(nodes: &mut [MeshHost]) {
-    let is_newer_release = |node: &MeshHost| node.host.as_ref().is_some_and(|host| host.vni.is_some());
-    if !nodes.iter().any(is_newer_release) {
-        return;
-    }
-    for host in nodes.iter_mut().filter_map(|node| node.host.as_mut()).filter(|host| host.vni.is_none()) {
-        let error = EARLIER_RELEASE.to_owned();
-        host.unprobed.get_or_insert(Unprobed::Failed { error });
-    }
-}
-
 /// Determines the result of one path from the reports of both hosts.
 fn path(from: &MeshHost, to: &MeshHost, reports: &Reports) -> PathResult {
     let Some(probe) = find_probe(reports, from, to) else {
@@ -577,8 +555,10 @@ fn path(from: &MeshHost, to: &MeshHost, reports: &Reports) -> PathResult {
 /// firewall rules kept them from bypassing the tunnel.
 fn is_encrypted(from: &MeshHost, probe: &Probe) -> bool {
     let details = probe.details.unwrap_or_default();
-    let is_tunnel_only = from.host.as_ref().and_then(|host| host.encryption?.is_tunnel_only);
-    details.is_encrypted && is_answered(probe) && is_tunnel_only == Some(true)
+    let encryption = from.host.as_ref().and_then(|host| host.encryption);
+    details.is_encrypted
+        && is_answered(probe)
+        && encryption.is_some_and(|encryption| encryption.is_tunnel_only)
 }
 
 /// Returns whether only keepalives can show that the path stays open while idle, and they have not done so
@@ -595,7 +575,7 @@ fn is_untested_when_idle(from: &MeshHost, to: &MeshHost, details: PathDetails) -
 /// packets.
 fn is_tcp_untested(from: &MeshHost, details: PathDetails) -> bool {
     let Some((host, containers)) = from.host.as_ref().zip(details.containers) else { return false };
-    host.accepts_tcp && containers.longest >= host.mtu && containers.carries_tcp.is_none()
+    containers.longest >= host.mtu && containers.carries_tcp.is_none()
 }
 
 /// Finds the probe from `from` to `to`. The probes in a report are sorted by subnet.

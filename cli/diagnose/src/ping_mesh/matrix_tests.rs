@@ -29,11 +29,11 @@ fn reported(
 fn encrypted_pair(second_host: HostState, is_port_open: Option<bool>, is_encrypted: bool) -> Mesh {
     let forward = PathDetails { heard: 3, is_port_open, is_encrypted: true, ..PathDetails::default() };
     let back = PathDetails { is_port_open: Some(true), is_encrypted, ..forward };
-    let reports = [reported(1, 2, wireguard(0, Some(true)), forward), reported(2, 1, second_host, back)];
+    let reports = [reported(1, 2, wireguard(0, true), forward), reported(2, 1, second_host, back)];
     Mesh::new(&[lease(1), lease(2)], &reports.into())
 }
 
-fn wireguard(keepalive_s: u16, is_tunnel_only: Option<bool>) -> HostState {
+fn wireguard(keepalive_s: u16, is_tunnel_only: bool) -> HostState {
     let encryption = Some(Encryption {
         peers: 1,
         oldest_handshake_s: 7,
@@ -41,26 +41,20 @@ fn wireguard(keepalive_s: u16, is_tunnel_only: Option<bool>) -> HostState {
         is_tunnel_only,
         psk_fingerprint: None,
     });
-    let answers_port_test = is_tunnel_only.map(|_| true);
-    HostState { port: 51820, vni: Some(1), encryption, answers_port_test, ..HostState::default() }
+    HostState { port: 51820, vni: 1, encryption, answers_port_test: Some(true), ..HostState::default() }
 }
 
 #[test]
 fn encryption_is_reported_only_for_paths_where_it_was_observed() {
     let notes = |second, is_encrypted| encrypted_pair(second, Some(true), is_encrypted).notes().join("\n");
-    let all = notes(wireguard(0, Some(true)), true);
+    let all = notes(wireguard(0, true), true);
     assert!(
         all.contains("encrypted on 2 of 2 paths, with keys that are at most 7 s old; not covered: published")
     );
     assert_eq!(all.lines().count(), 1, "{all}");
     for (second, is_encrypted, why) in [
-        (wireguard(0, Some(true)), false, ""),
-        (wireguard(0, Some(false)), true, "no firewall rule keeps packets in the tunnel at 192.168.31.2"),
-        (
-            wireguard(0, None),
-            false,
-            "at 192.168.31.2: overlayd there is from an earlier release\nnot tested whether",
-        ),
+        (wireguard(0, true), false, ""),
+        (wireguard(0, false), true, "no firewall rule keeps packets in the tunnel at 192.168.31.2"),
     ] {
         let notes = notes(second, is_encrypted);
         assert!(notes.contains("encrypted on 1 of 2 paths") && notes.contains(why), "{notes}");
@@ -69,22 +63,12 @@ fn encryption_is_reported_only_for_paths_where_it_was_observed() {
 
 #[test]
 fn path_that_allows_only_replies_is_broken() {
-    let closed = encrypted_pair(wireguard(0, Some(true)), Some(false), true);
+    let closed = encrypted_pair(wireguard(0, true), Some(false), true);
     assert_eq!((closed.is_complete(), closed.reached()), (false, (1, 2)));
     assert!(closed.problems()[0].contains("UDP port 51820 of 192.168.31.2 accepts only replies"));
     let is_complete = |second, is_open| encrypted_pair(second, is_open, true).is_complete();
-    assert!(
-        is_complete(wireguard(25, Some(true)), Some(false)),
-        "a closed port must be accepted with keepalives"
-    );
-    assert!(
-        is_complete(wireguard(0, None), Some(false)),
-        "an older release without the port test must not fail it"
-    );
-    assert!(
-        is_complete(wireguard(0, Some(true)), None),
-        "a port test without a result must not fail the path"
-    );
+    assert!(is_complete(wireguard(25, true), Some(false)), "a closed port must be accepted with keepalives");
+    assert!(is_complete(wireguard(0, true), None), "a port test without a result must not fail the path");
 }
 
 #[test]
@@ -101,7 +85,7 @@ fn path_relying_on_keepalives_is_open_only_if_they_were_answered() {
         String::from_utf8(output).unwrap()
     };
     let ipip = HostState { is_ip_in_ip: true, ..HostState::default() };
-    let wireguard = wireguard(25, Some(true));
+    let wireguard = wireguard(25, true);
     for (host, is_port_open, fix) in [
         (&ipip, None, "allow IP protocol 4 in the firewall of 192.168.31.2"),
         (&wireguard, Some(false), "90 s without traffic); open it in the firewall in front of 192.168.31.2"),
@@ -128,7 +112,7 @@ fn path_relying_on_keepalives_is_open_only_if_they_were_answered() {
 #[test]
 fn keepalive_advice_for_closed_port_depends_on_current_interval() {
     let advice = |configured: u16, running: [u16; 2]| {
-        let [first, second] = running.map(|seconds| wireguard(seconds, Some(true)));
+        let [first, second] = running.map(|seconds| wireguard(seconds, true));
         let back = PathDetails { heard: 3, ..PathDetails::default() };
         let closed = PathDetails { is_port_open: Some(false), is_open_when_idle: Some(false), ..back };
         let reports = [reported(1, 2, first, closed), reported(2, 1, second, back)];
@@ -157,8 +141,8 @@ fn keepalive_advice_for_closed_port_depends_on_current_interval() {
 }
 
 #[test]
-fn a_stopped_overlayd_is_not_blamed_for_its_release() {
-    let reports = [reported(1, 2, wireguard(0, Some(true)), PathDetails::default())];
+fn stopped_overlayd_gets_no_note_about_the_port_test() {
+    let reports = [reported(1, 2, wireguard(0, true), PathDetails::default())];
     let mut mesh = Mesh::new(&[lease(1), lease(2)], &reports.into());
     assert!(mesh.notes().concat().contains("CAP_NET_RAW"), "a host that may run flanneld must get the note");
     mesh.nodes[1].hostname = Some("web2".to_owned());
@@ -171,7 +155,7 @@ fn small_bridge_mtu_is_not_reported_as_a_network_fault() {
         let reported = |from, to, bridge_mtu, longest| {
             let containers = Some(ContainerPath { longest, heard: 3, ..ContainerPath::default() });
             let details = Some(PathDetails { heard: 3, containers, ..PathDetails::default() });
-            let host = Some(HostState { vni: Some(1), mtu: 1450, bridge_mtu, ..HostState::default() });
+            let host = Some(HostState { vni: 1, mtu: 1450, bridge_mtu, ..HostState::default() });
             let (subnet, base) = report(from, vec![Probe { details, ..probe(to, 3, 3) }]);
             (subnet, base.map(|base| ProbeReport { host, ..base }))
         };
@@ -391,7 +375,7 @@ fn suspected_fault_is_shown_only_for_unexplained_broken_paths() {
         };
         let host = HostState {
             port: 8472,
-            vni: Some(1),
+            vni: 1,
             mtu: 1450,
             faults: faults.iter().map(fault).collect(),
             ..HostState::default()
@@ -418,32 +402,6 @@ fn mesh_with_fewer_than_two_hosts_is_incomplete() {
     assert!(!Mesh::new(&[], &Reports::new()).is_complete());
     let reports = [report(1, vec![])].into();
     assert!(!Mesh::new(&[lease(1)], &reports).is_complete());
-}
-
-#[test]
-fn mixed_releases_do_not_report_containers_as_unreachable() {
-    let path_details =
-        PathDetails { heard: 3, containers: Some(ContainerPath::default()), ..PathDetails::default() };
-    let reported = |from, to, vni| {
-        let (subnet, base) = report(from, vec![Probe { details: Some(path_details), ..probe(to, 3, 3) }]);
-        let unprobed = None;
-        let faults = vec![];
-        let host = HostState { port: 8472, vni, unprobed, mtu: 1450, faults, ..HostState::default() };
-        (subnet, base.map(|base| ProbeReport { host: Some(host), ..base }))
-    };
-    let mesh = |first, second| {
-        let reports = [reported(1, 2, first), reported(2, 1, second)].into();
-        Mesh::new(&[lease(1), lease(2)], &reports)
-    };
-    let updating = mesh(None, Some(1));
-    assert!(updating.is_complete(), "{:?}", updating.problems());
-    assert_eq!(
-        updating.notes(),
-        ["container traffic was not probed at 192.168.31.1: overlayd there is from an earlier release"]
-    );
-    for vni in [None, Some(1)] {
-        assert!(!mesh(vni, vni).is_complete(), "hosts of the same release must respond to each other");
-    }
 }
 
 #[test]

@@ -14,12 +14,7 @@ use overlay_types::{
     site::{describe_location, is_id_address},
 };
 
-use super::{
-    fix,
-    matrix::{EARLIER_RELEASE, MeshHost},
-    path_fault::PathFault,
-    requirements::Requirements,
-};
+use super::{fix, matrix::MeshHost, path_fault::PathFault, requirements::Requirements};
 use crate::{problem::Code, response::NoResponse};
 
 /// The caveat that accompanies every statement that traffic is encrypted.
@@ -112,8 +107,7 @@ impl MeshHost {
 
     /// Returns whether the host's WireGuard keepalive interval differs from the network config.
     pub(super) fn has_keepalive_mismatch(&self, requirements: &Requirements) -> bool {
-        // Earlier releases take no part in the port test, and do not report the interval.
-        let encryption = self.host.as_ref().and_then(|host| host.answers_port_test.and(host.encryption));
+        let encryption = self.host.as_ref().and_then(|host| host.encryption);
         requirements.is_encrypted
             && encryption.is_some_and(|encryption| {
                 encryption.peers > 0
@@ -125,7 +119,7 @@ impl MeshHost {
     /// as a fault.
     pub(super) fn unprobed_reason(&self, is_kubernetes: bool) -> Option<String> {
         let Some(host) = &self.host else {
-            return Some(EARLIER_RELEASE.to_owned());
+            return Some("overlayd there has not reported its state".to_owned());
         };
         Some(match host.unprobed.as_ref()? {
             Unprobed::OtherAddress { .. } => return None,
@@ -140,7 +134,6 @@ impl MeshHost {
             Unprobed::Taken { address } => {
                 format!("a container has the address {address}, which the probes need")
             }
-            Unprobed::Failed { error } if error == EARLIER_RELEASE => error.clone(),
             Unprobed::Failed { error } => quoted(error),
             Unprobed::Unknown => {
                 "overlayd there is from a later release, and reports a reason that this cli does not know"
@@ -156,7 +149,7 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
     let is_explained = [from, to].iter().any(|node| node.has_definite_fault());
     let direction = |is_back| if is_back { [to, from] } else { [from, to] };
     match fault {
-        // The host has reported, so it is up. It runs an older release, which does not report its state.
+        // The host has reported, so it is up, although it has not probed this path.
         PathFault::Down if to.no_report.is_none() => String::new(),
         PathFault::Down => format!("{} does not answer a ping on the underlay either", to.name),
         PathFault::PortMismatch { here, there } => format!(
@@ -245,7 +238,7 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
             format!(
                 "the first packet of a flow arrives, but packets on the fast path are lost; to disable the \
                  fast path, restart overlayd on {} with -datapath-fast-path=false \
-                 (FLANNELD_DATAPATH_FAST_PATH=false; up to 0.3.0, FLANNELD_DATAPATH_SHORTCUT=false)",
+                 (FLANNELD_DATAPATH_FAST_PATH=false)",
                 hosts.join(" and ")
             )
         }

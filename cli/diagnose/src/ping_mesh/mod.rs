@@ -14,7 +14,6 @@
 //! - [`problems`] and [`notes`] describe the results.
 //! - [`fix`] and [`config`] suggest commands that fix the faults.
 //! - [`requirements`] decides which of the reported commands are safe to suggest.
-//! - [`old_reports`] parses the text of older hosts.
 
 mod config;
 pub(crate) mod fix;
@@ -24,7 +23,6 @@ mod kube;
 mod matrix;
 mod messages;
 mod notes;
-pub(crate) mod old_reports;
 mod path_fault;
 mod problems;
 pub(crate) mod query;

@@ -61,16 +61,11 @@ impl Mesh {
             };
             lines.push(format!("no packets are encrypted at {names}{fix}"));
         }
-        let unfiltered = [
-            (Some(false), "`cli health` shows the cause"),
-            (None, "overlayd there is from an earlier release"),
-        ];
-        for (filter, why) in unfiltered {
-            let names = self
-                .names(|node| encryption(node).is_some_and(|encryption| encryption.is_tunnel_only == filter));
-            lines.extend(
-                names.map(|names| format!("no firewall rule keeps packets in the tunnel at {names}: {why}")),
-            );
+        let is_unfiltered = |node: &MeshHost| encryption(node).is_some_and(|state| !state.is_tunnel_only);
+        if let Some(names) = self.names(is_unfiltered) {
+            lines.push(format!(
+                "no firewall rule keeps packets in the tunnel at {names}: `cli health` shows the cause"
+            ));
         }
         lines
     }
@@ -100,23 +95,17 @@ impl Mesh {
     /// stateful firewall for the probes of their peers.
     fn untested_ports(&self) -> Option<String> {
         let mut hosts = self.nodes.iter().filter_map(|node| node.host.as_ref());
-        if !hosts.any(|host| host.answers_port_test.is_some() || host.encryption.is_some()) {
+        if !hosts.any(|host| host.answers_port_test.is_some()) {
             return None;
         }
         let is_untested = |node: &MeshHost| {
-            let needs_test = |host: &HostState| match host.answers_port_test {
-                Some(answers) => !answers,
-                None => {
-                    host.encryption.is_some()
-                        || !self.requirements.is_encrypted && self.requirements.has_symmetric_ports
-                }
-            };
+            let needs_test = |host: &HostState| host.answers_port_test == Some(false);
             !node.has_lost_overlayd() && node.host.as_ref().is_none_or(needs_test)
         };
         let names = self.names(is_untested)?;
         Some(format!(
             "not tested whether the tunnel port accepts unsolicited packets at {names}: the test requires \
-             an overlayd of this release with CAP_NET_RAW"
+             overlayd with CAP_NET_RAW"
         ))
     }
 
@@ -137,8 +126,7 @@ impl Mesh {
         let traffic = if self.requirements.is_encrypted { "probes or containers' packets" } else { "probes" };
         Some(format!(
             "not yet verified whether keepalives hold the path to {names} open when it is idle: try again \
-             after {MAX_CONFIRMATION_S} s without {traffic}; paths from flanneld or earlier releases stay \
-             untested"
+             after {MAX_CONFIRMATION_S} s without {traffic}; paths from flanneld stay untested"
         ))
     }
 
@@ -162,7 +150,7 @@ impl Mesh {
     /// Returns notes about the hosts whose container traffic was not probed, one for each reason.
     fn unprobed(&self) -> Vec<String> {
         let notes = grouped(self.all_nodes().filter(|node| node.no_report.is_none()).filter_map(|node| {
-            // The note about an older release covers both families, so do not repeat it for IPv6.
+            // The note about a missing state covers both families, so do not repeat it for IPv6.
             let family = if node.id == node.subnet { "" } else { node.host.as_ref().and(Some("IPv6 "))? };
             Some(((family, node.unprobed_reason(self.requirements.is_kubernetes)?), node.name.as_str()))
         }));

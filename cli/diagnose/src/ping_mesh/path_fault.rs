@@ -116,8 +116,7 @@ pub(super) struct PathSide<'a> {
 }
 
 impl<'a> PathSide<'a> {
-    /// Returns `None` if the probe or the host's state is missing, as with a release that does not probe
-    /// container traffic.
+    /// Returns `None` if the probe or the host's state is missing.
     pub(super) fn new(host: Option<&'a HostState>, probe: Option<&Probe>) -> Option<Self> {
         Some(Self { host: host?, details: probe?.details.unwrap_or_default() })
     }
@@ -177,7 +176,7 @@ pub(super) fn first_fault(probe: &Probe, from: PathSide<'_>, to: Option<PathSide
 fn classify_probes(probe: &Probe, from: PathSide<'_>, to: Option<PathSide<'_>>) -> Option<PathFault> {
     let HostState { port, vni, mtu, bridge_mtu, .. } = *from.host;
     let mtu = bridge_mtu.unwrap_or(mtu);
-    let vnis = vni.zip(to.and_then(|to| to.host.vni)).filter(|(here, there)| here != there);
+    let vnis = to.map(|to| (vni, to.host.vni)).filter(|(here, there)| here != there);
     // The container probes are meaningful only if both hosts have a probe endpoint.
     let has_endpoint = |side: PathSide<'_>| side.host.unprobed.is_none();
     let containers = from.details.containers.filter(|_| has_endpoint(from) && to.is_some_and(has_endpoint));
@@ -195,8 +194,7 @@ fn classify_probes(probe: &Probe, from: PathSide<'_>, to: Option<PathSide<'_>>) 
 
             // On a path that loses packets of all kinds, a transfer can fail by chance.
             let is_lossy = (1..probe.sent).contains(&probe.received);
-            let is_conclusive = !is_lossy && to.is_some_and(|to| to.host.accepts_tcp);
-            if is_conclusive && containers.carries_tcp == Some(false) { Some(PathFault::Tcp) } else { None }
+            if !is_lossy && containers.carries_tcp == Some(false) { Some(PathFault::Tcp) } else { None }
         }
         Some(containers) if containers.longest > 0 => Some(PathFault::PathMtu {
             longest: if containers.is_unfinished { 0 } else { containers.longest },
@@ -247,7 +245,7 @@ mod tests {
     use crate::ping_mesh::fixtures::probe;
 
     fn host(unprobed: Option<Unprobed>) -> HostState {
-        HostState { port: 8472, vni: Some(1), mtu: 1450, unprobed, ..HostState::default() }
+        HostState { port: 8472, vni: 1, mtu: 1450, unprobed, ..HostState::default() }
     }
 
     /// Returns the fault for `received` answered echoes. Each of `sides` is `(echoes received, (largest
@@ -327,18 +325,17 @@ mod tests {
     }
 
     #[test]
-    fn failed_transfer_counts_only_if_the_peer_accepts_tcp_and_the_path_is_not_lossy() {
-        for (carries_tcp, accepts_tcp, received, fault) in [
-            (Some(false), true, 3, Some(PathFault::Tcp)),
-            (Some(false), true, 0, Some(PathFault::Tcp)),
-            (Some(false), true, 2, None),
-            (Some(false), false, 3, None),
-            (Some(true), true, 3, None),
-            (None, true, 3, None),
+    fn failed_transfer_counts_only_if_the_path_is_not_lossy() {
+        for (carries_tcp, received, fault) in [
+            (Some(false), 3, Some(PathFault::Tcp)),
+            (Some(false), 0, Some(PathFault::Tcp)),
+            (Some(false), 2, None),
+            (Some(true), 3, None),
+            (None, 3, None),
         ] {
             let containers = Some(ContainerPath { longest: 1450, carries_tcp, ..ContainerPath::default() });
             let details = PathDetails { containers, ..PathDetails::default() };
-            let side = PathSide { host: &HostState { accepts_tcp, ..host(None) }, details };
+            let side = PathSide { host: &host(None), details };
             assert_eq!(first_fault(&probe(2, 3, received), side, Some(side)), fault);
         }
     }
@@ -353,18 +350,8 @@ mod tests {
         let ports = PathFault::PortMismatch { here: 8472, there: 4789 };
         assert_eq!(fault_for(HostState { port: 4789, ..host(None) }), Some(ports));
         assert_eq!(
-            fault_for(HostState { vni: Some(5), ..host(None) }),
+            fault_for(HostState { vni: 5, ..host(None) }),
             Some(PathFault::VniMismatch { here: 1, there: 5 })
-        );
-        let closed = PathFault::UnderlayBlocked {
-            encapsulation: Encapsulation::Udp(8472),
-            is_back: false,
-            no_ping: false,
-        };
-        assert_eq!(
-            fault_for(HostState { vni: None, ..host(None) }),
-            Some(closed),
-            "an unreported VNI must not count as a mismatch"
         );
     }
 

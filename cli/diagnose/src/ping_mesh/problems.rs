@@ -54,11 +54,6 @@ impl PathResult {
                     let busy = if is_sender { &from.name } else { &to.name };
                     format!("not tested: {busy} was too busy to take part")
                 }
-                Inconclusive::EarlierRelease => {
-                    "not tested: probes were lost, and an overlayd of an earlier release may have started \
-                     probing late"
-                        .to_owned()
-                }
                 Inconclusive::Unfinished => {
                     "not tested: the test of the tunnel's port or of the fast path did not finish in time"
                         .to_owned()

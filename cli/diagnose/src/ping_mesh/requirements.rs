@@ -24,7 +24,7 @@ pub(super) const RULE_FILES: [&str; 5] = [
 ];
 
 /// A lower bound for `nf_conntrack_max`, which is below the limit of any kernel.
-pub(super) const MIN_CONNTRACK_MAX: u64 = 1024;
+const MIN_CONNTRACK_MAX: u64 = 1024;
 /// A reported limit could be below the current one, which only the host knows, so this command replaces it.
 pub(super) const DOUBLE_CONNTRACK_MAX: &str =
     "sysctl -w net.netfilter.nf_conntrack_max=$((2 * $(sysctl -n net.netfilter.nf_conntrack_max)))";
@@ -36,9 +36,6 @@ pub(crate) struct Requirements {
     pub(super) networks: Vec<Subnet>,
     pub(super) encapsulations: Vec<Encapsulation>,
     pub(crate) is_encrypted: bool,
-    /// Whether the tunnel uses the same ports in both directions, so that a stateful firewall sees a single
-    /// flow.
-    pub(crate) has_symmetric_ports: bool,
     pub(super) keepalive_interval: Option<Duration>,
     /// Whether the subnets are Kubernetes podCIDRs, in which case some fixes differ.
     pub(crate) is_kubernetes: bool,
@@ -52,7 +49,6 @@ impl Requirements {
             networks: config.networks().collect(),
             encapsulations: config.encapsulations(),
             is_encrypted: backend.is_encrypted(),
-            has_symmetric_ports: backend.has_symmetric_ports(),
             keepalive_interval: backend.keepalive_interval(),
             is_kubernetes: false,
             isolation: if config.is_isolated { IsolationMode::Isolation } else { IsolationMode::Labels },
@@ -65,7 +61,7 @@ impl Requirements {
     }
 
     /// Returns whether `port` is the tunnel port or the probe port.
-    pub(super) fn uses_port(&self, port: u16) -> bool {
+    fn uses_port(&self, port: u16) -> bool {
         port == PORT || self.encapsulations.contains(&Encapsulation::Udp(port))
     }
 
@@ -116,17 +112,17 @@ fn is_safe_firewall(firewall: &Firewall) -> bool {
 }
 
 /// Returns whether `name` selects a single interface in a sysctl key.
-pub(super) fn is_device(name: &str) -> bool {
+fn is_device(name: &str) -> bool {
     is_safe_name(name) && !name.starts_with('.') && !["all", "default"].contains(&name)
 }
 
 /// Returns whether `device` is the name of a backend's tunnel device.
-pub(super) fn is_tunnel(device: &str) -> bool {
+fn is_tunnel(device: &str) -> bool {
     is_safe_name(device) && device.starts_with("flannel")
 }
 
 /// Returns whether `word` cannot be interpreted as shell syntax or as an option.
-pub(super) fn is_safe_name(word: &str) -> bool {
+fn is_safe_name(word: &str) -> bool {
     !word.is_empty()
         && !word.starts_with('-')
         && word.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b))

@@ -314,7 +314,7 @@ from \\ to      192.168.31.63  192.168.31.65      192.168.31.66
 192.168.31.63              -       0.365 ms  0.366 ms 33% lost
 192.168.31.65       0.363 ms              -        unreachable
 192.168.31.66      no report      no report                  -
-container traffic was not probed at 192.168.31.63, 192.168.31.65: overlayd there is from an earlier release
+container traffic was not probed at 192.168.31.63, 192.168.31.65: overlayd there has not reported its state
 [no-report] 192.168.31.66 (172.17.66.0/24): no report: overlayd is down there or cannot reach the store, or \
     the host runs flanneld
 [path-loss] 192.168.31.63 -> 192.168.31.66: 1 of 3 probes lost, or its kernel rate-limits the replies
@@ -369,7 +369,7 @@ mesh is broken: 3 hosts, 4 of 6 paths; 1 not tested
             "\
 no host has a problem; -o json has all 100 hosts
 container traffic was not probed at 192.168.31.1, 192.168.31.2, 192.168.31.3, 192.168.31.4, 192.168.31.5 and \
-95 more: overlayd there is from an earlier release
+95 more: overlayd there has not reported its state
 mesh is complete: 100 hosts, 9900 of 9900 paths
 "
         );

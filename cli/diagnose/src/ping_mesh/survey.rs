@@ -278,7 +278,7 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
         self.session += 1;
 
         let hosts = hosts_of(pairs);
-        // Older releases probe on every request, so keep the probes of these two requests minimal.
+        // These two requests send no probes, so their reports need no time for any.
         let brief = |step| ProbeRequest {
             count: 1,
             timeout_ms: 0,
@@ -298,11 +298,9 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
         let probing = self.probe(&retry, &hosts).await?;
         let released = self.send(&release, &hosts).await?;
         let participation = |host: &Subnet| match (attending.get(host), released.get(host)) {
-            (Some(Ok(_)), Some(Ok(report))) if probing.contains(host) => match report.was_steady {
-                Some(true) => Participation::Steady,
-                Some(false) => Participation::Busy,
-                None => Participation::Unverified,
-            },
+            (Some(Ok(_)), Some(Ok(report))) if probing.contains(host) && report.was_steady == Some(true) => {
+                Participation::Steady
+            }
             _ if matches!(self.reports.get(host), Some(Ok(_))) => Participation::Busy,
             _ => Participation::Absent,
         };
@@ -338,11 +336,9 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
         request: &ProbeRequest,
         hosts: &BTreeSet<Subnet>,
     ) -> Result<BTreeSet<Subnet>, E> {
-        let ipv4_of: BTreeMap<Subnet, Subnet> =
-            self.leases.iter().filter_map(|lease| Some((lease.name().ipv6()?, lease.subnet))).collect();
         let mut reported = BTreeSet::new();
         for (host, answer) in self.send(request, hosts).await? {
-            let mut new = match answer {
+            let new = match answer {
                 Ok(new) => new,
                 Err(why) => {
                     self.reports.entry(host).or_insert(Err(why));
@@ -350,12 +346,6 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
                 }
             };
             self.slow_down(new.lag_ms.unwrap_or(0));
-            if let Some(Step::Pairs { .. }) = request.step {
-                // An older release also probes hosts outside this step. Discard those results.
-                let Some(peers) = request.peers(host, std::iter::empty()) else { continue };
-                new.probes.retain(|probe| peers.contains(&probe.subnet));
-                new.ipv6.retain(|probe| ipv4_of.get(&probe.subnet).is_some_and(|peer| peers.contains(peer)));
-            }
             let is_second_try = matches!(request.step, Some(Step::Pairs { is_second_try: true, .. }));
             let replaces_state = is_second_try && self.retried.insert(host);
             let known = self.reports.remove(&host).and_then(Result::ok);
@@ -415,9 +405,6 @@ fn hosts_of(pairs: &[(Subnet, Subnet)]) -> BTreeSet<Subnet> {
 enum Participation {
     /// The host ran throughout without stalling.
     Steady,
-    /// The host reported before and after, but its release does not report whether its probe endpoint was up
-    /// in between.
-    Unverified,
     /// The host stalled or missed a request.
     Busy,
     /// The host has never reported.
@@ -432,15 +419,6 @@ fn inconclusive_reason(
     ends: Option<[Participation; 2]>,
 ) -> Option<Inconclusive> {
     let Some(ends @ [from, to]) = ends else { return Some(Inconclusive::Differs) };
-    let needs_probe_endpoints = matches!(
-        path.fault(),
-        Some(
-            PathFault::Forwarding { .. }
-                | PathFault::PathMtu { .. }
-                | PathFault::FastPath { .. }
-                | PathFault::Tcp
-        )
-    );
     let agrees = match (first.and_then(PathResult::fault), path.fault()) {
         (Some(PathFault::PathMtu { longest: before, .. }), Some(PathFault::PathMtu { longest, .. })) => {
             before == longest || before.min(longest) == 0
@@ -455,9 +433,6 @@ fn inconclusive_reason(
         }
         () if ends.contains(&Participation::Busy) => {
             Some(Inconclusive::Busy { is_sender: from == Participation::Busy })
-        }
-        () if needs_probe_endpoints && ends.contains(&Participation::Unverified) => {
-            Some(Inconclusive::EarlierRelease)
         }
         () => (!agrees).then_some(Inconclusive::Differs),
     }

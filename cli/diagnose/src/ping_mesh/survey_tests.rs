@@ -77,7 +77,7 @@ impl Simulation {
                 };
                 let (subnet, report) =
                     report(from, others().filter(|to| peers.contains(&subnet(*to))).map(probe).collect());
-                let host = Some(HostState { port: 8472, vni: Some(1), mtu: 1450, ..HostState::default() });
+                let host = Some(HostState { port: 8472, vni: 1, mtu: 1450, ..HostState::default() });
                 Some((
                     subnet,
                     report.map(|report| ProbeReport {

@@ -1,7 +1,6 @@
 //! The UDP datagrams that two hosts of different sites exchange through their relay.
 //!
-//! The first byte is the kind. Releases up to 0.5.0 send empty datagrams, and take any datagram as a
-//! heartbeat.
+//! The first byte is the kind, except in a heartbeat, which is empty.
 
 use overlay_types::WireGuardKey;
 

@@ -94,7 +94,7 @@ impl Meter {
 
     /// Records the replies of a round. Returns the relay's faults if that completes a measurement.
     pub(super) fn finish_round(&mut self, replies: Probes) -> Option<Faults> {
-        // The peer's overlayd may be stopped, or of a release without echoes.
+        // The peer's overlayd may be stopped.
         let is_answering = replies.small > 0;
         self.has_answered_new_port |= replies.from_new_port > 0;
         if is_answering && !self.has_answered_new_port {

@@ -176,7 +176,7 @@ fn path_returns_to_the_least_faulty_relay_and_later_finds_a_repaired_one() {
 fn harmless_conditions_move_no_path() {
     for (what, loss) in [
         ("the usual loss of the internet", USUAL),
-        ("a stopped overlayd, or one of 0.5.0", Loss { pings: 0, ..uniform(100) }),
+        ("a stopped overlayd", Loss { pings: 0, ..uniform(100) }),
         ("a host that drops pings", Loss { pings: 100, ..uniform(0) }),
         ("a host that admits only pings", Loss { from_new_port: 100, ..uniform(0) }),
     ] {

@@ -1,7 +1,7 @@
 //! Opens TCP connections on behalf of a peer that is tracing its firewall rules.
 //!
 //! A host can only open connections *from* its probe endpoint, and a stateful firewall accepts their replies.
-//! It therefore marks its echoes, and the peer sends a SYN to their source. Releases up to 0.5.0 only reply.
+//! It therefore marks its echoes, and the peer sends a SYN to their source.
 
 use std::net::{IpAddr, SocketAddr};
 

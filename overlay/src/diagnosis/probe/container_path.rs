@@ -84,7 +84,7 @@ impl Prober {
             routing: self.context.routing,
             answers_port_test: ports.is_answering,
             accepts_tcp: true,
-            vni: Some(self.me.vni.get()),
+            vni: self.me.vni.get(),
             mtu: self.me.mtu.get(),
             bridge_mtu,
             encryption: encryption::state(&self.me).await,

@@ -84,7 +84,7 @@ pub(crate) async fn state(me: &Identity) -> Option<Encryption> {
         peers: ages.len(),
         oldest_handshake_s: ages.into_iter().max().unwrap_or_default(),
         keepalive_s: sessions.keepalive_s(),
-        is_tunnel_only: Some(filtered_network(me.network.family()).await == Some(me.network)),
+        is_tunnel_only: filtered_network(me.network.family()).await == Some(me.network),
         psk_fingerprint: sessions.psk_fingerprint(),
     })
 }

@@ -7,8 +7,8 @@
 //!                                                 like a remote container that opens a connection
 //! ```
 //!
-//! The endpoint is the probe endpoint, which emulates a container. The peer's overlayd only has to reply, so
-//! it may be of any release. A current one also opens a TCP connection to the endpoint ([`callback`]).
+//! The endpoint is the probe endpoint, which emulates a container. The peer's overlayd replies, and also
+//! opens a TCP connection to the endpoint ([`callback`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::read_to_string;

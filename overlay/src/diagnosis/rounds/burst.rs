@@ -5,7 +5,7 @@
 //! A burst is a series of identical echoes. They form one flow, so the first takes the slow path and the rest
 //! take the fast path. If those get no reply, control echoes that take the slow path ([`TtlChooser`]) are
 //! sent alongside. The fast path is blamed only if all controls are answered, because a lossy link loses both
-//! kinds. The peer only has to reply, so it may be of any release.
+//! kinds. The peer only has to reply.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

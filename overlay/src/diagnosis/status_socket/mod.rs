@@ -98,10 +98,11 @@ mod tests {
     }
 
     #[test]
-    fn report_tolerates_unknown_and_missing_fields() {
-        let text = r#"{"datapath":"rust","version":"9","device":"d","mac":"m","mtu":1,"vni":1,"port":1,"underlay":"1.2.3.4",
-            "subnet":"10.0.0.0/24","peers":0,"new":[],"engine":{"running":true,"total":{"sends":4,"news":1}}}"#;
-        let report: Report = serde_json::from_str(text).unwrap();
-        assert_eq!(report.engine.unwrap().total.sends, 4);
+    fn report_tolerates_unknown_fields() {
+        let report = Report { engine: Some(Engine::default()), ..doubles::kernel() };
+        let mut json = serde_json::to_value(&report).unwrap();
+        json["new"] = 1.into();
+        json["engine"]["total"]["news"] = 1.into();
+        assert_eq!(serde_json::from_value::<Report>(json).unwrap(), report);
     }
 }

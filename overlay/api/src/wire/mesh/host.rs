@@ -17,18 +17,16 @@ pub struct HostState {
     pub port: u16,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_ip_in_ip: bool,
-    #[serde(default)]
     pub routing: Routing,
     /// Whether the host responds to the test of the tunnel's port. It is `None` if the backend needs no such
-    /// test, and in reports of earlier releases.
+    /// test.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub answers_port_test: Option<bool>,
-    /// Whether the host's probe endpoint accepts TCP connections. Up to release 0.4.0 it does not.
+    /// Always set. Without it, the `cli` of release 0.7.0 ignores the result of the TCP test.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub accepts_tcp: bool,
-    /// The VXLAN network identifier; `None` from an earlier release.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub vni: Option<u32>,
+    /// The VXLAN network identifier.
+    pub vni: u32,
     /// The MTU that containers are to use.
     pub mtu: u16,
     /// The MTU of the container bridge, if it is smaller than `mtu`. The host sends no larger probes.
@@ -77,14 +75,11 @@ pub struct Encryption {
     /// The age in seconds of the oldest of those peers' latest handshakes.
     pub oldest_handshake_s: u64,
     /// The interval of the host's keepalives to all peers in seconds, or 0 if they are disabled.
-    #[serde(default)]
     pub keepalive_s: u16,
-    /// Whether the firewall rules that confine overlay addresses to the tunnel are installed. Earlier
-    /// releases have no such rules.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub is_tunnel_only: Option<bool>,
+    /// Whether the firewall rules that confine overlay addresses to the tunnel are installed.
+    pub is_tunnel_only: bool,
     /// A fingerprint for comparing the hosts' preshared keys without revealing them. It is `None` without
-    /// peers, and in reports of earlier releases.
+    /// peers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub psk_fingerprint: Option<u32>,
 }
@@ -110,13 +105,12 @@ pub enum Unprobed {
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "independent fields of a report")]
 pub struct Fault {
-    #[serde(default)]
     pub code: Code,
     pub what: String,
     /// The fix, with any command after `run: `. It is empty if `what` already includes the fix.
     #[serde(rename = "cure")]
     pub fix: String,
-    /// The fix as `cli` reads it. Releases up to 0.5.0 report only the text.
+    /// The fix as `cli` reads it. It is `None` in `cli`'s JSON output.
     #[serde(default, deserialize_with = "read_fix", skip_serializing_if = "Option::is_none")]
     pub typed_fix: Option<Fix>,
     /// Whether the fault affects only some containers or protocols, so that the probes between hosts still

@@ -70,21 +70,20 @@ pub struct ProbeRequest {
     pub interval_ms: u64,
     /// Milliseconds to wait for answers after the last probe.
     pub timeout_ms: u64,
-    /// If set, only the holder of this subnet reports, without probing. Earlier releases do not know this
-    /// field, so they probe and report anyway.
+    /// If set, only the holder of this subnet reports, without probing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub only: Option<Subnet>,
-    /// Whether to probe the path of container traffic as well. Earlier releases ignore this field.
+    /// Whether to probe the path of container traffic as well.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub containers: bool,
     /// Selects which hosts take part, and how. Without a step, each host probes all others.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step: Option<Step>,
     /// The hosts that neither send nor get probes in this step, so that nobody waits for their replies. They
-    /// still report. Releases up to 0.6.0 ignore this field.
+    /// still report.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub skipped: BTreeSet<Subnet>,
-    /// Whether `cli` can read [`ProbeReport::groups`]. Releases up to 0.5.0 ignore this field.
+    /// Whether the hosts should shorten their reports with [`ProbeReport::groups`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub accepts_groups: bool,
 }
@@ -190,7 +189,7 @@ pub struct ProbeReport {
     /// In response to [`Step::Release`], whether the host has run without stalling since [`Step::Attend`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub was_steady: Option<bool>,
-    /// The longest time for which the probes had to wait for the CPU. Releases up to 0.5.0 do not report it.
+    /// The longest time for which the probes had to wait for the CPU.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_ms: Option<u64>,
     /// Further entries of `probes` and `ipv6`, in a shorter form.
@@ -243,7 +242,7 @@ pub fn result_key(prefix: &str, id: &str, subnet: Subnet) -> String {
     format!("{}/{}", results_dir(prefix, id), subnet_key(subnet))
 }
 
-/// The key with which a daemon announces that its report is in progress. Earlier releases of `cli` ignore it.
+/// The key with which a daemon announces that its report is in progress.
 pub fn started_key(prefix: &str, id: &str, subnet: Subnet) -> String {
     format!("{}/{STARTED}{}", results_dir(prefix, id), subnet_key(subnet))
 }

@@ -8,8 +8,6 @@
 //!
 //! A daemon also writes a report at startup, twice a day, and on exit, when it adds the reason. The last
 //! report of a host that is down therefore identifies the host and explains why it stopped.
-//!
-//! Daemons of earlier releases ignore the request, because its key is not a numeric request ID.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -58,30 +56,29 @@ pub struct NodeReport {
     pub ip_forward: Option<bool>,
     /// The container bridge of this subnet. It is `docker0` unless its `name` is set.
     pub docker0: Option<ContainerBridge>,
-    /// Whether Docker should be running, but is not. Releases up to 0.7.0 do not report it.
+    /// Whether Docker should be running, but is not. Release 0.7.0 does not report it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_docker_down: bool,
     /// The problems that overlayd cannot fix itself, such as other programs' firewall rules, entries that the
     /// kernel rejects, or a lost address. Each message says what to do.
     #[serde(rename = "complaints")]
     pub errors: Vec<String>,
-    /// The problem code of each entry in `errors`. Earlier releases report no codes.
+    /// The problem code of each entry in `errors`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub codes: Vec<Code>,
-    /// The same errors with their typed fixes. Releases up to 0.5.0 neither write nor read them.
+    /// The same errors with their typed fixes. A [final](Self::is_final) report has none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub typed_errors: Vec<Fault>,
     /// The other warnings in overlayd's log.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Warning>,
-    /// The encryption state of each address family, if the backend encrypts. Earlier releases do not report
-    /// it.
+    /// The encryption state of each address family, if the backend encrypts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub encryption: Vec<Encryption>,
-    /// The state of the WireGuard handshakes, if the backend encrypts. Releases up to 0.3.0 do not report it.
+    /// The state of the WireGuard handshakes, if the backend encrypts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handshakes: Option<HandshakeReport>,
-    /// The monitored paths on which probes keep failing. Releases up to 0.3.0 do not report them.
+    /// The monitored paths on which probes keep failing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failing_paths: Vec<FailingPath>,
     /// The TCP port on which overlayd serves `/metrics` to other machines, if it does.
@@ -95,25 +92,23 @@ pub struct NodeReport {
     /// The state of network isolation, or `None` if overlayd reads neither labels nor NetworkPolicies.
     #[serde(rename = "separation", default, skip_serializing_if = "Option::is_none")]
     pub isolation: Option<IsolationStatus>,
-    /// The state of the eBPF fast path. Releases up to 0.6.0 do not report it.
+    /// The state of the eBPF fast path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fast_path: Option<FastPathStatus>,
 }
 
 /// Whether a host uses the eBPF fast path.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct FastPathStatus {
     pub on: bool,
     /// Why the fast path is off. If it is on, this names the traffic that is excluded and why, or is empty.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
 }
 
 /// The WireGuard handshakes that keep failing. overlayd does not list them as errors, because only `cli`
 /// knows whether the other host is running.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct HandshakeReport {
     /// The subnets of the hosts that have not answered for [`HANDSHAKE_TIMEOUT`].
     pub failing: Vec<Subnet>,
@@ -127,14 +122,13 @@ pub struct IsolationStatus {
     /// The number of the host's addresses that a label or a policy protects.
     #[serde(rename = "guarded")]
     pub protected: usize,
-    /// Whether the host enforces NetworkPolicies instead of labels. Releases up to 0.7.0 do not report it.
+    /// Whether the host enforces NetworkPolicies instead of labels. Release 0.7.0 does not report it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub enforces_policies: bool,
 }
 
 impl NodeReport {
-    /// Derives problems from the reported forwarding and bridge settings. This also works for reports of
-    /// earlier releases.
+    /// Derives problems from the reported forwarding and bridge settings.
     pub fn faults(&self) -> Vec<Code> {
         // Without a bridge there are no containers yet. The runtime enables forwarding when it creates the
         // bridge.

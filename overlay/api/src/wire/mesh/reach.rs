@@ -116,7 +116,7 @@ pub enum ReachQuery {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReachRequest {
-    /// A probe request that addresses no host, so that earlier releases ignore the message.
+    /// A probe request that addresses no host, so that a daemon that does not know the query ignores it.
     #[serde(flatten)]
     pub probes: ProbeRequest,
     /// The hosts that should reply. An empty list means all hosts.

@@ -1,8 +1,6 @@
 //! The steps of one `cli ping-mesh` run. Each step is a separate request, and the next one starts when all
 //! hosts have reported. The hosts thus set the pace, and `cli` knows the order of events without comparing
 //! clocks.
-//!
-//! Earlier releases do not know steps: they probe all hosts each time.
 
 use std::collections::BTreeSet;
 
