@@ -6,8 +6,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-/// The first half of every ID address. It is in the reserved 240.0.0.0/4, which earlier releases accept in a
-/// lease.
+/// The first half of every ID address. It is in the reserved 240.0.0.0/4, which is valid in a lease.
 const ID_PREFIX: [u8; 2] = [253, 77];
 /// The range of ID addresses, for messages.
 pub const ID_RANGE: &str = "253.77.0.0/16";

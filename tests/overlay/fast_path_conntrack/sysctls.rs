@@ -12,7 +12,7 @@ use crate::fast_path_rules::wait_entry_lasts_days;
 
 const PREFIX: &str = "net/netfilter/nf_conntrack_tcp_timeout";
 
-/// Release 0.6.0 leaves the same state: the default timeouts, and idle connections whose entries have them.
+/// The host starts with the default timeouts, and with idle connections whose entries have them.
 #[test]
 fn short_entries_are_extended_when_the_timeouts_are_raised() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
