@@ -10,8 +10,6 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::network::NetworkConfig;
-
 /// The environment variable with the [`Acknowledgements`] in the pod template of a DaemonSet.
 pub const ACKNOWLEDGED_VARIABLE: &str = "WEFT_ACKNOWLEDGED";
 /// The Node annotation with further [`Acknowledgements`].
@@ -38,17 +36,6 @@ pub type Protections = BTreeSet<Protection>;
 
 impl Protection {
     pub const ALL: [Self; 3] = [Self::Encryption, Self::Isolation, Self::NetworkPolicy];
-
-    /// Returns the protections that a network config enables.
-    pub fn in_config(config: &NetworkConfig) -> Protections {
-        let encryption = config.backend.is_encrypted().then_some(Self::Encryption);
-        encryption.into_iter().chain(config.is_isolated.then_some(Self::Isolation)).collect()
-    }
-
-    /// Returns the protections that the text of a network config enables. An invalid config enables none.
-    pub fn in_text(config: &str) -> Protections {
-        NetworkConfig::parse(config).map_or_default(|config| Self::in_config(&config))
-    }
 
     /// Describes what it means that this protection ends.
     pub fn loss(self) -> &'static str {

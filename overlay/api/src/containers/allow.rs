@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use super::{Container, Label, Name, Text};
-use crate::dns::ZONE;
+use crate::wire::dns::ZONE;
 use crate::wire::mesh::reach::{InvalidPort, Port, Protocol};
 
 /// The destination ports that a rule allows.

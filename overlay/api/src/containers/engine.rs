@@ -19,7 +19,7 @@ use super::{
     ALLOW, Compose, Condition, Container, Health, IMAGE, INTERNAL, LocalNames, NETWORKS, Name, Network,
     OWN_DNS, REVISION, Runtime, Text, health_check, looks_generated,
 };
-use crate::dns::ZONE;
+use crate::wire::dns::ZONE;
 use crate::wire::mesh::reach::Port;
 
 /// The maximum number of a container's own DNS servers. libc uses no more either.

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{Container, Name};
-use crate::dns::ZONE;
+use crate::wire::dns::ZONE;
 
 /// Programs that take a host as a plain argument.
 const CLIENTS: [&str; 7] = ["curl", "nc", "ncat", "netcat", "ping", "telnet", "wget"];

@@ -18,7 +18,6 @@ mod mounts;
 mod port_set;
 #[cfg(test)]
 mod tests;
-mod text;
 mod version;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,8 +29,10 @@ use serde::{Deserialize, Serialize};
 
 pub use self::condition::Condition;
 use self::discovery::{Listing, Summary};
-pub use self::text::{Label, Name, Text};
 pub use self::version::{BootId, ListVersion};
+use crate::backups::Statuses;
+use crate::domains::Report;
+pub use crate::text::{Label, Name, Text};
 use crate::wire::mesh::reach::Port;
 
 /// The systemd unit that writes the list.
@@ -127,10 +128,10 @@ pub struct List {
     pub has_own_dns: bool,
     /// The state of the routes and certificates, if this is an entry host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ingress: Option<Box<crate::services::domains::Report>>,
+    pub ingress: Option<Box<Report>>,
     /// The state of the projects' scheduled backups.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub backups: crate::services::backups::Statuses,
+    pub backups: Statuses,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -21,7 +21,7 @@ pub struct Drain {
     pub containers: BTreeSet<Text>,
 }
 
-pub(super) fn key(lease: &LeaseName) -> String {
+pub(crate) fn key(lease: &LeaseName) -> String {
     format!("{lease}/{ID}")
 }
 
@@ -37,7 +37,7 @@ impl Drain {
     }
 
     /// Serializes the record. Returns `None` if nothing is drained, so that no key is needed.
-    pub(super) fn value(&self) -> Option<String> {
+    pub(crate) fn value(&self) -> Option<String> {
         (*self != Self::default())
             .then(|| serde_json::to_string(self).expect("a drain record is always serializable as JSON"))
     }

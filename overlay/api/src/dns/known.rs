@@ -129,7 +129,7 @@ impl HostServices {
     }
 
     /// Keeps only the services and containers for which `keep` returns `true`.
-    pub(super) fn retain(&mut self, keep: impl Fn(&Name) -> bool) {
+    pub(crate) fn retain(&mut self, keep: impl Fn(&Name) -> bool) {
         self.services.retain(&keep);
         self.former.retain(&keep);
         self.names.retain(|_, owner| keep(owner));

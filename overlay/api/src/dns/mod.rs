@@ -7,7 +7,7 @@
 //! | [`known`] | the names that exist, even while they have no address | yes |
 //! | [`drain`] | the requests of `cli drain` to a host | yes |
 //! | [`resolvers`] | the host's DNS servers and search domains | yes |
-//! | [`published`] | reads and changes the records in the store | no |
+//! | `store` | lists and writes keys in the store | no |
 //! | [`message`] | parses queries and encodes replies | yes |
 //! | [`client`] | queries a DNS server | no |
 //! | [`counts`] | a reference-counted set of names | yes |
@@ -17,13 +17,12 @@ pub mod counts;
 pub mod drain;
 pub mod known;
 pub mod message;
-pub mod published;
 pub mod records;
 pub mod resolvers;
+pub(crate) mod store;
 
-/// The domain of all container names. It is a subdomain of `internal`, because Google Cloud uses `internal`
-/// itself.
-pub const ZONE: &str = "weft.internal";
+pub use crate::published;
+pub use crate::wire::dns::ZONE;
 
 /// The search domain for short names. It precedes the host's search domains, so that a project's `db` wins
 /// over `db.corp.example`. [`ZONE`] cannot serve this purpose, because a container named `example.com` would

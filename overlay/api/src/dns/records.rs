@@ -18,10 +18,10 @@ use std::sync::Arc;
 use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
 
+use crate::backups::Statuses;
 use crate::containers::discovery::Summary;
 use crate::containers::{Container, List, ListVersion, MAX_SERVICES, Name, Runtime, Text};
-use crate::services::backups::Statuses;
-use crate::services::domains::Report;
+use crate::domains::Report;
 use crate::wire::lease::LeaseName;
 
 /// Values by their keys below [`dir`].

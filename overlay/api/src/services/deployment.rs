@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 pub use self::data::{CopyIdentity, DataKey, is_within};
-use super::domains::{Routes, domains_of, extended_domains};
+use crate::domains::{Routes, domains_of, extended_domains};
 
 /// The state in which the last completed deployment has left a project.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

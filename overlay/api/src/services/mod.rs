@@ -8,22 +8,20 @@
 //! | [`ports`], `stored_ports` | published ports | yes |
 //! | [`single`] | the active instance of a single-instance service | yes |
 //! | [`deployment`] | the replicas that `cli deploy` wants | yes |
-//! | [`domains`] | the routes of `x-domains` | yes |
-//! | `location` | the domain and the path prefix of a route | yes |
+//! | `routes` | the routes of all projects, and the owner of each domain | yes |
 //! | [`availability`] | the replicas that each service lacks | yes |
-//! | [`backups`] | the state of scheduled backups | yes |
+//! | [`backups`] | the verdict on scheduled backups | yes |
 //! | [`hosts`] | the facts that each host contributes | yes |
 //! | [`store`] | reads and changes the records in the store | no |
 
 pub mod availability;
 pub mod backups;
 pub mod deployment;
-pub mod domains;
 pub mod hosts;
-mod location;
 pub mod pool;
 pub mod ports;
 mod registry;
+mod routes;
 pub mod single;
 pub mod store;
 mod stored_ports;
@@ -32,3 +30,5 @@ mod stored_ports;
 mod tests;
 
 pub use self::registry::{DIR, Registry, Service, State};
+pub use self::routes::Conflict;
+pub use crate::domains;

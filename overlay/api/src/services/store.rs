@@ -7,8 +7,8 @@ use store_client::v3::proto::etcdserverpb::{Compare, TxnRequest};
 
 use super::registry::VERSION;
 use super::{DIR, Registry};
-use crate::dns::published::{list, operation};
 use crate::dns::records::{self, Change};
+use crate::dns::store::{list, operation};
 
 /// The number of changes in one transaction. etcd's default limit is 128 operations.
 const BATCH_CHANGES: usize = 100;

@@ -1,10 +1,13 @@
-//! The address, port and upstream limit of overlayd's DNS server. The flag parser, the firewall rules and the
-//! server share these definitions.
+//! The zone, address, port and upstream limit of overlayd's DNS server. The flag parser, the firewall rules
+//! and the server share these definitions.
 
 use std::net::IpAddr;
 
 use overlay_types::Subnet;
 
+/// The domain of all container names. It is a subdomain of `internal`, because Google Cloud uses `internal`
+/// itself.
+pub const ZONE: &str = "weft.internal";
 /// The standard DNS port.
 pub const PORT: u16 = 53;
 /// The empty file beside `subnet.env` that exists once a client has looked up the replicas of a service, as

@@ -7,6 +7,7 @@
 
 mod backend;
 mod options;
+mod protections;
 pub mod vxlan;
 pub mod wireguard;
 

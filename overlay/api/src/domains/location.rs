@@ -4,7 +4,7 @@ use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-use super::domains::{Domain, InvalidDomain};
+use super::{Domain, InvalidDomain};
 
 /// A domain with an optional path prefix, such as `shop.example.com/api`. It is safe in a file name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
