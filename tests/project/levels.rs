@@ -55,6 +55,17 @@ const OVERLAY: Levels = &[
     &["exports", "testing", "lib", "main"],
 ];
 
+const OVERLAY_API: Levels = &[
+    &["http_client", "protection", "text", "vpn"],
+    &["wire"],
+    &["backups", "domains", "runtimes"],
+    &["containers", "host_networks"],
+    &["config", "dns", "leases"],
+    &["keys", "services"],
+    &["published"],
+    &["lib"],
+];
+
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 fn level(levels: Levels, subject: &str) -> Option<usize> {
@@ -142,6 +153,12 @@ fn folders_of_the_overlay_import_only_lower_levels() {
         faults.is_empty(),
         "move the shared code to a lower level, or connect the two in `daemon`: {faults:#?}"
     );
+}
+
+#[test]
+fn folders_of_the_overlay_api_import_only_lower_levels() {
+    let faults = upward_imports("overlay/api/src", OVERLAY_API);
+    assert!(faults.is_empty(), "move the shared code to a lower level: {faults:#?}");
 }
 
 #[test]

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use overlay_api::dns::published::{list, operation, record, replace};
 use overlay_api::dns::records::{self, Change, Records};
+use overlay_api::published::{list, operation, record, replace};
 use overlay_api::wire::lease::LeaseName;
 use overlay_api::wire::problem::Code;
 use store_client::ClientError;

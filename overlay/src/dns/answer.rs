@@ -26,7 +26,7 @@ use overlay_api::containers::health_check::OwnName;
 use overlay_api::dns::message::{Query, code};
 use overlay_api::dns::strip_domain;
 use overlay_api::dns::{SEARCH_DOMAIN, ZONE};
-use overlay_api::services::domains::PROXY;
+use overlay_api::domains::PROXY;
 use simple_dns::{RCODE, TYPE};
 
 use crate::catalog::table::{Claim, Digest, TASKS, Table};

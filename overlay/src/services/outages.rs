@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use overlay_api::services::domains::PROXY;
+use overlay_api::domains::PROXY;
 use overlay_types::Subnet;
 use tokio::time::Instant;
 

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use overlay_api::config::network::NetworkConfig;
 use overlay_api::containers::Name;
-use overlay_api::dns::{published, records};
+use overlay_api::dns::records;
 use overlay_api::keys::Keys;
+use overlay_api::published;
 use overlay_api::services::hosts::{self, BalancerFacts};
 use overlay_api::services::pool::Pool;
 use overlay_api::services::single::Single;

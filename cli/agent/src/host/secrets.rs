@@ -12,7 +12,7 @@ use cli_protocol::{
     cluster::wire::PartialFailures,
     projects::{ROOT, backups::files::SCHEDULES, project_dir},
 };
-use overlay_api::services::domains::INGRESS;
+use overlay_api::domains::INGRESS;
 
 use super::{
     aside::moved_aside,

@@ -33,10 +33,9 @@ use etcd_proto::etcdserverpb::{
 use futures_util::future::join_all;
 use overlay_api::{
     config::EtcdApi,
-    dns::published,
     keys::{Condition, Keys, search},
     protection::{Acknowledgements, acknowledged_key},
-    services,
+    published, services,
     wire::{
         lease::{Lease, LeaseName, LeaseValue, TTL_S, lease_key, leases_dir},
         mesh::node_report::{NodeReport, reports_dir},

@@ -15,7 +15,7 @@ use cli_protocol::projects::{
     hash,
     ingress::{Authority, Settings},
 };
-use overlay_api::services::domains::{Destination, Domain, Target};
+use overlay_api::domains::{Destination, Domain, Target};
 use serde_json::{Value, json};
 
 /// The path of the file that the last `file` matcher has found.

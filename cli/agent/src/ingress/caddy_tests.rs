@@ -10,7 +10,7 @@ use std::{fs, path::PathBuf, process::Command, thread, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use cli_protocol::projects::ingress::{Options, Settings, parse_proxies, relay_file};
-use overlay_api::services::domains::Routes;
+use overlay_api::domains::Routes;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use time::OffsetDateTime;

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use cli_protocol::projects::ingress::Status;
-use overlay_api::services::domains::{Domain, Report, checksum, domains_of, needs_relay};
+use overlay_api::domains::{Domain, Report, checksum, domains_of, needs_relay};
 use serde::Deserialize;
 use time::OffsetDateTime;
 

@@ -26,7 +26,7 @@ use cli_protocol::projects::{
     hash,
     ingress::{Authority, CONFIG, DATA, DIRECTORY, ISSUER_FILE, Options, Settings, relay_file},
 };
-use overlay_api::services::domains::{Domain, Routes, domains_of};
+use overlay_api::domains::{Domain, Routes, domains_of};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use weft_common::file::{Writers, replace};

@@ -8,7 +8,7 @@ use cli_protocol::projects::{
     Secret,
     ingress::{OwnCertificate, Status},
 };
-use overlay_api::services::domains::Domain;
+use overlay_api::domains::Domain;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 use time::{Duration, OffsetDateTime};
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Result, bail};
-use overlay_api::services::domains::Domain;
+use overlay_api::domains::Domain;
 use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     sign::CertifiedKey,

@@ -4,7 +4,7 @@ use std::{
 };
 
 use cli_protocol::projects::ingress::{Options, Settings, Status};
-use overlay_api::services::domains::{Destination, Domain, Routes, Target, checksum};
+use overlay_api::domains::{Destination, Domain, Routes, Target, checksum};
 use rcgen::{CertificateParams, DnType, Issuer, KeyPair};
 use serde_json::json;
 use tempfile::TempDir;

@@ -3,7 +3,7 @@
 use std::{convert::Infallible, fs, time::Duration};
 
 use cli_protocol::projects::backups::files::{STATUSES, read_public_statuses};
-use overlay_api::services::backups::Statuses;
+use overlay_api::backups::Statuses;
 use tokio::{sync::watch, time::sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -3,7 +3,7 @@
 
 use std::{convert::Infallible, time::Duration};
 
-use overlay_api::services::domains::Report;
+use overlay_api::domains::Report;
 use time::OffsetDateTime;
 use tokio::{
     sync::watch,

@@ -32,12 +32,13 @@ use cli_common::{output::print_stderr, runtime::with_runtime};
 use cli_protocol::cluster::files::OVERLAYD_ENV;
 use nix::time::ClockId;
 use overlay_api::{
+    backups::Statuses,
     config::DEFAULT_CONTAINER_LIST,
     containers::{
         ALLOW, Container, INTERNAL, List, ListVersion, Name, OWN_DNS, Runtime, Text, discovery::Metadata,
         file::Writer,
     },
-    services::{backups::Statuses, domains::Report},
+    domains::Report,
 };
 use tokio::{
     sync::watch,

@@ -23,7 +23,7 @@ use cli_protocol::projects::{
     requests,
 };
 use futures_util::future::join_all;
-use overlay_api::services::domains::{
+use overlay_api::domains::{
     Destination, Domain, INGRESS, Location, Routes, Target, domains_of, extended_domains,
 };
 use tokio::{

@@ -7,7 +7,7 @@ use std::{
 
 use cli_common::{output::last_line, section::english_list};
 use cli_protocol::projects::{Container, FIRST_EPHEMERAL_PORT, State, probes::Answer};
-use overlay_api::{containers::Health, services::domains::Location};
+use overlay_api::{containers::Health, domains::Location};
 
 /// How long a replica without a health check must keep running. Nothing else tells whether it is about to
 /// crash.

@@ -24,7 +24,7 @@ use cli_protocol::projects::{
     release::{History, Release, Service},
     requests,
 };
-use overlay_api::services::domains::Location;
+use overlay_api::domains::Location;
 use tokio::time::sleep;
 
 use super::readiness::{Verdict, judge_answers};

@@ -14,7 +14,7 @@ use cli_protocol::projects::{
 };
 use cli_ssh::screen::Screen;
 use futures_util::future::join_all;
-use overlay_api::{containers::Name, services::backups::Status};
+use overlay_api::{backups::Status, containers::Name};
 use tokio::sync::watch;
 
 use crate::{

@@ -16,7 +16,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use cli_common::{exit::Exit, section::english_list};
 use cli_protocol::projects::{Config, Resolved, requests};
 use cli_ssh::{screen::Screen, ssh::Ssh};
-use overlay_api::{containers::Name, services::domains::INGRESS};
+use overlay_api::{containers::Name, domains::INGRESS};
 
 use super::{
     release::{Settings, finish_without_steps, roll_out},

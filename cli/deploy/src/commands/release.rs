@@ -13,7 +13,7 @@ use cli_protocol::projects::{
     probes::{Baseline, Pages},
     release::Release,
 };
-use overlay_api::{containers::Health, services::domains::Routes};
+use overlay_api::{containers::Health, domains::Routes};
 use time::OffsetDateTime;
 
 use super::restore::restore;

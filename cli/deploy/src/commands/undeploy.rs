@@ -7,7 +7,7 @@ use anyhow::Result;
 use cli_common::{exit::Exit, output::with_causes};
 use cli_protocol::projects::release::History;
 use cli_ssh::{screen::Screen, ssh::Ssh};
-use overlay_api::services::domains::INGRESS;
+use overlay_api::domains::INGRESS;
 
 use crate::{
     apply::{domains, rollout::Rollout, schedules},

@@ -17,7 +17,7 @@ use anyhow::{Result, ensure};
 use cli_protocol::projects::release::Release;
 use overlay_api::{
     containers::Name,
-    services::domains::{Destination, Location, Routes, Target},
+    domains::{Destination, Location, Routes, Target},
 };
 
 use super::{

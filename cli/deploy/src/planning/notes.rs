@@ -8,7 +8,7 @@ use std::{
 
 use cli_common::section::english_list;
 use cli_protocol::projects::release::Service;
-use overlay_api::{services::domains::INGRESS, vpn::is_public};
+use overlay_api::{domains::INGRESS, vpn::is_public};
 
 use super::World;
 use crate::project::{Project, view};

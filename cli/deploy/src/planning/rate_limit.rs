@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_api::services::domains::Domain;
+use overlay_api::domains::Domain;
 
 /// Let's Encrypt issues this many new certificates a week for one registered domain.
 const WEEKLY_CERTIFICATES: usize = 50;

@@ -15,7 +15,7 @@ use cli_protocol::projects::{
     ingress::RELAY,
     release::{Data, Release, Revision, Service},
 };
-use overlay_api::services::domains::INGRESS;
+use overlay_api::domains::INGRESS;
 
 use super::{
     HostState, World, dumps,

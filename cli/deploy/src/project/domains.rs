@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use overlay_api::{
     containers::{ALLOW, allow},
-    services::domains::{Destination, Domain, Location, PROXY},
+    domains::{Destination, Domain, Location, PROXY},
 };
 use serde_json::Value;
 

@@ -5,7 +5,7 @@ use std::{
     path::PathBuf,
 };
 
-use overlay_api::services::domains::Location;
+use overlay_api::domains::Location;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Existing {

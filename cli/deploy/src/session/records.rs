@@ -11,10 +11,8 @@ use cli_protocol::projects::{
 use futures_util::future::join_all;
 use overlay_api::{
     containers::Name,
-    services::{
-        deployment::{Deployment, Ledger},
-        domains::Routes,
-    },
+    domains::Routes,
+    services::deployment::{Deployment, Ledger},
 };
 
 use super::Session;

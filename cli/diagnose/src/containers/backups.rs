@@ -8,8 +8,9 @@ use std::{
 
 use cli_common::section::{count, english_list};
 use overlay_api::{
+    backups::{Status, format_age},
     containers::{Label, Name},
-    services::backups::{self, Part, Project, Status, format_age},
+    services::backups::{self, Part, Project},
 };
 use serde::Serialize;
 

@@ -1,7 +1,7 @@
 //! Reports the domains that an entry host cannot serve. This module performs no I/O.
 
 use cli_common::section::english_list;
-use overlay_api::services::domains::{INGRESS, PROXY, Report, checksum};
+use overlay_api::domains::{INGRESS, PROXY, Report, checksum};
 
 use super::inventory::{Host, Inventory};
 use crate::problem::{Code, Problems};

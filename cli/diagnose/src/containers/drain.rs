@@ -18,7 +18,8 @@ use cli_common::{
 };
 use overlay_api::{
     containers::{Name, Text},
-    dns::{drain::Drain, published},
+    dns::drain::Drain,
+    published,
     services::Registry,
 };
 use store_client::Printable;

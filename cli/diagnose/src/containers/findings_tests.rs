@@ -1,10 +1,7 @@
 //! Tests which problems `cli health` finds in the hosts' container records.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use overlay_api::{
-    containers::List,
-    dns::{published::Published, records},
-};
+use overlay_api::{containers::List, dns::records, published::Published};
 use serde_json::{Value, json};
 
 use super::{findings::Findings, inventory::Inventory};

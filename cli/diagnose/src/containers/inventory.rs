@@ -9,7 +9,8 @@ use std::net::IpAddr;
 use cli_common::hosts;
 use overlay_api::{
     containers::{Container, List, Name},
-    dns::{drain::Drain, published::Published, records::HostContainers},
+    dns::{drain::Drain, records::HostContainers},
+    published::Published,
     services::{
         Registry,
         availability::{self, Availability},

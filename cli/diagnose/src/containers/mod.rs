@@ -47,7 +47,7 @@ use cli_common::{
     output::{OutputFormat, print_json},
     runtime::with_runtime,
 };
-use overlay_api::{containers::Name, dns::published, keys::Keys, wire::lease::Lease};
+use overlay_api::{containers::Name, keys::Keys, published, wire::lease::Lease};
 use overlay_types::Subnet;
 use store_client::{Printable, v3::Client};
 use time::OffsetDateTime;

@@ -7,10 +7,10 @@ use cli_common::section::{count, english_list, grouped};
 use overlay_api::{
     containers::{Name, Runtime},
     dns::known::project_of,
+    domains::INGRESS,
     services::{
         Registry,
         availability::{Availability, Failure},
-        domains::INGRESS,
     },
 };
 

@@ -2,10 +2,7 @@
 //! their targets.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use overlay_api::{
-    containers::Text,
-    dns::{published::Published, records::HostContainers},
-};
+use overlay_api::{containers::Text, dns::records::HostContainers, published::Published};
 use serde_json::{Value, json};
 
 use super::{inventory::Inventory, show};

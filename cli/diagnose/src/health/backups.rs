@@ -4,7 +4,7 @@
 use std::io::{self, Write};
 
 use cli_common::{backup::rotation::BackupRecord, hosts::Host, output::short};
-use overlay_api::services::backups::format_age;
+use overlay_api::backups::format_age;
 use serde::Serialize;
 use time::OffsetDateTime;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_api::services::domains::Domain;
+use overlay_api::domains::Domain;
 use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_api::services::domains::Location;
+use overlay_api::domains::Location;
 use serde::{Deserialize, Serialize};
 
 /// The outcome of `GET /`, after the redirects within the domain.

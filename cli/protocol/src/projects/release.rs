@@ -9,11 +9,8 @@ use std::{
 use anyhow::{Result, ensure};
 use overlay_api::{
     containers::Name,
-    services::{
-        deployment::Ledger,
-        domains::{Domain, Location},
-        ports::PortMapping,
-    },
+    domains::{Domain, Location},
+    services::{deployment::Ledger, ports::PortMapping},
 };
 use serde::{Deserialize, Serialize};
 

@@ -8,12 +8,10 @@ use std::{
 };
 
 use overlay_api::{
+    backups::Status,
     containers::Name,
-    services::{
-        Registry,
-        backups::Status,
-        domains::{Domain, Location},
-    },
+    domains::{Domain, Location},
+    services::Registry,
 };
 
 use super::{

@@ -21,7 +21,6 @@ pub mod records;
 pub mod resolvers;
 pub(crate) mod store;
 
-pub use crate::published;
 pub use crate::wire::dns::ZONE;
 
 /// The search domain for short names. It precedes the host's search domains, so that a project's `db` wins

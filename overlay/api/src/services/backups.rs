@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Registry;
-pub use crate::backups::{Status, Statuses, format_age};
+use crate::backups::Status;
 use crate::containers::{List, Name};
 use crate::domains::INGRESS;
 use crate::wire::problem::Code;

@@ -31,4 +31,3 @@ mod tests;
 
 pub use self::registry::{DIR, Registry, Service, State};
 pub use self::routes::Conflict;
-pub use crate::domains;

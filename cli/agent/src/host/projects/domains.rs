@@ -13,9 +13,9 @@ use cli_protocol::projects::{
 };
 use futures_util::future::join_all;
 use nix::fcntl::Flock;
-use overlay_api::services::{
+use overlay_api::{
     domains::{Domain, INGRESS, Location, domains_of},
-    store,
+    services::store,
 };
 use time::OffsetDateTime;
 use tokio::time::{sleep, timeout};

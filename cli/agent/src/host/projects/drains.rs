@@ -22,8 +22,9 @@ use overlay_api::{
     containers::{Text, engine::FullId},
     dns::{
         drain::{self, Drain},
-        published, records,
+        records,
     },
+    published,
     wire::{dns::REPLICA_LOOKUPS_FILE, env::Previous, lease::LeaseName},
 };
 use overlay_types::Family;

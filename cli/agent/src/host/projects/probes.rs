@@ -16,7 +16,7 @@ use hyper::{
     body::Incoming,
     header::{ACCEPT, COOKIE, HeaderValue, LOCATION, SET_COOKIE, USER_AGENT, VIA},
 };
-use overlay_api::{http_client, services::domains::Location};
+use overlay_api::{domains::Location, http_client};
 use tokio::{net::TcpStream, time::timeout};
 
 use super::containers;

@@ -12,8 +12,9 @@ use cli_protocol::{
 use overlay_api::{
     config::{EtcdApi, network::NetworkConfig},
     containers::Name,
-    dns::{known::project_of, published},
+    dns::known::project_of,
     keys::search,
+    published,
     services::{Registry, deployment::Deployment, hosts::obstacles, pool::Pool, single::Instance, store},
 };
 use store_client::v3::Client;

@@ -12,7 +12,7 @@ use cli_protocol::projects::{
     Container, Definition, Hold, Launch, REVISION_LABEL, State, release::Revision, requests::Start,
 };
 use futures_util::future::join_all;
-use overlay_api::{containers::engine::FullId, services::domains::INGRESS};
+use overlay_api::{containers::engine::FullId, domains::INGRESS};
 use serde_json::{Value, json};
 
 use super::{

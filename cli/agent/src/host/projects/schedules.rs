@@ -18,7 +18,7 @@ use cli_protocol::{
     },
 };
 use cli_restic::Restic;
-use overlay_api::{containers::Name, services::backups::Status};
+use overlay_api::{backups::Status, containers::Name};
 use time::OffsetDateTime;
 use tokio::time::sleep;
 

@@ -6,7 +6,7 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use cli_protocol::projects::{hash, ingress::Authority};
-use overlay_api::services::domains::Domain;
+use overlay_api::domains::Domain;
 use serde_json::{Value, json};
 
 use super::{

@@ -3,7 +3,7 @@
 //! The application gets the path as the client has sent it, and servers differ in how they read a path. The
 //! proxy therefore refuses a request whose route depends on that.
 
-use overlay_api::services::domains::Location;
+use overlay_api::domains::Location;
 use serde_json::{Value, json};
 
 use super::{

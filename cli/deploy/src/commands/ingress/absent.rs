@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use cli_protocol::projects::requests;
-use overlay_api::{containers::Name, services::domains::Routes};
+use overlay_api::{containers::Name, domains::Routes};
 
 use crate::{cluster::all, session::Session};
 

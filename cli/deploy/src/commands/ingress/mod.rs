@@ -15,7 +15,7 @@ use cli_protocol::projects::{
     requests,
 };
 use cli_ssh::{screen::Screen, ssh::Ssh};
-use overlay_api::services::domains::{Domain, INGRESS, PROXY, domains_of};
+use overlay_api::domains::{Domain, INGRESS, PROXY, domains_of};
 
 use self::plan::{Hosts, Plan, connected};
 use super::deploy::{deploy, resolver};

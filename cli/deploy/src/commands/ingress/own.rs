@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt::Write as _, fs, path::Path};
 use anyhow::{Context as _, Result, ensure};
 use cli_common::section::english_list;
 use cli_protocol::projects::{Secret, ingress::Options, probes::Answer, requests};
-use overlay_api::services::domains::{Domain, Location, domains_of};
+use overlay_api::domains::{Domain, Location, domains_of};
 
 use crate::{args::ingress::UpArgs, cluster::Host, session::Session};
 

@@ -9,7 +9,7 @@ use cli_protocol::projects::{
     ingress::{AcmeServer, Authority, ISSUER, Options, PORTS, RELAY, REVISION, Settings},
     requests,
 };
-use overlay_api::services::domains::{INGRESS, domains_of, needs_relay};
+use overlay_api::domains::{INGRESS, domains_of, needs_relay};
 
 use super::own;
 use crate::{

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use cli_protocol::projects::ingress::{
     CONFIG, DATA, DIRECTORY, ISSUER, ISSUER_FILE, RELAY, REVISION, REVISION_LABEL, relay_file,
 };
-use overlay_api::services::domains::INGRESS;
+use overlay_api::domains::INGRESS;
 use serde_json::{Value, json};
 
 pub(super) fn compose_file(

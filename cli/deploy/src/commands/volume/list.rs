@@ -13,11 +13,11 @@ use cli_protocol::projects::{PROTOCOL, ROOT, format_size, project_dir, requests}
 use cli_ssh::ssh::Ssh;
 use futures_util::future::join_all;
 use overlay_api::{
+    backups::format_age,
     containers::Name,
     dns::known::project_of,
     services::{
         Registry,
-        backups::format_age,
         deployment::{CopyIdentity, Deployment, Ledger},
     },
     wire::problem::Code,

@@ -13,7 +13,7 @@ use cli_protocol::projects::{
     requests,
 };
 use cli_ssh::{screen::Screen, ssh::Ssh};
-use overlay_api::{containers::Name, services::backups::Status};
+use overlay_api::{backups::Status, containers::Name};
 use time::OffsetDateTime;
 
 use super::{

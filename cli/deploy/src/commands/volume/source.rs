@@ -18,7 +18,7 @@ use cli_protocol::projects::{
 };
 use cli_ssh::screen::Screen;
 use flate2::bufread::MultiGzDecoder;
-use overlay_api::{containers::Name, services::backups::format_age};
+use overlay_api::{backups::format_age, containers::Name};
 use tokio::sync::Mutex;
 
 use super::{

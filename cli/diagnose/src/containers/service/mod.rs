@@ -25,8 +25,9 @@ use cli_common::{
 use overlay_api::{
     config::network::NetworkConfig,
     containers::Name,
-    dns::{known::project_of, published},
+    dns::known::project_of,
     keys::Keys,
+    published,
     services::{
         Registry,
         hosts::{Hosts, obstacles},

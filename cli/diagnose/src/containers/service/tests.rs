@@ -3,7 +3,8 @@
 use clap::Parser;
 use overlay_api::{
     containers::List,
-    dns::{published::Published, records},
+    dns::records,
+    published::Published,
     services::hosts::{self, BalancerFacts},
 };
 

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use cli_common::hosts::{self, Entry, Host, LeavingHost};
 use cli_protocol::cluster::{dockerd, dockerd::Setup, files, wire::Docker};
 use cli_ssh::finding::Finding;
-use overlay_api::{config::network::NetworkConfig, services::domains::INGRESS, wire::env::SubnetFile};
+use overlay_api::{config::network::NetworkConfig, domains::INGRESS, wire::env::SubnetFile};
 use overlay_types::Subnet;
 
 use super::{

@@ -12,8 +12,8 @@ use std::{
 use anyhow::{Context as _, Result};
 use cli_common::replace::write_durably;
 use overlay_api::{
+    backups::{Status, Statuses},
     containers::{Label, Name},
-    services::backups::{Status, Statuses},
 };
 
 use super::Assignment;

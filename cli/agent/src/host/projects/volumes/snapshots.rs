@@ -16,7 +16,7 @@ use cli_protocol::projects::{
 };
 use cli_restic::Restic;
 use nix::errno::Errno;
-use overlay_api::{containers::Name, services::backups::Status};
+use overlay_api::{backups::Status, containers::Name};
 
 use super::staging;
 use crate::{host::projects::directory::Directory, runtime_api::docker::Docker};

@@ -17,7 +17,7 @@ use cli_common::{
 use cli_protocol::projects::backups::{Assignment, Listing, Schedule, Snapshot, files};
 use cli_restic::{DATA_PARTS, Locked, Restic};
 use cli_ssh::screen::Screen;
-use overlay_api::{containers::Name, services::backups::Status};
+use overlay_api::{backups::Status, containers::Name};
 use time::OffsetDateTime;
 use tokio::time::sleep;
 

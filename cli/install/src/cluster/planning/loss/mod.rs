@@ -25,8 +25,10 @@ use cli_protocol::projects::{
     data_names, project_dir,
 };
 use overlay_api::{
+    backups::format_age,
     containers::Name,
-    services::{Registry, backups::format_age, deployment::Deployment, domains::INGRESS},
+    domains::INGRESS,
+    services::{Registry, deployment::Deployment},
 };
 
 pub(crate) use self::find::lost_store_host;

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use cli_common::{section::english_list, shortfall::Shortfall};
-use overlay_api::{containers::Name, services::domains::domains_of};
+use overlay_api::{containers::Name, domains::domains_of};
 
 use super::{Backups, Kind, Loss, Share};
 

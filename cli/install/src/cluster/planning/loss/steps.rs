@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt::Write as _};
 
 use cli_common::{output::shell_word, section::english_list};
 use cli_protocol::projects::backups::{Retention, Schedule};
-use overlay_api::services::domains::domains_of;
+use overlay_api::domains::domains_of;
 
 use super::{Backups, Data, Kind, Loss, Share};
 
