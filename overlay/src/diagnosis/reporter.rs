@@ -66,8 +66,6 @@ pub(crate) struct Reporter {
     pub(crate) handshakes: watch::Receiver<HandshakeStatus>,
     pub(crate) probers: Vec<Arc<Prober>>,
     pub(crate) datapath: Arc<dyn Source>,
-    /// See [`FastPathStatus::was_upgraded`].
-    pub(crate) was_upgraded: bool,
     pub(crate) metrics_port: Option<u16>,
 }
 
@@ -181,7 +179,7 @@ impl Reporter {
             Some(fast_path) => (fast_path.on, fast_path.reason),
             None => (false, report.fast_path_declined.unwrap_or_default()),
         };
-        FastPathStatus { on, reason, was_upgraded: self.was_upgraded }
+        FastPathStatus { on, reason }
     }
 
     pub(crate) async fn report(&self) -> NodeReport {
@@ -266,7 +264,9 @@ fn unusable_tls_file(files: &TlsFiles) -> Option<Fault> {
 
 /// Returns a fault if another file has taken the place of the running binary.
 fn replaced_binary() -> Option<Fault> {
-    binary::replacement()?;
+    if !binary::is_replaced() {
+        return None;
+    }
 
     let what = "overlayd has not been restarted since its binary was replaced";
     let fix = "finish the upgrade with `cli cluster upgrade`, or restart overlayd";

@@ -2,10 +2,7 @@
 //! their targets.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use overlay_api::{
-    containers::Text,
-    dns::{published::Published, records::HostContainers},
-};
+use overlay_api::{containers::Text, dns::records::HostContainers, published::Published};
 use serde_json::{Value, json};
 
 use super::{inventory::Inventory, show};
@@ -29,7 +26,7 @@ fn published(number: u8, list: Value) -> HostContainers {
     }
 }
 
-/// Returns the records as hosts of release 0.2.0 publish them: only container lists.
+/// Returns records that consist only of container lists.
 fn lists_only(hosts: Vec<HostContainers>) -> Published {
     Published { hosts, ..Published::default() }
 }

@@ -264,8 +264,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Bool,
         "true",
         "allow the eBPF fast path, on which established flows bypass the host's bridge, firewall and \
-         routing; with the data path auto, a host that has run release 0.6.0 or earlier uses it only if this \
-         flag is given",
+         routing",
     ),
     flag(
         "datapath-flows",
@@ -311,7 +310,7 @@ pub(crate) const FLAGS: &[Flag] = &[
     flag("version", Kind::Bool, "false", "print the version on standard error and exit"),
 ];
 
-/// The names that these flags have in releases up to 0.3.0.
+/// Other spellings of flags, which the reference documents.
 pub(super) const ALIASES: &[Alias] = &[
     Alias { name: "names", flag: "dns" },
     Alias { name: "names-only", flag: "dns-only" },

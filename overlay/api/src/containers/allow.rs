@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use super::{Container, Label, Name, Text};
-use crate::dns::ZONE;
+use crate::wire::dns::ZONE;
 use crate::wire::mesh::reach::{InvalidPort, Port, Protocol};
 
 /// The destination ports that a rule allows.
@@ -27,8 +27,7 @@ pub enum ClientSelector {
     Named(Name),
     /// Matches only a project with this name, and never a service or container.
     Project(String),
-    /// The containers that list this network in their `weft.networks` label, written as `@proxy`. Releases up
-    /// to 0.3.0 cannot parse that, and therefore allow no client.
+    /// The containers that list this network in their `weft.networks` label, written as `@proxy`.
     Network(Text),
 }
 

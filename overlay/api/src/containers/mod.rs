@@ -18,7 +18,6 @@ mod mounts;
 mod port_set;
 #[cfg(test)]
 mod tests;
-mod text;
 mod version;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,8 +29,10 @@ use serde::{Deserialize, Serialize};
 
 pub use self::condition::Condition;
 use self::discovery::{Listing, Summary};
-pub use self::text::{Label, Name, Text};
 pub use self::version::{BootId, ListVersion};
+use crate::backups::Statuses;
+use crate::domains::Report;
+pub use crate::text::{Label, Name, Text};
 use crate::wire::mesh::reach::Port;
 
 /// The systemd unit that writes the list.
@@ -80,7 +81,7 @@ pub(crate) const MAX_FILE_BYTES: usize = MAX_LIST_BYTES + discovery::MAX_HOST_BY
 #[expect(clippy::struct_excessive_bools, reason = "independent fields of a stored record")]
 pub struct List {
     pub containers: Vec<Container>,
-    /// Releases up to 0.4.0 give their lists no version.
+    /// `None` if the writer could not read the host's boot ID or uptime.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<ListVersion>,
     /// The runtimes that are installed but do not answer. Their containers may be missing.
@@ -127,10 +128,10 @@ pub struct List {
     pub has_own_dns: bool,
     /// The state of the routes and certificates, if this is an entry host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ingress: Option<Box<crate::services::domains::Report>>,
+    pub ingress: Option<Box<Report>>,
     /// The state of the projects' scheduled backups.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub backups: crate::services::backups::Statuses,
+    pub backups: Statuses,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

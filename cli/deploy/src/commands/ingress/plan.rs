@@ -12,7 +12,7 @@ use cli_protocol::{
     },
     version::V0_8_0,
 };
-use overlay_api::services::domains::{INGRESS, domains_of, needs_relay};
+use overlay_api::domains::{INGRESS, domains_of, needs_relay};
 
 use super::own;
 use crate::{
