@@ -6,10 +6,11 @@
 //! key beside an old certificate. `inspect` shows that, and another run repairs it.
 
 use std::fs::{self, File as StdFile, OpenOptions};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use tempfile::NamedTempFile;
 use weft_common::text;
 
 /// The maximum size of an input file. A bundle of all public CAs is a quarter of this size.
@@ -92,7 +93,7 @@ pub fn read_from(stream: impl Read, name: &Path) -> Result<Vec<u8>, DiskError> {
     if bytes.len() as u64 > MAX_FILE_BYTES {
         return Err(DiskError::TooLarge { path: name.to_owned() });
     }
-    Ok(text::utf8(&bytes).into_owned())
+    Ok(text::utf8(&bytes))
 }
 
 /// Returns the paths that exist, including dangling symbolic links.
@@ -119,10 +120,10 @@ pub fn write_all(files: &[File], overwrite: bool) -> Result<(), DiskError> {
             return Err(DiskError::Exists { paths });
         }
     }
-    let staged = files.iter().map(Staged::write).collect::<Result<Vec<_>, _>>()?;
+    let staged = files.iter().map(stage).collect::<Result<Vec<_>, _>>()?;
     let mut placed: Vec<&Path> = Vec::new();
-    for (staged_file, file) in staged.iter().zip(files) {
-        if let Err(error) = staged_file.persist(&file.path, overwrite) {
+    for (staged_file, file) in staged.into_iter().zip(files) {
+        if let Err(error) = persist(staged_file, &file.path, overwrite) {
             if !overwrite {
                 // None of these files existed before, so removing them restores the directory.
                 for path in placed {
@@ -133,7 +134,6 @@ pub fn write_all(files: &[File], overwrite: bool) -> Result<(), DiskError> {
         }
         placed.push(&file.path);
     }
-    drop(staged);
     let mut directories: Vec<&Path> = files.iter().map(|f| directory(&f.path)).collect();
     directories.dedup();
     for path in directories {
@@ -146,67 +146,37 @@ fn directory(path: &Path) -> &Path {
     path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// A file that is written and synced under a temporary name; the name is removed on drop.
-struct Staged(PathBuf);
+/// Writes and syncs a file under a temporary name, which is removed on drop.
+fn stage(file: &File) -> Result<NamedTempFile, DiskError> {
+    let mode = match file.access {
+        Access::Public => 0o644,
+        Access::Secret => 0o600,
+    };
+    // Unlike `tempfile_in`, this keeps the temporary name, which means nothing to the user, out of errors.
+    let create = |path: &Path| OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
+    let staged = tempfile::Builder::new().make_in(directory(&file.path), create);
+    let staged = staged.map_err(io_error(&file.path, "create it"))?;
 
-impl Staged {
-    fn write(file: &File) -> Result<Self, DiskError> {
-        let name = file.path.file_name().unwrap_or_default().to_string_lossy();
-        let mode = match file.access {
-            Access::Public => 0o644,
-            Access::Secret => 0o600,
-        };
-        let (mut handle, staged) = Self::create(directory(&file.path), &name, mode)?;
-        handle
-            .write_all(file.contents.as_bytes())
-            .and_then(|()| handle.sync_all())
-            .map_err(io_error(&file.path, "write it"))?;
-        Ok(staged)
-    }
-
-    /// Creates the temporary file. It tries several names, because a killed run may have left a file behind,
-    /// and in a container every run can have the same process ID.
-    fn create(dir: &Path, name: &str, mode: u32) -> Result<(StdFile, Self), DiskError> {
-        const ATTEMPTS: u32 = 100;
-        let mut attempt = 0;
-        loop {
-            let path = dir.join(format!(".{name}.{}.{attempt}.tmp", std::process::id()));
-            match OpenOptions::new().write(true).create_new(true).mode(mode).open(&path) {
-                Ok(handle) => return Ok((handle, Self(path))),
-                Err(e) if e.kind() == ErrorKind::AlreadyExists && attempt < ATTEMPTS => attempt += 1,
-                // Report the destination path, because the temporary name means nothing to the user.
-                Err(e) => return Err(io_error(&dir.join(name), "create it")(e)),
-            }
-        }
-    }
-
-    /// Gives the file its final name. Without `overwrite` it uses a hard link, which fails atomically if
-    /// `path` exists.
-    fn persist(&self, path: &Path, overwrite: bool) -> Result<(), DiskError> {
-        if overwrite {
-            return fs::rename(&self.0, path).map_err(io_error(path, "put it in place"));
-        }
-        match fs::hard_link(&self.0, path) {
-            Ok(()) => Ok(()),
-            Err(e) if e.kind() == ErrorKind::AlreadyExists => {
-                Err(DiskError::Exists { paths: vec![path.to_owned()] })
-            }
-            // The file system has no hard links (FAT, for example). A rename would replace an existing file,
-            // so check again that there is none. A file that is created between the two calls is lost, which
-            // cannot be avoided on such a file system.
-            Err(_) if path.symlink_metadata().is_err() => {
-                fs::rename(&self.0, path).map_err(io_error(path, "put it in place"))
-            }
-            Err(e) => Err(io_error(path, "put it in place")(e)),
-        }
-    }
+    let mut handle = staged.as_file();
+    handle
+        .write_all(file.contents.as_bytes())
+        .and_then(|()| handle.sync_all())
+        .map_err(io_error(&file.path, "write it"))?;
+    Ok(staged)
 }
 
-impl Drop for Staged {
-    fn drop(&mut self) {
-        // The removal fails harmlessly if the file has been renamed.
-        let _ = fs::remove_file(&self.0);
-    }
+/// Gives a staged file its final name. Without `overwrite`, it fails if `path` exists.
+fn persist(staged: NamedTempFile, path: &Path, overwrite: bool) -> Result<(), DiskError> {
+    let persisted = if overwrite { staged.persist(path) } else { staged.persist_noclobber(path) };
+    let persisted = match persisted {
+        Err(_) if !overwrite && path.symlink_metadata().is_ok() => {
+            return Err(DiskError::Exists { paths: vec![path.to_owned()] });
+        }
+        // The file system may have neither hard links nor a rename that refuses to replace a file.
+        Err(failed) if !overwrite => failed.file.persist(path),
+        other => other,
+    };
+    persisted.map(drop).map_err(|failed| io_error(path, "put it in place")(failed.error))
 }
 
 #[cfg(test)]

@@ -73,10 +73,9 @@ fn concurrently_created_file_is_kept_and_the_batch_is_rolled_back() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
     let new = file(path("a"), "new", Access::Public);
-    let staged = Staged::write(&new).unwrap();
+    let staged = stage(&new).unwrap();
     fs::write(path("a"), "other").unwrap();
-    assert!(matches!(staged.persist(&new.path, false), Err(DiskError::Exists { .. })));
-    drop(staged);
+    assert!(matches!(persist(staged, &new.path, false), Err(DiskError::Exists { .. })));
     assert_eq!(fs::read_to_string(path("a")).unwrap(), "other");
     assert_eq!(names(dir.path()), ["a"]);
     // A duplicate name in one batch causes the same conflict through the public API.
@@ -102,7 +101,7 @@ fn errors_name_the_path() {
 fn temporary_file_of_a_killed_run_does_not_block_writing() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a");
-    let leftover = Staged::write(&file(path.clone(), "half", Access::Public)).unwrap();
+    let leftover = stage(&file(path.clone(), "half", Access::Public)).unwrap();
     std::mem::forget(leftover);
     write_all(&[file(path.clone(), "whole", Access::Public)], false).unwrap();
     assert_eq!(fs::read_to_string(&path).unwrap(), "whole");

@@ -174,10 +174,8 @@ fn empty_hosts_are_dropped_and_counted() {
 
 #[test]
 fn utf8_bom_and_utf16_files_are_accepted() {
-    let text = "\u{feff}{\"CN\": \"上海\"}\r\n";
-    let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    for bytes in [text.as_bytes(), &utf16] {
-        let request = CertRequest::parse("f", bytes).unwrap();
+    for bytes in weft_test_support::encodings::all("{\"CN\": \"上海\"}\r\n") {
+        let request = CertRequest::parse("f", &bytes).unwrap();
         assert_eq!(request.subject, Subject::common_name("上海"));
     }
     let error = CertRequest::parse("f", b"{\"CN\":\n \"M\xfcnchen\"}").unwrap_err().to_string();

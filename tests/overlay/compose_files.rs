@@ -261,7 +261,6 @@ fn what_only_compose_can_resolve_is_refused_without_it() -> Result<()> {
         "services: {a: {networks: !override [default]}}",
         "services: {a: {networks: ['${NETWORK:-default}']}}",
         "networks: {front: {internal: '${PRIVATE:-false}'}}",
-        "services:\n  a:\n    command: [\n      \"true\",\n    ]\n",
     ] {
         let project = Project::new(&[
             ("compose.yaml", "{services: {a: {image: box, networks: [front]}}, networks: {front: {}}}"),

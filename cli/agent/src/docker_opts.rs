@@ -125,7 +125,7 @@ pub fn run(args: &DockerOptsArgs) -> anyhow::Result<Exit> {
 
 /// Returns whether this host's dockerd supports [`ACCEPT_MARK`] and `daemon.json` does not set it yet.
 fn can_set_accept_mark() -> bool {
-    let config = fs::read_to_string(DOCKER_CONFIG).unwrap_or_default();
+    let config = text::read_lossy(DOCKER_CONFIG).unwrap_or_default();
     let help = Command::new("dockerd").arg("--help").output();
     help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains(ACCEPT_MARK))
         && !config.contains(ACCEPT_MARK.trim_start_matches('-'))

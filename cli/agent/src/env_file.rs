@@ -38,18 +38,16 @@ pub fn run(EnvFileArgs { file }: &EnvFileArgs) -> Result<Exit> {
 
 /// Converts `bytes` to UTF-8 without a byte-order mark. Returns `None` if systemd can already read them.
 fn convert_to_utf8(bytes: &[u8]) -> Result<Option<String>, NotText> {
-    match text::decode(bytes) {
-        Ok(text) => Ok(Some(text).filter(|text| text.as_bytes() != bytes)),
-        // systemd does not decode comments.
-        Err(_) if text::utf8(bytes) == bytes && bytes.split(|byte| *byte == b'\n').all(is_readable) => {
-            Ok(None)
-        }
-        Err(error) => Err(error),
+    if bytes.split(|byte| *byte == b'\n').all(is_readable) {
+        return Ok(None);
     }
+    Ok(Some(text::decode(bytes)?).filter(|text| text.as_bytes() != bytes))
 }
 
+/// Returns whether a line is plain UTF-8, or a comment, which systemd does not decode.
 fn is_readable(line: &[u8]) -> bool {
-    matches!(line.trim_ascii_start(), [b'#' | b';', ..]) || text::decode(line).is_ok()
+    matches!(line.trim_ascii_start(), [b'#' | b';', ..])
+        || text::decode(line).is_ok_and(|text| text.as_bytes() == line)
 }
 
 #[cfg(test)]
@@ -59,12 +57,9 @@ mod tests {
     #[test]
     fn only_files_that_systemd_cannot_read_are_converted() {
         let settings = "# Zürich\nETCD_NAME=\"etcd01\"\r\n";
-        assert_eq!(convert_to_utf8(settings.as_bytes()), Ok(None));
-        let utf16 = |text: &str| {
-            "\u{feff}".encode_utf16().chain(text.encode_utf16()).flat_map(u16::to_le_bytes).collect()
-        };
-        let saved: [Vec<u8>; 2] = [["\u{feff}", settings].concat().into_bytes(), utf16(settings)];
-        for bytes in saved {
+        let [plain, marked @ ..] = weft_test_support::encodings::all(settings);
+        assert_eq!(convert_to_utf8(&plain), Ok(None));
+        for bytes in marked {
             assert_eq!(convert_to_utf8(&bytes), Ok(Some(settings.to_owned())));
         }
         assert_eq!(

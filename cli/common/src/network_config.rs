@@ -221,7 +221,7 @@ pub fn redacted(text: &str) -> Result<Value> {
 }
 
 fn read(text: &str) -> Result<Object> {
-    serde_json::from_str(text.trim_start_matches('\u{feff}'))
+    serde_json::from_str(&weft_common::text::decode_lossy(text.as_bytes()))
         .ok()
         .context("the network config is not a JSON object: write a new one")
 }

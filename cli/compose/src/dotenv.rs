@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 /// Returns the position of the variable's last value, including its quotes.
 fn locate(text: &str, variable: &str) -> Result<Option<Range<usize>>> {
     let mut found = None;
-    let mut rest = text.trim_start_matches('\u{feff}').trim_start();
+    let mut rest = text.trim_start();
     while let Some(line) = rest.lines().next() {
         let Some((key, _)) = line.split_once(['=', ':']).filter(|_| !line.starts_with('#')) else {
             rest = rest[line.len()..].trim_start();

@@ -1,12 +1,14 @@
 //! Finds and reads a project's files. Compose cannot do this for us, because it would include the override
 //! file of an earlier run.
 
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 use anyhow::{Context as _, Result, ensure};
+use weft_common::text;
 
-use super::{HEADER, OUTPUT, decode, dotenv};
+use super::{HEADER, OUTPUT, dotenv};
 
 /// The default file names, in Compose's order of precedence.
 const MAIN_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
@@ -43,9 +45,9 @@ pub struct Files {
 impl File {
     fn read(path: PathBuf) -> Result<Self> {
         let text = match &path {
-            path if path == Path::new("-") => io::read_to_string(io::stdin())?,
+            path if path == Path::new("-") => read_stdin().context("standard input")?,
             path if path.ends_with(OUTPUT) => read_optional(path)?,
-            path => decode(&fs::read(path).with_context(|| path.display().to_string())?),
+            path => text::read(path).with_context(|| path.display().to_string())?,
         };
         Ok(Self { path, text })
     }
@@ -72,7 +74,8 @@ impl Files {
                 "{variable} is set, so the project's files are not known: name them with --file"
             );
         }
-        let env_file = decode(&read_optional_bytes(&directory.join(".env"))?);
+        // Compose accepts malformed bytes in this file.
+        let env_file = text::decode_lossy(&read_optional_bytes(&directory.join(".env"))?).into_owned();
         if let Some(list) = setting(&env_file, COMPOSE_FILE)? {
             let paths = list.split(&separator(&env_file)?).map(|path| directory.join(path)).collect();
             return Self::read(directory, Origin::Variable, paths)
@@ -159,8 +162,13 @@ fn read_optional_bytes(path: &Path) -> Result<Vec<u8>> {
 
 /// Reads an optional file that may be written back, and must therefore be decoded without loss.
 pub(super) fn read_optional(path: &Path) -> Result<String> {
-    let text = String::from_utf8(read_optional_bytes(path)?).ok();
-    text.with_context(|| format!("cannot read {}: save it as UTF-8", path.display()))
+    text::decode(&read_optional_bytes(path)?).with_context(|| format!("cannot read {}", path.display()))
+}
+
+fn read_stdin() -> Result<String> {
+    let mut bytes = Vec::new();
+    io::stdin().read_to_end(&mut bytes)?;
+    Ok(text::decode(&bytes)?)
 }
 
 pub(super) fn environment(variable: &str) -> Option<String> {

@@ -40,11 +40,8 @@ use clap::Args;
 use cli_common::output::print_stderr;
 
 pub use self::{
-    deployed::isolate,
-    dotenv::get as literal_variable,
-    files::Files,
-    program::Program,
-    syntax::{decode, parse_documents},
+    deployed::isolate, dotenv::get as literal_variable, files::Files, program::Program,
+    syntax::parse_documents,
 };
 
 /// The name of the file that `--write` creates.

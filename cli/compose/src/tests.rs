@@ -1,10 +1,13 @@
 //! Unit tests of the conversion and of `.env` editing. `tests/overlay/compose_files.rs` compares the command
 //! with the real Compose.
 
+use std::fs;
+
 use anyhow::Result;
+use weft_test_support::encodings;
 
 use super::project::Project;
-use super::{Options, convert, dotenv, yaml};
+use super::{Files, Options, convert, dotenv, yaml};
 
 fn render(text: &str) -> Result<(String, Vec<String>)> {
     let mut project = Project::default();
@@ -15,11 +18,39 @@ fn render(text: &str) -> Result<(String, Vec<String>)> {
 }
 
 #[test]
+fn files_have_the_same_text_in_every_encoding() {
+    let directory = tempfile::tempdir().unwrap();
+    let text = "services: {web: {user: é}}\r\n";
+    let env_files = encodings::all("COMPOSE_FILE=é.yaml\r\n");
+    for (env_file, compose_file) in env_files.into_iter().zip(encodings::all(text)) {
+        fs::write(directory.path().join(".env"), env_file).unwrap();
+        fs::write(directory.path().join("é.yaml"), compose_file).unwrap();
+        assert_eq!(Files::discover(directory.path()).unwrap().all[0].text, text);
+    }
+
+    fs::write(directory.path().join("é.yaml"), b"user: caf\xe9").unwrap();
+    let error = format!("{:#}", Files::discover(directory.path()).err().unwrap());
+    assert!(error.contains("é.yaml: line 1, column 10: not UTF-8"), "{error}");
+}
+
+#[test]
+fn only_tags_that_may_affect_networks_need_compose() {
+    for (text, needs_compose) in [
+        ("services: {a: {ports: !reset [], image: !override b, user: !!str c}}", false),
+        ("services: {a: {networks: !override [default]}}", true),
+        ("services: {a: {user: ports, !override dns: []}}", true),
+        ("services: {ports: !reset null}", true),
+    ] {
+        assert_eq!(yaml::documents(text).is_err(), needs_compose, "{text}");
+    }
+}
+
+#[test]
 fn only_the_effective_value_in_an_env_file_is_read_and_replaced() {
     for (before, value, after) in [
         ("", None, "F=new\n"),
         ("A=it's\r\n#F=a", None, "A=it's\r\n#F=a\r\nF=new\r\n"),
-        ("\u{feff}F=a:b # why\n", Some("a:b"), "\u{feff}F=new # why\n"),
+        ("F=a:b # why\n", Some("a:b"), "F=new # why\n"),
         ("F=a\nBARE\nexport F = 'b c'\r\nFF=d", Some("b c"), "F=a\nBARE\nexport F = new\r\nFF=d"),
         ("E=\nF: a\nKEY=\"x\\\"\nF=b\n\"\n", Some("a"), "E=\nF: new\nKEY=\"x\\\"\nF=b\n\"\n"),
     ] {

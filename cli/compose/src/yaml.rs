@@ -1,14 +1,16 @@
 //! Reads a Compose file without Compose, and rejects the features that only Compose can resolve. This module
 //! performs no I/O.
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use cli_common::output::name;
-use serde_json::{Map, Value};
-use yaml_rust2::parser::{Event, Parser};
-use yaml_rust2::{Yaml, YamlLoader};
+use serde_json::Value;
+use weft_common::yaml::{LocalTag, Stream};
 
 use super::project::{entries, scalar};
+use super::syntax;
 
+/// The number of mappings around a service's setting: the document, `services` and the service.
+const SETTING_DEPTH: usize = 3;
 /// The settings of a service on which `!reset` and `!override` cannot affect its networks.
 const UNRELATED_SETTINGS: [&str; 10] = [
     "build",
@@ -23,16 +25,14 @@ const UNRELATED_SETTINGS: [&str; 10] = [
     "ports",
 ];
 
-/// Returns the file's documents, with their anchors and merge keys resolved. Tags are ignored.
-fn parse_documents(text: &str) -> Result<Vec<Value>> {
-    let documents = YamlLoader::load_from_str(text.trim_start_matches('\u{feff}'));
-    Ok(documents.context("it is not strictly valid YAML")?.iter().map(to_json).collect())
-}
-
 /// Returns the file's documents, unless only Compose can resolve them.
 pub(super) fn documents(text: &str) -> Result<Vec<Value>> {
-    let documents = parse_documents(text)?;
-    check_tags(text.trim_start_matches('\u{feff}'))?;
+    let Stream { documents, local_tags } = syntax::parse(text)?;
+
+    // Tags change how files are merged.
+    if let Some(tag) = local_tags.iter().find(|tag| !is_unrelated(tag)) {
+        bail!("it has the tag !{} near line {}", name(&tag.name), tag.line);
+    }
     for document in &documents {
         ensure!(document["include"].is_null(), "it includes other files");
         for (service, settings) in entries(&document["services"]) {
@@ -42,58 +42,12 @@ pub(super) fn documents(text: &str) -> Result<Vec<Value>> {
     Ok(documents)
 }
 
-/// Rejects tags that change how files are merged. The loader would ignore them.
-fn check_tags(text: &str) -> Result<()> {
-    let mut parser = Parser::new_from_str(text);
-    let mut depth = 0;
-    let mut is_unrelated = false;
-    loop {
-        let (event, position) = parser.next_token()?;
-        if let Event::Scalar(.., Some(tag))
-        | Event::SequenceStart(_, Some(tag))
-        | Event::MappingStart(_, Some(tag)) = &event
-            && tag.handle == "!"
-            && !is_unrelated
-        {
-            bail!("it has the tag !{} near line {}", name(&tag.suffix), position.line());
-        }
-        is_unrelated = false;
-        match event {
-            Event::StreamEnd => return Ok(()),
-            Event::MappingStart(..) => depth += 1,
-            Event::MappingEnd => depth -= 1,
-            Event::Scalar(key, ..) => is_unrelated = depth == 3 && UNRELATED_SETTINGS.contains(&key.as_str()),
-            _ => {}
-        }
-    }
-}
-
-fn to_json(yaml: &Yaml) -> Value {
-    match yaml {
-        Yaml::String(text) | Yaml::Real(text) => text.as_str().into(),
-        Yaml::Integer(number) => (*number).into(),
-        Yaml::Boolean(value) => (*value).into(),
-        Yaml::Array(items) => items.iter().map(to_json).collect(),
-        Yaml::Hash(own) => {
-            let mut all: Map<String, Value> = own
-                .iter()
-                .filter_map(|(key, value)| Some((scalar(&to_json(key))?, to_json(value))))
-                .collect();
-            let merged = match all.remove("<<") {
-                Some(Value::Array(several)) => several,
-                one => Vec::from_iter(one),
-            };
-            for (key, value) in merged.iter().flat_map(entries) {
-                all.entry(key).or_insert(value);
-            }
-            all.into()
-        }
-        _ => Value::Null,
-    }
+fn is_unrelated(tag: &LocalTag) -> bool {
+    tag.depth == SETTING_DEPTH && tag.key.as_deref().is_some_and(|key| UNRELATED_SETTINGS.contains(&key))
 }
 
 /// Returns the file format version, which Compose omits from its output.
 pub(super) fn version(text: &str) -> Option<String> {
-    let documents = YamlLoader::load_from_str(text.trim_start_matches('\u{feff}')).ok()?;
-    documents.iter().rev().find_map(|document| scalar(&to_json(&document["version"])))
+    let documents = syntax::parse_documents(text).ok()?;
+    documents.iter().rev().find_map(|document| scalar(&document["version"]))
 }

@@ -1,7 +1,6 @@
 //! `cli pki init --kubernetes`: creates the certificates and kubeconfig files of a Kubernetes cluster.
 
 use std::fmt::Write as _;
-use std::fs;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -76,8 +75,11 @@ impl ApiServer {
             return Ok(api_server.clone());
         }
         let path = args.out.join("admin.kubeconfig");
-        let kubeconfig =
-            if args.hosts.is_none() { fs::read_to_string(&path).unwrap_or_default() } else { String::new() };
+        let kubeconfig = if args.hosts.is_none() {
+            weft_common::text::read(&path).unwrap_or_default()
+        } else {
+            String::new()
+        };
         let (url, source) = match kubeconfig.lines().find_map(|line| line.trim().strip_prefix("server: ")) {
             Some(url) => (url.to_owned(), path.display().to_string()),
             None => {

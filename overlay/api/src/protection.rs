@@ -76,7 +76,7 @@ impl Acknowledgements {
     /// Parses JSON such as `{"encryption":1798761600000}`. Invalid and unknown entries acknowledge nothing.
     pub fn parse(text: &str) -> Self {
         let json: serde_json::Value =
-            serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
+            serde_json::from_str(&weft_common::text::decode_lossy(text.as_bytes())).unwrap_or_default();
         let entry = |protection: Protection| Some((protection, json[protection.to_string()].as_u64()?));
         Self(Protection::ALL.into_iter().filter_map(entry).collect())
     }

@@ -27,7 +27,10 @@ pub(crate) enum Credential {
 impl Credential {
     pub(crate) fn read(&self) -> Result<Vec<u8>, AccessError> {
         match self {
-            Self::File(path) => std::fs::read(path).map_err(|error| self.error(error)),
+            Self::File(path) => match std::fs::read(path) {
+                Ok(bytes) => Ok(weft_common::text::utf8(&bytes)),
+                Err(error) => Err(self.error(error)),
+            },
             Self::Inline(_, bytes) => Ok(bytes.clone()),
         }
     }

@@ -1,23 +1,15 @@
 //! Reads kubeconfig files and merges them, as kubectl does. No error shows a secret.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Error, Result, anyhow, bail};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use hyper_util::client::proxy::matcher::Matcher;
-use serde_json::{Map, Value, json};
-use yaml_rust2::parser::{Event, Parser};
-use yaml_rust2::{ScanError, Yaml, YamlLoader};
+use serde_json::{Value, json};
+use weft_common::{text, yaml};
 
 use crate::access::{Access, AccessError, Credential, ExecPlugin, Login, Renewal, Search, Server, proxy_for};
-
-/// The maximum nesting depth of a document. The YAML loader is recursive.
-const MAX_DEPTH: usize = 32;
-/// The maximum amount of data that YAML aliases may expand to. A few lines of aliases could otherwise exhaust
-/// the memory.
-const MAX_COPIED_BYTES: usize = 16 << 20;
 
 impl Access {
     /// Determines the API server and the credentials. Without a kubeconfig, a pod uses its service account,
@@ -103,7 +95,7 @@ pub(crate) struct Kubeconfig(Vec<(Value, PathBuf)>);
 impl Kubeconfig {
     /// Adds a YAML or JSON file. Entries from earlier files take precedence.
     pub(crate) fn add(&mut self, bytes: &[u8], directory: &Path) -> Result<()> {
-        let first = documents(&decode(bytes)?)?.into_iter().next();
+        let first = yaml::documents(&text::decode(bytes)?)?.into_iter().next();
         self.0.push((first.unwrap_or_default(), directory.to_owned()));
         Ok(())
     }
@@ -216,112 +208,6 @@ fn cluster_info(cluster: &Value) -> Value {
         info["config"] = own["extension"].clone();
     }
     info
-}
-
-/// Decodes UTF-8, or UTF-16 with a byte-order mark, which PowerShell writes.
-fn decode(bytes: &[u8]) -> Result<String> {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16(&rest.as_chunks::<2>().0.iter().map(|pair| unit(*pair)).collect::<Vec<_>>()).ok()
-    };
-    let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
-    };
-    text.context("it is not UTF-8 or UTF-16 text")
-}
-
-/// The documents of a YAML text, with its aliases and merge keys resolved.
-///
-/// # Errors
-/// Fails if the YAML is invalid, is nested too deeply, or expands to too much data.
-pub fn documents(text: &str) -> Result<Vec<Value>> {
-    check_size(text)?;
-    Ok(YamlLoader::load_from_str(text).map_err(|error| invalid(&error))?.into_iter().map(as_json).collect())
-}
-
-fn invalid(error: &ScanError) -> Error {
-    anyhow!("it is not valid YAML, see line {}", error.marker().line())
-}
-
-/// The size of a YAML value once it is loaded.
-#[derive(Clone, Copy)]
-struct Size {
-    bytes: usize,
-    /// The nesting depth of lists and maps.
-    depth: usize,
-}
-
-/// Rejects YAML that would make the loader exhaust the stack or the memory. The loader copies a value once
-/// for its anchor, and again for each alias.
-fn check_size(text: &str) -> Result<()> {
-    const EMPTY: Size = Size { bytes: size_of::<Yaml>(), depth: 0 };
-    const NO_ANCHOR: usize = 0;
-    let too_deep = || anyhow!("it is nested more than {MAX_DEPTH} deep");
-    let mut parser = Parser::new_from_str(text);
-    let mut anchored = BTreeMap::new();
-    let mut copied = 0;
-    // The lists and maps that are still open, each with its anchor ID.
-    let mut open: Vec<(usize, Size)> = Vec::new();
-    loop {
-        let (event, marker) = parser.next_token().map_err(|error| invalid(&error))?;
-        let (anchor, size) = match event {
-            Event::StreamEnd => return Ok(()),
-            Event::SequenceStart(..) | Event::MappingStart(..) if open.len() == MAX_DEPTH => {
-                return Err(too_deep());
-            }
-            Event::SequenceStart(anchor, _) | Event::MappingStart(anchor, _) => {
-                open.push((anchor, Size { depth: 1, ..EMPTY }));
-                continue;
-            }
-            Event::SequenceEnd | Event::MappingEnd => open.pop().unwrap_or((NO_ANCHOR, EMPTY)),
-            Event::Scalar(text, _, anchor, _) => (anchor, Size { bytes: EMPTY.bytes + text.len(), ..EMPTY }),
-            Event::Alias(anchor) => {
-                let inside_itself =
-                    || format!("the alias in line {} is inside its own anchor", marker.line());
-                let size: Size = *anchored.get(&anchor).with_context(inside_itself)?;
-                copied += size.bytes;
-                (NO_ANCHOR, size)
-            }
-            _ => continue,
-        };
-        if anchor != NO_ANCHOR {
-            anchored.insert(anchor, size);
-            copied += size.bytes;
-        }
-        if copied > MAX_COPIED_BYTES {
-            bail!("its YAML aliases repeat more than {} MiB: use fewer", MAX_COPIED_BYTES >> 20);
-        }
-        ensure!(open.len() + size.depth <= MAX_DEPTH, too_deep());
-        if let Some((_, outer)) = open.last_mut() {
-            *outer = Size { bytes: outer.bytes + size.bytes, depth: outer.depth.max(size.depth + 1) };
-        }
-    }
-}
-
-fn as_json(yaml: Yaml) -> Value {
-    match yaml {
-        Yaml::String(text) | Yaml::Real(text) => text.into(),
-        Yaml::Integer(number) => number.into(),
-        Yaml::Boolean(is_true) => is_true.into(),
-        Yaml::Array(list) => list.into_iter().map(as_json).collect(),
-        Yaml::Hash(map) => {
-            let mut own: Map<String, Value> = map
-                .into_iter()
-                .filter_map(|(key, value)| Some((key.into_string()?, as_json(value))))
-                .collect();
-            // `<<` merges the keys of one or more maps. The first map that has a key wins.
-            let merged = match own.remove("<<") {
-                Some(Value::Array(several)) => several,
-                one => Vec::from_iter(one),
-            };
-            for (key, value) in merged.iter().filter_map(Value::as_object).flatten() {
-                own.entry(key).or_insert_with(|| value.clone());
-            }
-            own.into()
-        }
-        Yaml::Alias(_) | Yaml::Null | Yaml::BadValue => Value::Null,
-    }
 }
 
 pub(crate) fn string<'a>(map: &'a Value, field: &str) -> Option<&'a str> {

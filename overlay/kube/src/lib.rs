@@ -39,7 +39,7 @@ pub use self::access::{Access, AccessError, Search};
 pub use self::annotations::Families;
 pub use self::changes::{Change, Changes};
 pub use self::client::{ApiError, Client, escape};
-pub use self::kubeconfig::{documents, self_contained};
+pub use self::kubeconfig::self_contained;
 pub use self::network::network_config;
 pub use self::node::{Node, WatchEvent, WatchLine, Watched};
 

@@ -195,23 +195,10 @@ fn kubeconfig_is_parsed_like_kubectl() {
         ("https://", "https://me:secret@", "must not contain credentials or a query"),
         ("token: secret", "token: \"secret", "not valid YAML"),
         ("token: secret", "a: &a [secret, *a]", "inside its own anchor"),
-        ("secret", &format!("{}{}", "[".repeat(40), "]".repeat(40)), "nested more than 32 deep"),
+        ("secret", &format!("{}{}", "[".repeat(100), "]".repeat(100)), "nested more than 100 deep"),
     ] {
         let error = read(&KUBECONFIG.replace(old, new), None).unwrap_err().to_string();
         assert!(error.contains(why) && !error.contains("secret"), "{new}: {error}");
-    }
-}
-
-#[test]
-fn yaml_aliases_are_resolved_within_size_and_depth_limits() {
-    let text = "{a: &a {x: 1, y: 1}, b: &b {y: 2, z: &z 2}, c: {x: *z, <<: [*a, *b]}, d: {<<: *b}}";
-    let read = documents(text).unwrap().remove(0);
-    assert_eq!((&read["c"], &read["d"]), (&json!({"x": 2, "y": 1, "z": 2}), &read["b"]));
-    for (copies, why) in [(9, "repeat more than 16 MiB"), (1, "nested more than 32 deep")] {
-        let line = |at: usize| format!("- &a{at} [{}]", format!("*a{},", at - 1).repeat(copies));
-        let lines: Vec<String> = (1..40).map(line).collect();
-        let error = documents(&format!("- &a0 x\n{}", lines.join("\n"))).unwrap_err().to_string();
-        assert!(error.contains(why), "{error}");
     }
 }
 

@@ -112,5 +112,5 @@ pub fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
 fn read(path: &Path) -> Result<Vec<u8>, FileError> {
     let bytes =
         std::fs::read(path).map_err(|error| FileError::new(path, format!("cannot be read: {error}")))?;
-    Ok(weft_common::text::utf8(&bytes).into_owned())
+    Ok(weft_common::text::utf8(&bytes))
 }

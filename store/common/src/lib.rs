@@ -1,5 +1,5 @@
 //! Small utilities that all three binaries share: Go's [flags] and [durations](duration), [help] texts,
-//! [hosts and ports](url), [text files](text) in any encoding, [atomic writes](mod@file), a [progress] line,
+//! [hosts and ports](url), [text files](text), [YAML](yaml), [atomic writes](mod@file), a [progress] line,
 //! the [host] name, [error] messages, a page of [metrics], a [backoff], a log [throttle], a [watchdog], the
 //! [allocator]'s settings, the causes of an [alarm] and of a request's [failure], and the
 //! [settings](local_settings) that a daemon shares with `cli`.
@@ -21,3 +21,4 @@ pub mod text;
 pub mod throttle;
 pub mod url;
 pub mod watchdog;
+pub mod yaml;

@@ -10,6 +10,7 @@ use jsonwebtoken::{
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
+use weft_common::text;
 
 use super::{UserRefusal, Users};
 
@@ -90,16 +91,17 @@ impl Tokens {
     ) -> Result<Tokens, JwtConfigError> {
         let algorithm: Algorithm = method.parse().map_err(|_| JwtConfigError::Method(method.to_owned()))?;
         let family = algorithm.family();
+        // An HMAC secret is not text, so all its bytes count.
         let pair = private.map(|pem| match family {
             AlgorithmFamily::Hmac => Ok((EncodingKey::from_secret(pem)?, DecodingKey::from_secret(pem)?)),
-            AlgorithmFamily::Rsa => rsa(pem),
-            AlgorithmFamily::Ec => elliptic(pem, algorithm),
+            AlgorithmFamily::Rsa => rsa(&text::utf8(pem)),
+            AlgorithmFamily::Ec => elliptic(&text::utf8(pem), algorithm),
             AlgorithmFamily::Ed => anyhow::bail!("EdDSA keys are not supported"),
         });
         let pair = pair.transpose().map_err(|why| JwtConfigError::Private(algorithm, why.to_string()))?;
         let configured_public = public.filter(|_| family != AlgorithmFamily::Hmac).map(|pem| match family {
-            AlgorithmFamily::Rsa => DecodingKey::from_rsa_pem(pem),
-            _ => DecodingKey::from_ec_pem(pem),
+            AlgorithmFamily::Rsa => DecodingKey::from_rsa_pem(&text::utf8(pem)),
+            _ => DecodingKey::from_ec_pem(&text::utf8(pem)),
         });
         let configured_public = configured_public
             .transpose()

@@ -6,12 +6,11 @@
 //! would reject.
 
 use std::collections::BTreeMap;
-use std::fs;
 
 use anyhow::{Context as _, bail};
+use serde_json::Value;
 use weft_common::flags::{self, FlagError, Parsed};
-use weft_common::text;
-use yaml_rust2::{Yaml, YamlLoader};
+use weft_common::{text, yaml};
 
 use super::{Config, ConfigError, Invocation, Note, invalid_value, table};
 
@@ -36,8 +35,7 @@ pub fn load(args: &[String], env: &BTreeMap<String, String>) -> Result<Invocatio
     let Ok(flags_and_env) = parse(args, env) else { return Config::read(args, env) };
     let Some(path) = flags_and_env.value(NAME) else { return Config::read(args, env) };
     let file_error = |why: &dyn std::fmt::Display| invalid_value(NAME, format!("{path}: {why}"));
-    let bytes = fs::read(path).map_err(|error| file_error(&error))?;
-    let content = text::decode(&bytes).map_err(|_| file_error(&text::NOT_UTF8))?;
+    let content = text::read(path).map_err(|error| file_error(&error))?;
     let FileSettings { args, unknown } = FileSettings::read(&content).map_err(|why| file_error(&why))?;
     let invocation = Config::read(&args, &BTreeMap::new());
     let is_new =
@@ -83,7 +81,7 @@ struct FileSettings {
 
 impl FileSettings {
     fn read(content: &str) -> anyhow::Result<FileSettings> {
-        let documents = YamlLoader::load_from_str(content)?;
+        let documents = yaml::documents(content)?;
         let mut file_settings = FileSettings::default();
         for (name, value) in documents.first().map(settings).transpose()?.unwrap_or_default() {
             if name == DISCOVERY {
@@ -105,11 +103,11 @@ impl FileSettings {
     }
 
     /// Adds the settings of [`DISCOVERY`], or of a group inside it.
-    fn add_discovery(&mut self, group: &str, yaml: &Yaml) -> anyhow::Result<()> {
+    fn add_discovery(&mut self, group: &str, yaml: &Value) -> anyhow::Result<()> {
         for (name, value) in settings(yaml)? {
             let key_path = format!("{group}.{name}");
             match (name, value) {
-                (_, Yaml::Hash(_)) => self.add_discovery(&key_path, value)?,
+                (_, Value::Object(_)) => self.add_discovery(&key_path, value)?,
                 ("username", _) => self.add("discovery-user", &key_path, value)?,
                 _ => self.add(&format!("discovery-{name}"), &key_path, value)?,
             }
@@ -118,7 +116,7 @@ impl FileSettings {
     }
 
     /// Adds a setting as `flag`. `key_path` is the setting's location in the file, for messages.
-    fn add(&mut self, flag: &str, key_path: &str, value: &Yaml) -> anyhow::Result<()> {
+    fn add(&mut self, flag: &str, key_path: &str, value: &Value) -> anyhow::Result<()> {
         if table::is_known(flag) {
             self.args.extend(argument(flag, value)?);
         } else if affects_membership_or_access(flag) && !matches!(argument(flag, value), Ok(None)) {
@@ -138,25 +136,22 @@ fn affects_membership_or_access(flag: &str) -> bool {
     flag.starts_with("discovery-") || flag.starts_with("initial-cluster") || flag.contains("-allowed-")
 }
 
-fn settings(yaml: &Yaml) -> anyhow::Result<Vec<(&str, &Yaml)>> {
+fn settings(yaml: &Value) -> anyhow::Result<Vec<(&str, &Value)>> {
     match yaml {
-        Yaml::Null => Ok(Vec::new()),
-        Yaml::Hash(settings) => {
-            let named = settings.iter().map(|(name, value)| Some((name.as_str()?, value)));
-            named.collect::<Option<_>>().context("the name of a setting must be a string")
-        }
+        Value::Null => Ok(Vec::new()),
+        Value::Object(settings) => Ok(settings.iter().map(|(name, value)| (name.as_str(), value)).collect()),
         _ => bail!("it should have lines such as `name: value`"),
     }
 }
 
 /// Converts a setting to a command-line argument. Returns `None` if the setting is empty.
-fn argument(name: &str, value: &Yaml) -> anyhow::Result<Option<String>> {
+fn argument(name: &str, value: &Value) -> anyhow::Result<Option<String>> {
     let value = match value {
-        Yaml::Null => return Ok(None),
-        Yaml::Boolean(false) if name == OFF.0 => OFF.1.to_owned(),
+        Value::Null => return Ok(None),
+        Value::Bool(false) if name == OFF.0 => OFF.1.to_owned(),
         // Go serializes a duration as a number of nanoseconds.
-        Yaml::Integer(number) if table::is_duration(name) => format!("{number}ns"),
-        Yaml::Array(items) => {
+        Value::Number(number) if table::is_duration(name) => format!("{number}ns"),
+        Value::Array(items) => {
             let items: Option<Vec<String>> = items.iter().map(scalar).collect();
             items.with_context(|| format!("{name} should be a list of values"))?.join(",")
         }
@@ -165,18 +160,19 @@ fn argument(name: &str, value: &Yaml) -> anyhow::Result<Option<String>> {
     Ok((!value.is_empty()).then(|| format!("--{name}={value}")))
 }
 
-fn scalar(value: &Yaml) -> Option<String> {
+fn scalar(value: &Value) -> Option<String> {
     match value {
-        Yaml::Real(text) | Yaml::String(text) => Some(text.clone()),
-        Yaml::Integer(number) => Some(number.to_string()),
-        Yaml::Boolean(is) => Some(is.to_string()),
-        Yaml::Array(_) | Yaml::Hash(_) | Yaml::Alias(_) | Yaml::Null | Yaml::BadValue => None,
+        Value::String(text) => Some(text.clone()),
+        Value::Number(number) => Some(number.to_string()),
+        Value::Bool(is) => Some(is.to_string()),
+        Value::Array(_) | Value::Object(_) | Value::Null => None,
     }
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use std::fs;
     use std::time::Duration;
 
     use super::*;
@@ -244,10 +240,8 @@ self-signed-cert-validity: 1
 
     #[test]
     fn etcd_sample_file_is_loaded_and_overrides_flags_and_environment() {
-        let utf16: Vec<u8> =
-            [0xff, 0xfe].into_iter().chain(SAMPLE.encode_utf16().flat_map(u16::to_le_bytes)).collect();
-        let windows = format!("\u{feff}{}", SAMPLE.replace('\n', "\r\n"));
-        for bytes in [SAMPLE.as_bytes(), &utf16, windows.as_bytes()] {
+        let files = [SAMPLE, &SAMPLE.replace('\n', "\r\n")].map(weft_test_support::encodings::all);
+        for bytes in files.as_flattened() {
             let config = load_file(bytes).unwrap();
             assert_eq!((&*config.name, config.heartbeat), ("etcd01", Duration::from_millis(100)));
             assert_eq!((config.listen_client.len(), config.snapshot_count), (2, 10_000));

@@ -129,6 +129,7 @@ impl Verifiers {
 /// Reads the CRLs in a PEM file, or the single CRL in a DER file.
 fn revocation_lists(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, FileError> {
     let bytes = fs::read(path).map_err(|error| FileError::new(path, format!("cannot be read: {error}")))?;
+    let bytes = weft_common::text::utf8(&bytes);
     if !bytes.windows(5).any(|part| part == b"-----") {
         // cfssl's gencrl prints base64 without PEM's lines around it, which etcd does not read either.
         let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/=\r\n".contains(byte);

@@ -11,9 +11,11 @@
 //! | [`wait`] | wait for a condition with a deadline; nothing here sleeps to synchronise |
 //! | [`linear`], [`key_model`] | a linearizability checker and its model of a key |
 //! | [`corpus`] | the fuzzer's corpus and mutations of it |
+//! | [`encodings`] | a text in each encoding that the binaries read |
 
 pub mod command;
 pub mod corpus;
+pub mod encodings;
 mod environment;
 pub mod held_port;
 pub mod key_model;

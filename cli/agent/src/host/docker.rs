@@ -48,7 +48,7 @@ const SNAP: &str = "snap.docker.dockerd";
 const START_STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn read_or_empty(path: impl AsRef<Path>) -> String {
-    fs::read_to_string(path).unwrap_or_default()
+    weft_common::text::read_lossy(path).unwrap_or_default()
 }
 
 impl Unit {
@@ -152,8 +152,7 @@ fn options(
         }
     }
     // If the file is not valid JSON, Docker itself reports that.
-    let settings: BTreeMap<String, Value> =
-        serde_json::from_str(read(file).trim_start_matches('\u{feff}')).unwrap_or_default();
+    let settings: BTreeMap<String, Value> = serde_json::from_str(&read(file)).unwrap_or_default();
     found.extend(settings.into_iter().map(|(name, value)| {
         let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         DockerOption { name, value, file: Some(file.to_owned()) }

@@ -117,12 +117,12 @@ async fn run_async(command: &NetworkCommand, out: &mut dyn Write) -> Result<Exit
 
 /// Returns whether Docker assigns all addresses of this host's network `weft`.
 pub(crate) fn has_wide_range() -> bool {
-    let text = fs::read_to_string(settings::FILE).unwrap_or_default();
+    let text = weft_common::text::read_lossy(settings::FILE).unwrap_or_default();
     Settings::parse(&text).is_ok_and(|settings| settings.has_wide_range)
 }
 
 fn read_layout() -> Result<Layout> {
-    let text = match fs::read_to_string(settings::FILE) {
+    let text = match weft_common::text::read_lossy(settings::FILE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             bail!(
                 "this host has no network {NAME}, because there is no {}: run `cli cluster up`, or see `cli \
@@ -139,9 +139,8 @@ fn read_layout() -> Result<Layout> {
 /// settings were written, because dockerd does not start with a duplicate.
 fn docker_variables() -> Result<String> {
     let mut layout = read_layout()?;
-    let daemon_config = fs::read_to_string(DAEMON_JSON).unwrap_or_default();
-    let daemon_config: serde_json::Value =
-        serde_json::from_str(daemon_config.trim_start_matches('\u{feff}')).unwrap_or_default();
+    let daemon_config = weft_common::text::read_lossy(DAEMON_JSON).unwrap_or_default();
+    let daemon_config: serde_json::Value = serde_json::from_str(&daemon_config).unwrap_or_default();
     if layout.settings.dns.docker && daemon_config.get("dns").is_some() {
         print_stderr(format_args!(
             "{DAEMON_JSON} has \"dns\", so containers cannot resolve the names of containers on other hosts: \

@@ -115,7 +115,7 @@ fn read_prefixes(settings: &Path) -> Result<Option<Prefixes>> {
         read => read?,
     };
     // systemd accepts comments in any encoding.
-    let text = weft_common::text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into());
+    let text = weft_common::text::decode_lossy(&bytes);
     Prefixes::parse_setting(files::variable(&text, VARIABLE).unwrap_or_default()).context(VARIABLE)
 }
 

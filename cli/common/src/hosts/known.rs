@@ -68,7 +68,7 @@ impl KnownClusters {
 
         let dir = self.dir(name)?;
         if let Ok(original) = fs::read_link(dir.join(ORIGINAL))
-            && fs::read_to_string(&original).is_ok_and(|text| is_same_cluster(&text, &copy))
+            && weft_common::text::read(&original).is_ok_and(|text| is_same_cluster(&text, &copy))
         {
             return Ok(original);
         }
@@ -116,7 +116,7 @@ impl KnownClusters {
     /// Saves a copy of the inventory at `path` under this name.
     pub fn remember(&self, name: &str, path: &Path) -> Result<()> {
         let original = path.canonicalize().with_context(|| path.display().to_string())?;
-        let text = fs::read_to_string(&original).with_context(|| path.display().to_string())?;
+        let text = weft_common::text::read(&original).with_context(|| path.display().to_string())?;
 
         let dir = self.dir(name)?;
         fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
@@ -168,7 +168,7 @@ impl KnownClusters {
     }
 
     fn read_copy(&self, name: &str) -> Option<String> {
-        let text = fs::read_to_string(self.dir(name).ok()?.join(LIST)).ok()?;
+        let text = weft_common::text::read(self.dir(name).ok()?.join(LIST)).ok()?;
         if parse_lenient(&text).is_empty() { None } else { Some(text) }
     }
 

@@ -75,7 +75,7 @@ impl Inventory {
     }
 
     pub fn read(&self) -> Result<String> {
-        fs::read_to_string(&self.path).with_context(|| self.path.display().to_string())
+        weft_common::text::read(&self.path).with_context(|| self.path.display().to_string())
     }
 
     /// Names the cluster with these hosts, as in `shop (web1, web2 and web3, listed in weft.hosts)`.
@@ -118,4 +118,25 @@ fn find_above(start: &Path, known: &KnownClusters) -> Result<Option<PathBuf>> {
         return Ok(Some(path));
     }
     Ok(None)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inventory_has_the_same_text_in_every_encoding() {
+        let directory = tempfile::tempdir().unwrap();
+        let inventory = Inventory::explicit(directory.path().join("weft.hosts"));
+        let text = "# Zürich\r\nweb1 10.0.0.1 store\r\n";
+        for bytes in weft_test_support::encodings::all(text) {
+            fs::write(&inventory.path, bytes).unwrap();
+            assert_eq!(inventory.read().unwrap(), text);
+        }
+
+        fs::write(&inventory.path, b"# Z\xfcrich").unwrap();
+        let error = format!("{:#}", inventory.read().unwrap_err());
+        assert!(error.contains("weft.hosts: line 1, column 4: not UTF-8"), "{error}");
+    }
 }

@@ -77,6 +77,6 @@ pub async fn read_cluster_hosts(store: &Client, prefix: &str) -> Vec<Host> {
     let serves_endpoint = |host: &Host| host.is_store && endpoints.contains(&client_url(host.reached_at()));
     let found = Inventory::find(Scope::Everywhere, None).ok().flatten();
     let files = [FILE.into()].into_iter().chain(found.map(|inventory| inventory.path));
-    let mut lists = files.map(|file| parse_lenient(&fs::read_to_string(file).unwrap_or_default()));
+    let mut lists = files.map(|file| parse_lenient(&weft_common::text::read(file).unwrap_or_default()));
     lists.find(|listed| listed.iter().any(serves_endpoint)).unwrap_or_default()
 }

@@ -1,6 +1,6 @@
 //! Reads the operator's `docker login`, for a host whose own credentials have failed.
 
-use std::{env, fs, path::PathBuf};
+use std::{env, path::PathBuf};
 
 use cli_protocol::projects::image::{Login, Logins, full_name};
 use docker_credential::{CredentialRetrievalError as Error, DockerCredential, get_credential_from_reader};
@@ -38,7 +38,7 @@ pub(super) fn find<'a>(session: &Session<'_>, images: impl IntoIterator<Item = &
 fn read_config() -> Option<Value> {
     let chosen = env::var_os("DOCKER_CONFIG").filter(|path| !path.is_empty()).map(PathBuf::from);
     let directory = chosen.or_else(|| Some(env::home_dir()?.join(".docker")))?;
-    serde_json::from_slice(&fs::read(directory.join("config.json")).ok()?).ok()
+    serde_json::from_str(&weft_common::text::read(directory.join("config.json")).ok()?).ok()
 }
 
 fn credential(mut config: Value, server: &str) -> Result<DockerCredential, Error> {

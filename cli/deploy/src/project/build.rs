@@ -5,7 +5,6 @@ mod dockerfile;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     path::{Path, PathBuf},
 };
 
@@ -134,7 +133,7 @@ impl Inputs<'_> {
 
             if let Some(path) = dockerfile.filter(|_| text.is_none()) {
                 // Docker reports a missing file.
-                text = Some(String::from_utf8_lossy(&fs::read(&path).unwrap_or_default()).into_owned());
+                text = Some(weft_common::text::read_lossy(&path).unwrap_or_default());
                 if path.starts_with(&context) {
                     ignore.keep(relative(&context, &path));
                 } else {
@@ -207,7 +206,7 @@ fn read_ignore_file(context: &Path, dockerfile: Option<&Path>) -> Result<Ignore>
 
     let shown = || path.display().to_string();
     let mut ignore =
-        Ignore::parse(&String::from_utf8_lossy(&fs::read(&path).with_context(shown)?)).with_context(shown)?;
+        Ignore::parse(&weft_common::text::read_lossy(&path).with_context(shown)?).with_context(shown)?;
     // The host's Docker needs the file too, so that it excludes the Dockerfile if the file says so.
     if path.starts_with(context) {
         ignore.keep(relative(context, &path));

@@ -100,7 +100,7 @@ impl Cluster {
         let api =
             Api::open(args.kubeconfig.as_deref(), args.context.as_deref(), timeout, timeout_hint).await?;
         let raw_config = match &args.net_config_path {
-            Some(path) => std::fs::read_to_string(path)
+            Some(path) => weft_common::text::read(path)
                 .map_err(|source| KubeError::File { path: path.clone(), source })?,
             None => network_config(&api).await?,
         };

@@ -272,7 +272,7 @@ fn key_and_value<'a>(
     let mut bytes = Vec::new();
     stdin.read_to_end(&mut bytes)?;
     // Notepad and PowerShell save a byte-order mark, which would confuse other readers of the key.
-    match String::from_utf8(text::utf8(&bytes).into_owned()) {
+    match String::from_utf8(text::utf8(&bytes)) {
         Ok(value) if value.is_empty() => Err(StoreError::Arguments("value required".to_owned())),
         Ok(value) => Ok((key, value)),
         Err(_) => Err(StoreError::Arguments(

@@ -7,9 +7,10 @@ use cli_common::{
     network_config::{Setting, edit},
     section::english_list,
 };
-use overlay_kube::{Node, documents, network_config};
+use overlay_kube::{Node, network_config};
 use overlay_types::{Family, Subnet};
 use serde_json::{Value, json};
+use weft_common::yaml::documents;
 
 use super::detect::{KubeNode, flag, string_list};
 

@@ -266,7 +266,7 @@ fn node(kv: &KeyValue, ttl: Option<i64>) -> Node {
     Node {
         key: String::from_utf8_lossy(&kv.key).into_owned(),
         // A value that came from a file saved on Windows is stored in its original encoding, so convert it.
-        value: Some(String::from_utf8_lossy(&weft_common::text::utf8(&kv.value)).into_owned()),
+        value: Some(weft_common::text::decode_lossy(&kv.value).into_owned()),
         ttl,
         modified_index: unsigned(kv.mod_revision),
         created_index: unsigned(kv.create_revision),

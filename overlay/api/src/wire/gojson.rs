@@ -23,7 +23,7 @@ pub enum JsonError {
 /// Parses `text` as an object. A leading byte-order mark, left over from a file that was stored verbatim, is
 /// skipped.
 pub fn object(text: &str) -> Result<Map<String, Value>, JsonError> {
-    match serde_json::from_str(text.trim_start_matches('\u{feff}'))
+    match serde_json::from_str(&weft_common::text::decode_lossy(text.as_bytes()))
         .map_err(|e| JsonError::Syntax(e.to_string()))?
     {
         Value::Object(map) => Ok(map),

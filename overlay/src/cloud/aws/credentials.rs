@@ -77,7 +77,7 @@ fn from_file() -> Result<Option<(Credentials, String)>, CloudError> {
     let path = configured_path.map_or_else(in_home, PathBuf::from);
     let profile = profile.as_deref().unwrap_or("default");
     let origin = format!("the profile {profile:?} in {}", path.display());
-    let why = match std::fs::read_to_string(&path).map(|text| parse_profile(&text, profile)) {
+    let why = match weft_common::text::read(&path).map(|text| parse_profile(&text, profile)) {
         Ok(Some(credentials)) => return Ok(Some((credentials, origin))),
         _ if !is_explicit => return Ok(None),
         Ok(None) => "it lacks aws_access_key_id or aws_secret_access_key".to_owned(),
@@ -89,7 +89,7 @@ fn from_file() -> Result<Option<(Credentials, String)>, CloudError> {
 fn parse_profile(text: &str, profile: &str) -> Option<Credentials> {
     let mut credentials = Credentials::default();
     let mut is_in_profile = false;
-    for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
+    for line in text.lines().map(str::trim) {
         if let Some((name, _)) = line.strip_prefix('[').and_then(|line| line.split_once(']')) {
             is_in_profile = name.trim() == profile;
         } else if let Some((key, value)) = line.split_once('=').filter(|_| is_in_profile) {
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn a_profile_has_only_its_own_keys() {
-        let text = "\u{feff}[default] # mine\r\naws_access_key_id=A\r\nAWS_Secret_Access_Key = b= ; old\r\n\
+        let text = "[default] # mine\r\naws_access_key_id=A\r\nAWS_Secret_Access_Key = b= ; old\r\n\
                     #aws_session_token=x\n[ other ]\naws_session_token=t\naws_access_key_id=C";
         let keys = |profile| {
             parse_profile(text, profile)

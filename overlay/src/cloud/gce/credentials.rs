@@ -79,9 +79,9 @@ async fn token_from_key(file: &str) -> Result<(Endpoint, Option<String>), CloudE
     // Never print the variable's value, because users sometimes set it to the key instead of a path.
     let key_error =
         |why: &str| CloudError::Permanent(format!("the file in {KEY_FILE} cannot be used: {why}"));
-    let text = std::fs::read_to_string(file)
+    let text = weft_common::text::read(file)
         .map_err(|error| key_error(&format!("{error}. {CREDENTIALS_FILE_HINT}")))?;
-    let key: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
+    let key: Value = serde_json::from_str(&text).unwrap_or_default();
     let url = key["token_uri"].as_str().unwrap_or("https://oauth2.googleapis.com/token");
     let assertion = assertion(&key, url, now().unix_timestamp()).ok_or_else(|| {
         key_error(

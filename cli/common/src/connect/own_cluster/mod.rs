@@ -8,7 +8,6 @@ mod admin;
 mod local;
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
@@ -97,10 +96,8 @@ fn endpoints(dir: &Path) -> Result<String, ErrorKind> {
     if !dir.join("hosts").exists() {
         return Err(ErrorKind::NotFound);
     }
-    let settings = fs::read(dir.join("overlayd.env")).map_err(|error| error.kind())?;
-    variables(&String::from_utf8_lossy(&settings))
-        .remove("FLANNELD_ETCD_ENDPOINTS")
-        .ok_or(ErrorKind::NotFound)
+    let settings = weft_common::text::read_lossy(dir.join("overlayd.env")).map_err(|error| error.kind())?;
+    variables(&settings).remove("FLANNELD_ETCD_ENDPOINTS").ok_or(ErrorKind::NotFound)
 }
 
 /// Returns the values for [`VARIABLES`] on a host of a cluster.
@@ -134,6 +131,8 @@ fn missing_variables(
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -42,7 +42,7 @@ pub(super) async fn find_rejected(session: &Session<'_>, options: &Options, host
 
 fn read(path: &Path) -> Result<Secret> {
     let bytes = fs::read(path).with_context(|| path.display().to_string())?;
-    let text = weft_common::text::decode(&bytes).ok();
+    let text = weft_common::text::decode(&bytes);
     text.map(Secret).with_context(|| format!("{} is not in PEM format", path.display()))
 }
 

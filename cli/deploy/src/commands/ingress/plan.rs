@@ -274,8 +274,8 @@ fn choose_server(
     let mut roots = old.filter(|server| server.url == url).and_then(|server| server.roots.clone());
     if let Some(path) = &args.ca_root {
         let bytes = fs::read(path).with_context(|| path.display().to_string())?;
-        let text =
-            weft_common::text::decode(&bytes).ok().context("the file of --ca-root is not in PEM format")?;
+        let text = weft_common::text::decode(&bytes)
+            .with_context(|| format!("{} is not in PEM format", path.display()))?;
         ensure!(
             !text.contains("PRIVATE KEY"),
             "the file of --ca-root has a private key: pass only the certificate"

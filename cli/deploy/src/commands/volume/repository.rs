@@ -1,7 +1,7 @@
 //! Finds a project's restic repository, and a host that can read it. `cli volume snapshots` lists its
 //! contents.
 
-use std::{collections::BTreeSet, fs, io::Write as _, path::Path};
+use std::{collections::BTreeSet, io::Write as _, path::Path};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::{
@@ -37,7 +37,7 @@ pub(super) struct Reader<'a> {
 
 pub(super) fn read_file(path: &Path) -> Result<Repository> {
     let shown = path.display();
-    let read = || Repository::parse(&text::decode(&fs::read(path)?)?);
+    let read = || Repository::parse(&text::read(path)?);
     let (repository, ignored) = read().with_context(|| shown.to_string())?;
 
     if !ignored.is_empty() {

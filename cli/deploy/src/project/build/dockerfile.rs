@@ -60,7 +60,7 @@ pub(super) fn read(text: &str, arguments: &BTreeMap<&str, &str>) -> Outside {
 fn instructions(text: &str) -> Vec<String> {
     let mut instructions = Vec::new();
     let mut current = String::new();
-    let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim_end);
+    let lines = text.lines().map(str::trim_end);
     for line in lines.filter(|line| !line.is_empty() && !line.trim_start().starts_with('#')) {
         // A directive can make the backtick the escape character.
         if let Some(start) = line.strip_suffix(['\\', '`']) {

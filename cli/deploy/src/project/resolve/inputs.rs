@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::{json::fields, output::with_causes};
-use cli_compose::{decode, parse_documents};
+use cli_compose::parse_documents;
 use cli_protocol::projects::{Config, paths::normalize};
 use serde_json::Value;
 
@@ -54,7 +54,7 @@ impl Inputs {
     }
 
     pub(super) fn are_utf8(&self) -> bool {
-        self.files.values().all(|(bytes, text)| bytes == text.as_bytes())
+        self.files.values().all(|(bytes, _)| str::from_utf8(bytes).is_ok())
     }
 
     /// Returns whether all of the project's files are on this machine.
@@ -63,9 +63,9 @@ impl Inputs {
     }
 
     pub(super) fn add_to(&self, config: &mut Config) {
-        for (path, (bytes, text)) in &self.files {
-            if bytes == text.as_bytes() {
-                config.files.insert(path.clone(), text.clone());
+        for (path, (bytes, _)) in &self.files {
+            if let Ok(text) = str::from_utf8(bytes) {
+                config.files.insert(path.clone(), text.to_owned());
             } else {
                 config.binary_files.insert(path.clone(), bytes.clone());
             }
@@ -306,7 +306,8 @@ impl<C: Compose> Resolver<'_, C> {
         let size = size.with_context(|| format!("cannot read {}", local.display()))?;
         ensure!(size as u64 <= MAX_FILE, "{} is larger than {} MiB", local.display(), MAX_FILE >> 20);
 
-        let text = decode(&bytes);
+        // The text only shows which files and variables Compose needs. Compose gets the original bytes.
+        let text = weft_common::text::decode_lossy(&bytes).into_owned();
         self.inputs.files.insert(path.to_owned(), (bytes, text));
         Ok(())
     }

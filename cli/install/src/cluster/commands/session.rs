@@ -75,7 +75,7 @@ impl<'a, R> Session<'a, R> {
     /// Returns the hosts in the inventory file, or an empty list if the file does not exist.
     pub(crate) fn read_inventory(&self) -> Result<Vec<Host>> {
         let path = self.inventory.path.display();
-        match fs::read_to_string(&self.inventory.path) {
+        match weft_common::text::read(&self.inventory.path) {
             Ok(text) => hosts::parse(&text).map_err(|why| anyhow!("{path}: {why}")),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             Err(error) => Err(error).context(path.to_string()),
@@ -85,13 +85,13 @@ impl<'a, R> Session<'a, R> {
     /// Returns the key fingerprints in `weft.hosts`, which identify the cluster that the file was written
     /// for.
     pub(crate) fn fingerprints(&self) -> Fingerprints {
-        Fingerprints::read(&fs::read_to_string(&self.inventory.path).unwrap_or_default())
+        Fingerprints::read(&weft_common::text::read(&self.inventory.path).unwrap_or_default())
     }
 
     /// Replaces the fingerprints in `weft.hosts`, if the file exists.
     pub(crate) fn set_fingerprints(&self, new: &Fingerprints) -> Result<()> {
         let path = &self.inventory.path;
-        match fs::read_to_string(path) {
+        match weft_common::text::read(path) {
             Ok(text) if Fingerprints::read(&text) != *new => {
                 replace::replace(path, &new.written_into(&text)).with_context(|| path.display().to_string())
             }

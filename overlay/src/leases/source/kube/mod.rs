@@ -83,8 +83,8 @@ impl Kubernetes {
     pub(super) fn open(config: &Config, options: &KubeOptions) -> Result<Self, SourceError> {
         let KubeOptions { api, net_config, .. } = options;
         let config_error = |why: String| SourceError::NetConf { path: net_config.clone(), why };
-        // Use `std::fs`, which follows symlinks, because a ConfigMap's files are symlinks.
-        let text = std::fs::read_to_string(net_config).map_err(|error| config_error(error.to_string()))?;
+        // This reader follows symlinks, which matters because a ConfigMap's files are symlinks.
+        let text = weft_common::text::read(net_config).map_err(|error| config_error(error.to_string()))?;
         let (network, network_text) =
             overlay_kube::network_config(&text).map_err(|error| config_error(error.to_string()))?;
         for unknown in unknown_keys(&text) {
@@ -442,7 +442,7 @@ impl Leases for Nodes {
 
     fn confirm_config<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, bool> {
         Box::pin(async move {
-            let text = config.kube.as_ref().and_then(|kube| std::fs::read_to_string(&kube.net_config).ok());
+            let text = config.kube.as_ref().and_then(|kube| weft_common::text::read(&kube.net_config).ok());
             let mounted = text.and_then(|text| overlay_kube::network_config(&text).ok());
             mounted.is_some_and(|(network, _)| network == self.network)
                 && self.cluster.client.node(&self.cluster.own.name).await.is_ok()
