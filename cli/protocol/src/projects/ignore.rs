@@ -5,13 +5,13 @@
 //! `tests/machines/deploy/dockerignore.rs` compares them with a real Docker.
 
 mod pattern;
-mod syntax;
 #[cfg(test)]
 mod tests;
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use regex::bytes::Regex;
 
 use self::pattern::Pattern;
 use super::paths::normalize;
@@ -19,13 +19,15 @@ use super::paths::normalize;
 #[derive(Debug, Clone, Default)]
 pub struct Ignore {
     rules: Vec<Rule>,
+    /// For each exception, the directories in which it may match.
+    exception_parents: Vec<Regex>,
     /// The files that are included whatever the rules say.
     kept: Vec<PathBuf>,
 }
 
 #[derive(Debug, Clone)]
 struct Rule {
-    pattern: Pattern,
+    paths: Regex,
     /// Whether a match is included again.
     is_exception: bool,
 }
@@ -33,7 +35,7 @@ struct Rule {
 impl Ignore {
     pub fn parse(text: &str) -> Result<Self> {
         let mut ignore = Self::default();
-        for line in text.trim_start_matches('\u{feff}').lines().filter(|line| !line.starts_with('#')) {
+        for line in text.lines().filter(|line| !line.starts_with('#')) {
             let line = line.trim();
             ignore.add(line).with_context(|| format!("the pattern {line} is invalid"))?;
         }
@@ -55,8 +57,14 @@ impl Ignore {
         let is_exception = cleaned.starts_with('!');
 
         let text = cleaned.strip_prefix('!').unwrap_or(cleaned);
-        if !text.is_empty() {
-            self.rules.push(Rule { pattern: syntax::parse(text)?, is_exception });
+        if text.is_empty() {
+            return Ok(());
+        }
+
+        let pattern = Pattern::parse(text)?;
+        self.rules.push(Rule { paths: pattern.paths()?, is_exception });
+        if is_exception {
+            self.exception_parents.push(pattern.parents()?);
         }
         Ok(())
     }
@@ -73,14 +81,14 @@ impl Ignore {
 
         let mut applying = vec![false; self.rules.len()];
         let mut is_excluded = false;
-        let mut walked = Vec::new();
+        let mut walked = String::new();
         for component in path {
-            walked.extend(component.to_string_lossy().chars());
+            walked += &component.to_string_lossy();
 
             is_excluded = false;
             for (rule, applies) in self.rules.iter().zip(&mut applying) {
                 if !*applies && rule.is_exception == is_excluded {
-                    *applies = rule.pattern.matches(&walked);
+                    *applies = rule.paths.is_match(walked.as_bytes());
                 }
                 if *applies {
                     is_excluded = !rule.is_exception;
@@ -97,8 +105,8 @@ impl Ignore {
             return true;
         }
 
-        let prefix: Vec<char> = directory.to_string_lossy().chars().chain(['/']).collect();
-        self.rules.iter().any(|rule| rule.is_exception && rule.pattern.may_begin_with(&prefix))
+        let prefix = format!("{}/", directory.display());
+        self.exception_parents.iter().any(|parents| parents.is_match(prefix.as_bytes()))
     }
 }
 

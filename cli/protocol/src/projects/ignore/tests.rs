@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use serde::Deserialize;
+use weft_common::text;
 
 use super::*;
 
@@ -16,7 +17,7 @@ struct Case {
 fn patterns_follow_dockers_rules() {
     let cases: Vec<Case> = serde_json::from_str(include_str!("cases.json")).unwrap();
     for Case { lines, excluded, included } in cases {
-        let ignore = Ignore::parse(&lines.join("\n")).unwrap();
+        let ignore = Ignore::parse(&text::decode_lossy(lines.join("\n").as_bytes())).unwrap();
         for path in excluded {
             assert!(ignore.excludes(&path), "{lines:?} should exclude {}", path.display());
         }
