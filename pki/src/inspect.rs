@@ -216,7 +216,7 @@ fn certificate(der: &[u8], now: OffsetDateTime) -> Result<Certificate, X509Error
     Ok(Certificate {
         subject: cert.subject().to_string(),
         issuer: cert.issuer().to_string(),
-        serial: hex(cert.raw_serial()),
+        serial: hex::encode(cert.raw_serial()),
         names: cert
             .subject_alternative_name()?
             .map_or_default(|san| san.value.general_names.iter().map(general_name).collect()),
@@ -303,13 +303,4 @@ fn signature_name(oid: &str) -> String {
         other => other,
     }
     .to_owned()
-}
-
-fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write as _;
-    bytes.iter().fold(String::new(), |mut out, byte| {
-        // Writing to a string cannot fail.
-        let _ = write!(out, "{byte:02x}");
-        out
-    })
 }

@@ -2,6 +2,7 @@
 //! of names in English.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 /// Groups the values by key into collections such as lists or sets.
 pub fn grouped<K: Ord, V, C: Default + Extend<V>>(pairs: impl IntoIterator<Item = (K, V)>) -> BTreeMap<K, C> {
@@ -23,11 +24,12 @@ pub fn tally<K: Ord>(keys: impl IntoIterator<Item = K>) -> BTreeMap<K, usize> {
 
 /// Formats a count with its noun, such as `no leases`, `1 lease` or `2 leases`.
 pub fn count(number: usize, noun: &str) -> String {
-    match number {
-        0 => format!("no {noun}s"),
-        1 => format!("1 {noun}"),
-        number => format!("{number} {noun}s"),
-    }
+    if number == 0 { format!("no {noun}s") } else { plural(number, noun) }
+}
+
+/// Formats a count with its noun, such as `0 peers`, `1 peer` or `2 peers`.
+pub fn plural<N: Display + PartialEq + From<u8> + Copy>(number: N, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == N::from(1) { "" } else { "s" })
 }
 
 /// Joins names into an English list, and abbreviates a long one as in `a, b, c and 2 more`.
@@ -49,6 +51,12 @@ pub fn english_list(names: impl IntoIterator<Item = impl ToString>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn counts_have_a_plural() {
+        assert_eq!([0, 1, 2].map(|number| plural(number, "peer")), ["0 peers", "1 peer", "2 peers"]);
+        assert_eq!(count(0, "peer"), "no peers");
+    }
 
     #[test]
     fn long_lists_are_abbreviated() {

@@ -16,6 +16,7 @@ use std::{
 use cli_common::{
     exit::Exit,
     output::{OutputFormat, print_json},
+    section::plural,
     shortfall::Shortfalls,
 };
 use serde::Serialize;
@@ -186,13 +187,12 @@ impl Screen {
     pub fn print_check_results(&self, hosts: usize, findings: &[Finding]) {
         let seconds =
             self.checks_begun.lock().unwrap_or_else(PoisonError::into_inner).elapsed().as_secs_f64();
-        let count = |number, name| format!("{number} {name}{}", if number == 1 { "" } else { "s" });
         let problems = findings.iter().filter(|finding| finding.is_problem).count();
         let warnings = findings.len() - problems;
-        let mut text = format!("{} reached and checked in {seconds:.0} s", count(hosts, "host"));
+        let mut text = format!("{} reached and checked in {seconds:.0} s", plural(hosts, "host"));
         for (number, name) in [(problems, "problem"), (warnings, "warning")] {
             if number > 0 {
-                text = format!("{text}, {}", count(number, name));
+                text = format!("{text}, {}", plural(number, name));
             }
         }
         self.emit(&text, |report| report.hosts_reached = hosts);

@@ -9,7 +9,6 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::load::{HANDSHAKES_PER_SENDER, HANDSHAKES_PER_TICK};
-use crate::uapi::Hex;
 
 /// Host `n` has the subnet 10.0.n.0/24.
 struct Host {
@@ -23,7 +22,7 @@ struct Host {
 
 /// Returns the line that selects the peer with this private key.
 fn peer(private: u8) -> String {
-    format!("public_key={}", Hex(Identity::new([private; 32]).public.to_bytes()))
+    format!("public_key={}", hex::encode(Identity::new([private; 32]).public.to_bytes()))
 }
 
 fn add_peer(private: u8, n: u8) -> String {
@@ -35,7 +34,7 @@ impl Host {
         let device = Device::new(1420, Now { monotonic: Instant::now(), wall: SystemTime::now() });
         let address = ([192, 0, 2, n], 51820).into();
         let mut host = Self { n, address, device, out: Datagrams::default(), delivered: Vec::new() };
-        host.set(&format!("private_key={}\n{}", Hex([n; 32]), add_peer(3 - n, 3 - n)));
+        host.set(&format!("private_key={}\n{}", hex::encode([n; 32]), add_peer(3 - n, 3 - n)));
         host
     }
 
@@ -159,8 +158,8 @@ fn allowed_ips_apply_in_both_directions() {
 fn different_preshared_keys_carry_nothing() {
     for (key, expected) in [(7, &[1][..]), (8, &[])] {
         let [mut a, mut b] = [1, 2].map(Host::new);
-        a.set(&format!("{}\npreshared_key={}", peer(2), Hex([7; 32])));
-        b.set(&format!("{}\npreshared_key={}", peer(1), Hex([key; 32])));
+        a.set(&format!("{}\npreshared_key={}", peer(2), hex::encode([7; 32])));
+        b.set(&format!("{}\npreshared_key={}", peer(1), hex::encode([key; 32])));
         a.send(1);
         exchange(&mut a, &mut b);
         assert_eq!(b.delivered, expected);
@@ -241,7 +240,7 @@ fn a_restarted_device_reconnects_when_its_peer_uses_the_old_session() {
 #[test]
 fn a_new_private_key_loses_no_packet() {
     let [mut a, mut b] = connected();
-    a.set(&format!("private_key={}", Hex([5; 32])));
+    a.set(&format!("private_key={}", hex::encode([5; 32])));
     a.send(1);
     b.send(2);
     exchange(&mut a, &mut b);
@@ -337,7 +336,7 @@ fn a_key_of_low_order_gets_no_handshake() {
         let mut key = [0; 32];
         key[0] = first_byte;
         let mut a = Host::new(1);
-        a.set(&format!("public_key={}\nendpoint=192.0.2.9:1\nallowed_ip=10.0.9.0/24", Hex(key)));
+        a.set(&format!("public_key={}\nendpoint=192.0.2.9:1\nallowed_ip=10.0.9.0/24", hex::encode(key)));
         a.send_between([1, 9], &[1]);
         assert!(a.out.is_empty());
     }

@@ -1,7 +1,6 @@
 //! The server side of WireGuard's cross-platform configuration protocol (UAPI): parses `set` requests, and
 //! formats the response to `get`. Both consist of `key=value` lines.
 
-use std::fmt::{self, Display, Formatter};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -74,20 +73,7 @@ impl PeerChange {
 }
 
 fn parse_key(text: &str) -> Option<[u8; 32]> {
-    if text.len() != 64 || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return None;
-    }
-    let bytes = (0..64).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).ok());
-    bytes.collect::<Option<Vec<u8>>>()?.try_into().ok()
-}
-
-/// Formats a key in hexadecimal.
-pub(crate) struct Hex(pub [u8; 32]);
-
-impl Display for Hex {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-    }
+    hex::FromHex::from_hex(text).ok()
 }
 
 /// The response to `get`. The protocol requires that it contains the secret keys.
@@ -112,12 +98,12 @@ pub(crate) struct PeerStatus {
 impl Status {
     pub(crate) fn write(&self, out: &mut impl std::io::Write) -> std::io::Result<()> {
         if let Some(key) = self.private_key {
-            writeln!(out, "private_key={}", Hex(key))?;
+            writeln!(out, "private_key={}", hex::encode(key))?;
         }
         writeln!(out, "listen_port={}", self.port)?;
         for peer in &self.peers {
-            writeln!(out, "public_key={}", Hex(peer.key.0))?;
-            writeln!(out, "preshared_key={}", Hex(peer.preshared_key))?;
+            writeln!(out, "public_key={}", hex::encode(peer.key.0))?;
+            writeln!(out, "preshared_key={}", hex::encode(peer.preshared_key))?;
             writeln!(out, "protocol_version=1")?;
             if let Some(endpoint) = peer.endpoint {
                 writeln!(out, "endpoint={endpoint}")?;

@@ -68,11 +68,6 @@ pub(super) fn format_duration(nanoseconds: u64) -> String {
     }
 }
 
-/// Formats a count with a singular or plural noun: `1 peer`, `2 peers`.
-pub(super) fn count(n: u64, noun: &str) -> String {
-    format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -105,10 +100,5 @@ mod tests {
         ] {
             assert_eq!(format_duration(nanoseconds), text);
         }
-    }
-
-    #[test]
-    fn counts_have_a_plural() {
-        assert_eq!([0, 1, 2].map(|n| count(n, "peer")), ["0 peers", "1 peer", "2 peers"]);
     }
 }

@@ -12,13 +12,14 @@ use cli_common::{
     exit::Exit,
     output::{TextOrJson, print_json, print_stderr, wrong_usage},
     replace::create_private,
+    section::plural,
 };
 use overlay_datapath::{pcapng::Scanner, recording::Limits};
 use overlay_status::{CaptureStream, Client};
 use serde::Serialize;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::number::{bytes, count};
+use super::number::bytes;
 
 /// The mode of a new file: readable by its owner alone, because it holds the traffic of every container.
 const MODE: u32 = 0o600;
@@ -168,7 +169,7 @@ fn summary(name: &str, packets: u64, size: u64, missing: u64, end: &CaptureEnd) 
         1 => "; 1 more was lost, because overlayd's queue was full".to_owned(),
         n => format!("; {n} more were lost, because overlayd's queue was full"),
     };
-    let saved = format!("{name}: {}, {}{lost}", count(packets, "packet"), bytes(size));
+    let saved = format!("{name}: {}, {}{lost}", plural(packets, "packet"), bytes(size));
     match end {
         CaptureEnd::Limit => saved,
         CaptureEnd::Interrupted => format!("{saved}; interrupted"),

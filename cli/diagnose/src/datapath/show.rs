@@ -2,13 +2,13 @@
 
 use std::io::{self, Write};
 
-use cli_common::output;
+use cli_common::{output, section::plural};
 use overlay_datapath::{
     counters::{DropReason, Snapshot, TrafficSnapshot},
     status::{Engine, FastPathReport, FlowCacheReport, Kind, PeerReport, Report, Tier},
 };
 
-use super::number::{bytes, count, format_duration, percent, ratio, share};
+use super::number::{bytes, format_duration, percent, ratio, share};
 
 /// The ranges of [`overlay_datapath::counters::Histogram`]'s buckets.
 const BUCKET_LABELS: [&str; 7] = ["1", "2-3", "4-7", "8-15", "16-31", "32-63", "64+"];
@@ -29,7 +29,7 @@ pub(super) fn print_text(out: &mut dyn Write, report: &Report) -> io::Result<()>
 /// it.
 fn print_fast_path(out: &mut dyn Write, fast_path: &FastPathReport) -> io::Result<()> {
     let FastPathReport { on, reason, ports, shaped_ports, sent, received, external, flow_cache } = fast_path;
-    let state = if *on { format!("on at {}", count(ports.len() as u64, "port")) } else { "OFF".to_owned() };
+    let state = if *on { format!("on at {}", plural(ports.len(), "port")) } else { "OFF".to_owned() };
     let why = if reason.is_empty() { String::new() } else { format!(": {reason}") };
     writeln!(out)?;
     writeln!(out, "  fast path {state}{why}")?;
@@ -81,11 +81,7 @@ fn print_transport(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     if let Some(backend) = &report.backend {
         writeln!(out, "{device}: {backend} (overlayd {version})")?;
         let port = if *port == 0 { String::new() } else { format!(", UDP port {port}") };
-        writeln!(
-            out,
-            "  subnet {subnet}, underlay {underlay}{port}, MTU {mtu}, {}",
-            count(*peers as u64, "peer")
-        )?;
+        writeln!(out, "  subnet {subnet}, underlay {underlay}{port}, MTU {mtu}, {}", plural(*peers, "peer"))?;
         return print_wireguard_peers(out, &report.traffic);
     }
 
@@ -106,7 +102,7 @@ fn print_transport(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     match &report.engine {
         Some(engine) => self::print_engine(out, engine),
         None if has_only_fast_path || report.datapath == Kind::Kernel => print_kernel(out, report),
-        None => writeln!(out, "  {}", count(*peers as u64, "peer")),
+        None => writeln!(out, "  {}", plural(*peers, "peer")),
     }
 }
 
@@ -154,11 +150,11 @@ fn print_kernel(out: &mut dyn Write, report: &Report) -> io::Result<()> {
         writeln!(
             out,
             "  {}; tcpdump and the counters of {device} miss the fast path's packets:",
-            count(*peers as u64, "peer")
+            plural(*peers, "peer")
         )?;
         writeln!(out, "    capture                 cli overlay datapath --pcap FILE")?;
     } else {
-        writeln!(out, "  {}; the kernel carries the packets and counts them:", count(*peers as u64, "peer"))?;
+        writeln!(out, "  {}; the kernel carries the packets and counts them:", plural(*peers, "peer"))?;
         writeln!(out, "    packets, bytes, drops   ip -s -s link show {device}")?;
         writeln!(out, "    peers                   bridge fdb show dev {device}")?;
         writeln!(out, "    capture                 tcpdump -i {device} -w FILE")?;
@@ -206,7 +202,7 @@ fn print_settings(out: &mut dyn Write, engine: &Engine) -> io::Result<()> {
     if has_no_workers(engine) {
         return writeln!(out, "  source check {check}{capturing}");
     }
-    let queues = count(settings.queues as u64, "queue");
+    let queues = plural(settings.queues, "queue");
     writeln!(out, "  {queues}, {spin}, {pinned}, source check {check}{capturing}")?;
     let Tier { name, reason } = &engine.tier;
     if !name.is_empty() {
@@ -303,7 +299,7 @@ fn print_drops(out: &mut dyn Write, total: &Snapshot) -> io::Result<()> {
     if dropped == 0 {
         return writeln!(out, "  no packet was dropped");
     }
-    writeln!(out, "  {} dropped:", count(dropped, "packet"))?;
+    writeln!(out, "  {} dropped:", plural(dropped, "packet"))?;
     let reasons: Vec<_> = total.drops.iter().filter(|(_, packets)| **packets > 0).collect();
     let name_width = reasons.iter().map(|(name, _)| name.len()).max().unwrap_or_default();
     let width = reasons.iter().map(|(_, packets)| packets.to_string().len()).max().unwrap_or_default();
@@ -316,7 +312,7 @@ fn print_drops(out: &mut dyn Write, total: &Snapshot) -> io::Result<()> {
 }
 
 fn print_peers(out: &mut dyn Write, peers: &[PeerReport]) -> io::Result<()> {
-    writeln!(out, "  {}", count(peers.len() as u64, "peer"))?;
+    writeln!(out, "  {}", plural(peers.len(), "peer"))?;
     if peers.is_empty() { Ok(()) } else { print_table(out, &peer_rows(peers)) }
 }
 

@@ -106,7 +106,7 @@ pub const MIN_SYSTEMD_VERSION: u32 = 245;
 /// Returns the SHA-256 checksum of a file in hexadecimal.
 pub fn sha256(path: &Path) -> io::Result<String> {
     let sum = digest::digest(&digest::SHA256, &std::fs::read(path)?);
-    Ok(sum.as_ref().iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}")))
+    Ok(hex::encode(sum))
 }
 
 pub fn env_file(service: Service) -> &'static str {

@@ -1,6 +1,6 @@
 //! Short content hashes, which name revisions, images and copies of files. This module performs no I/O.
 
-use std::{fmt::Write as _, io};
+use std::io;
 
 use aws_lc_rs::digest::{Context, SHA256, digest};
 
@@ -22,21 +22,13 @@ impl Hasher {
     }
 
     pub(crate) fn finish(self) -> String {
-        hex(&self.0.finish().as_ref()[..LENGTH])
+        hex::encode(&self.0.finish().as_ref()[..LENGTH])
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    let mut text = String::new();
-    for byte in bytes {
-        let _ = write!(text, "{byte:02x}");
-    }
-    text
 }
 
 /// Returns the whole SHA-256 hash in hexadecimal.
 pub fn sha256(bytes: &[u8]) -> String {
-    hex(digest(&SHA256, bytes).as_ref())
+    hex::encode(digest(&SHA256, bytes))
 }
 
 impl io::Write for Hasher {

@@ -1,8 +1,6 @@
 //! Implements AWS Signature Version 4 for the only kind of request that overlayd sends: a form posted to EC2.
 //! This module performs no I/O.
 
-use std::fmt::Write as _;
-
 use aws_lc_rs::{digest, hmac};
 use hyper::Uri;
 use time::OffsetDateTime;
@@ -43,7 +41,8 @@ pub(super) fn headers(
         hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes()).as_ref().to_vec()
     };
     let parts = [day.as_str(), region, service, "aws4_request", &string_to_sign];
-    let signature = hex(&parts.into_iter().fold(format!("AWS4{}", credentials.secret).into_bytes(), chain));
+    let signature =
+        hex::encode(parts.into_iter().fold(format!("AWS4{}", credentials.secret).into_bytes(), chain));
     let key_id = &credentials.key_id;
     headers.retain(|(name, _)| *name != "host");
     headers.push((
@@ -54,14 +53,7 @@ pub(super) fn headers(
 }
 
 fn sha256(text: &str) -> String {
-    hex(digest::digest(&digest::SHA256, text.as_bytes()).as_ref())
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    hex::encode(digest::digest(&digest::SHA256, text.as_bytes()))
 }
 
 #[cfg(test)]

@@ -369,53 +369,39 @@ fn encode_uapi_change(change: &DeviceChange) -> String {
     let mut line =
         |key: &str, value: &dyn std::fmt::Display| writeln!(text, "{key}={value}").unwrap_or_default();
     if let Some(key) = &change.private_key {
-        line("private_key", &hex(key));
+        line("private_key", &hex::encode(key));
     }
     if let Some(port) = change.port {
         line("listen_port", &port);
     }
     for peer in &change.peers {
-        line("public_key", &hex(&peer.key.0));
-        line("preshared_key", &hex(&peer.shared_key.unwrap_or_default()));
+        line("public_key", &hex::encode(peer.key.0));
+        line("preshared_key", &hex::encode(peer.shared_key.unwrap_or_default()));
         if let Some(endpoint) = &peer.endpoint {
             line("endpoint", endpoint);
         }
         // Repeat the key: wireguard-go starts a new peer only at the next `public_key` line, and would drop
         // its packets until then.
-        line("public_key", &hex(&peer.key.0));
+        line("public_key", &hex::encode(peer.key.0));
         line("replace_allowed_ips", &true);
         for subnet in &peer.subnets {
             line("allowed_ip", subnet);
         }
         for seconds in peer.keepalives() {
-            line("public_key", &hex(&peer.key.0));
+            line("public_key", &hex::encode(peer.key.0));
             line("persistent_keepalive_interval", &seconds);
         }
     }
     for key in &change.removed_peers {
-        line("public_key", &hex(&key.0));
+        line("public_key", &hex::encode(key.0));
         line("remove", &true);
     }
     text.push('\n');
     text
 }
 
-fn hex(bytes: &[u8; 32]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
-
 fn from_hex(text: &str) -> Option<[u8; 32]> {
-    let mut bytes = [0; 32];
-    if text.len() != 64 || !text.is_ascii() {
-        return None;
-    }
-    for (n, byte) in bytes.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(&text[2 * n..2 * n + 2], 16).ok()?;
-    }
-    Some(bytes)
+    hex::FromHex::from_hex(text).ok()
 }
 
 #[cfg(test)]

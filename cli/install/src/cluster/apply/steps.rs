@@ -54,7 +54,7 @@ pub(crate) struct Cluster<'a, R> {
 }
 
 pub(crate) fn format_host_count(count: usize) -> String {
-    if count == 1 { "1 host".to_owned() } else { format!("{count} hosts") }
+    cli_common::section::plural(count, "host")
 }
 
 impl Target {
