@@ -183,7 +183,7 @@ fn ip_rules(family: Family, encapsulation: Encapsulation) -> Vec<Rule> {
                 Trace,
             ]),
             Encapsulation::IpInIp => {
-                rules.push(vec![is_protocol(IP_IN_IP), inner_port(header + offset), Trace])
+                rules.push(vec![is_protocol(IP_IN_IP), inner_port(header + offset), Trace]);
             }
             Encapsulation::Direct => {}
         }
