@@ -227,7 +227,8 @@ fn application_gets_the_address_of_the_visitor() -> Result<()> {
     lab.expect(&format!("{relay} {upgrade} {SHOP}"), "101 Switching Protocols")?;
 
     let forged = "-H X-Forwarded-For:192.0.2.1,192.0.2.2 -H X-Forwarded-Host:forged \
-                  -H X-Forwarded-Proto:forged -H X-Real-Ip:forged";
+                  -H X-Forwarded-Proto:forged -H X-Real-Ip:forged -H X.Real.Ip:forged \
+                  -H X-Forwarded+For:forged";
     lab.fabric.outside.ip(&format!("address add {}/24 dev br0", CDN[0]))?;
     lab.fabric.outside.ip(&format!("address add {}/64 dev br0 nodad", CDN[1]))?;
 

@@ -19,6 +19,8 @@ const PROXY_HEADERS: [&str; 9] = [
     "X_Real*",
     "X-Real_*",
 ];
+/// PHP and some CGI servers take these characters for `-` too. No header in common use has one in its name.
+const PUNCTUATION: &str = "!#$%&'*+.^`|~";
 
 /// Returns a handler that forwards a request to the targets in the name of its route's file.
 pub(super) fn to_replicas() -> Value {
@@ -100,9 +102,15 @@ fn reverse_proxy() -> Value {
                 "X-Forwarded-Proto": ["https"],
                 "X-Real-Ip": ["{http.vars.client_ip}"],
             },
-            "delete": PROXY_HEADERS,
+            "delete": forgeable_headers(),
         }},
     })
+}
+
+/// Returns the patterns of the request headers that an application could take for those of the proxy.
+fn forgeable_headers() -> Vec<String> {
+    let with_punctuation = PUNCTUATION.chars().map(|character| format!("*{character}*"));
+    PROXY_HEADERS.into_iter().map(str::to_owned).chain(with_punctuation).collect()
 }
 
 /// Returns a handler that runs `reverse_proxy` without its race for the body (caddyserver/caddy#5431).
