@@ -15,14 +15,22 @@ pub(super) fn leaf(chain: &[u8], now: OffsetDateTime) -> Option<Box<Certificate>
     Some(leaf)
 }
 
-/// Returns whether a PEM file has the issuer of its first certificate, which may be that certificate itself.
+/// Returns whether a PEM file has a valid certificate whose key has signed its first one. That may be the
+/// first certificate itself.
 pub(super) fn has_issuer(chain: &[u8], leaf: &Certificate, now: OffsetDateTime) -> bool {
     let items = inspect::parse("", chain, now).unwrap_or_default();
-    items.iter().any(|item| matches!(item, Item::Certificate(other) if other.subject == leaf.issuer))
+    let is_issuer = |other: &Certificate| {
+        let is_valid = period(other).is_some_and(|[start, end]| (start..end).contains(&now));
+        is_valid && other.subject == leaf.issuer && leaf.signed_by(other)
+    };
+    items.iter().any(|item| matches!(item, Item::Certificate(other) if is_issuer(other)))
 }
 
 pub(super) fn validity(chain: &[u8], now: OffsetDateTime) -> Option<[OffsetDateTime; 2]> {
-    let leaf = leaf(chain, now)?;
+    period(&*leaf(chain, now)?)
+}
+
+fn period(certificate: &Certificate) -> Option<[OffsetDateTime; 2]> {
     let parse = |text| OffsetDateTime::parse(text, &Rfc3339).ok();
-    Some([parse(&leaf.not_before)?, parse(&leaf.not_after)?])
+    Some([parse(&certificate.not_before)?, parse(&certificate.not_after)?])
 }

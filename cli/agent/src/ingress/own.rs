@@ -44,9 +44,9 @@ pub(crate) fn read(chain: &str, key: &str, now: OffsetDateTime) -> Result<OwnCer
     // Nothing shows whether an absent issuer is an intermediate, or a private root that the clients have.
     ensure!(
         has_issuer(chain.as_bytes(), &leaf, now),
-        "the file of --cert lacks the certificate of its issuer, {}, without which clients reject the site: \
-         pass the file with the intermediates, often fullchain.pem. If a root has signed it directly, append \
-         that root",
+        "the file of --cert lacks the certificate of its issuer, {}, or has an expired one or one with \
+         another key. Clients would reject the site: pass the file with the current intermediates, often \
+         fullchain.pem. If a root has signed it directly, append that root",
         leaf.issuer
     );
 
