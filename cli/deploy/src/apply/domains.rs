@@ -312,7 +312,7 @@ async fn report_answers(
                 answer.shown()
             ),
             answer if answer.works() => format!("{url} is served by {hosts} ({})", answer.shown()),
-            Answer::Status(..) | Answer::Loop => {
+            Answer::Status(..) | Answer::Loop | Answer::OwnPort(_) => {
                 report_error(format!("{url} responds with {} on {hosts}: see `cli logs`", answer.shown()));
                 continue;
             }

@@ -14,6 +14,9 @@ pub enum Answer {
     Status(u16, String),
     /// The application keeps redirecting within the domain.
     Loop,
+    /// The application redirects to its domain with the port on which it listens, as nginx does by default.
+    /// Visitors reach only the proxy's ports.
+    OwnPort(u16),
     /// The application has accepted the connection, but has not responded. A working proxy reports a refused
     /// connection in the same way. The text says what happened.
     Silent(String),
@@ -51,7 +54,7 @@ impl Answer {
     pub fn may_be_starting(&self) -> bool {
         match self {
             Self::Status(code, _) => (502..=504).contains(code),
-            Self::Loop => false,
+            Self::Loop | Self::OwnPort(_) => false,
             Self::Silent(_) | Self::Unreachable(_) => true,
         }
     }
@@ -61,6 +64,9 @@ impl Answer {
         match self {
             Self::Status(code, reason) => format!("{code} {reason}").trim_end().to_owned(),
             Self::Loop => "an endless series of redirects".to_owned(),
+            Self::OwnPort(port) => {
+                format!("a redirect to the container's port {port} (in nginx, set `absolute_redirect off`)")
+            }
             Self::Silent(why) | Self::Unreachable(why) => format!("no response ({why})"),
         }
     }

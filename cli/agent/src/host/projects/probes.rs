@@ -46,7 +46,8 @@ async fn request_all(
 
     let requests = ports.iter().map(async |(domain, port)| {
         let sockets: Vec<SocketAddr> = addresses.iter().map(|address| (*address, *port).into()).collect();
-        let answer = front_page(domain, async |request| send_as_proxy(&sockets, request).await).await;
+        let send = async |request| send_as_proxy(&sockets, request).await;
+        let answer = front_page(domain, Some(*port), send).await;
         (domain.clone(), answer)
     });
     let mut finished = stream::iter(requests).buffer_unordered(MAX_CONCURRENT_REQUESTS);
@@ -87,7 +88,7 @@ async fn send_as_proxy(
 
 /// Requests a domain through the proxy at this address.
 pub(super) async fn through_proxy(proxy: IpAddr, domain: &Location) -> Answer {
-    let page = front_page(domain, async |request| send_through_proxy(proxy, request).await);
+    let page = front_page(domain, None, async |request| send_through_proxy(proxy, request).await);
     let late = || Answer::Unreachable("the request has timed out".to_owned());
     timeout(2 * https::REQUEST_TIMEOUT, page).await.unwrap_or_else(|_| late())
 }
@@ -117,9 +118,10 @@ async fn send_through_proxy(
 }
 
 /// Requests `/` or the prefix, and follows the redirects below it. The front page of a wiki, for example,
-/// only redirects to the first page that needs the database.
+/// only redirects to the first page that needs the database. `own_port` is the replica's port, if known.
 async fn front_page(
     start: &Location,
+    own_port: Option<u16>,
     send: impl AsyncFn(Request<Full<Bytes>>) -> Result<Response<Incoming>, Answer>,
 ) -> Answer {
     let mut path = start.path();
@@ -147,6 +149,12 @@ async fn front_page(
         cookies.extend(head.headers.get_all(SET_COOKIE).iter().filter_map(parse_cookie));
 
         let location = head.headers.get(LOCATION).and_then(|value| value.to_str().ok());
+        if let Some(port) = own_port
+            && head.status.is_redirection()
+            && location.is_some_and(|location| leads_to_port(start, location, port))
+        {
+            return Answer::OwnPort(port);
+        }
         match location.and_then(|location| path_within(start, &path, location)) {
             Some(next) if head.status.is_redirection() => path = next,
             _ => {
@@ -162,6 +170,13 @@ async fn front_page(
 fn parse_cookie(header: &HeaderValue) -> Option<(String, String)> {
     let (name, value) = header.to_str().ok()?.split(';').next()?.split_once('=')?;
     Some((name.trim().to_owned(), value.trim().to_owned()))
+}
+
+/// Returns whether a `Location` header leads to this port of the domain, on which the proxy does not listen.
+fn leads_to_port(start: &Location, location: &str, port: u16) -> bool {
+    let Ok(url) = location.parse::<Uri>() else { return false };
+    let is_own_domain = url.host().is_some_and(|host| host.eq_ignore_ascii_case(start.domain.as_str()));
+    is_own_domain && url.port_u16() == Some(port) && ![80, 443].contains(&port)
 }
 
 /// Returns the path to which a `Location` header leads from `path`, unless it leaves `start`.
@@ -215,6 +230,8 @@ mod tests {
         }
 
         let host = request.lines().find_map(|line| line.strip_prefix("host: ")).unwrap();
+        let port = stream.get_ref().local_addr().unwrap().port();
+        let to_own_port = format!("302 Found\r\nLocation: http://port.test:{port}/en/");
         let head = match (host, request.split(' ').nth(1).unwrap()) {
             _ if !request.contains("x-forwarded-proto: https") => "400 Bad Request",
             ("wiki.test", "/") => "301 Moved\r\nLocation: https://wiki.test/wiki/Main",
@@ -225,6 +242,7 @@ mod tests {
             ("cookie.test", "/") if request.contains("cookie: seen=1\r") => "200 OK",
             ("cookie.test", "/") => "302 Found\r\nLocation: /\r\nSet-Cookie: seen=1; Secure",
             ("shop.test", "/api") => "301 Moved\r\nLocation: /api/",
+            ("port.test", "/") => &to_own_port,
             ("stream.test", "/") => "200 OK",
             _ => return,
         };
@@ -244,10 +262,12 @@ mod tests {
             }
         });
 
+        let own_port = Answer::OwnPort(address.port()).shown();
         let expected = [
             ("closed.test", "no response (connection closed before message completed)"),
             ("cookie.test", "200 OK"),
             ("loop.test", "an endless series of redirects"),
+            ("port.test", own_port.as_str()),
             ("shop.test/api", "302 Found"),
             ("sso.test", "302 Found"),
             ("stream.test", "200 OK"),
