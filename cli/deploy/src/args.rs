@@ -81,7 +81,7 @@ Exit codes: that of the command; 1 it cannot be started; 2 usage; 255 the connec
     Start(StartArgs),
     /// Replace the replicas of services, one at a time
     #[command(after_help = CHANGE_CODES)]
-    Restart(RestartArgs),
+    Restart(StartArgs),
     /// Reach a service from this machine's loopback address
     #[command(after_help = "\
 Examples:
@@ -201,6 +201,9 @@ pub struct StopArgs {
 
 #[derive(Debug, Args)]
 pub struct StartArgs {
+    /// Succeed even if a domain responds with errors
+    #[arg(long)]
+    pub(crate) accept_errors: bool,
     /// Leave the services that these depend on, or that restart with them, as they are
     #[arg(long)]
     pub(crate) no_deps: bool,
@@ -208,15 +211,6 @@ pub struct StartArgs {
     pub(crate) timing: Timing,
     #[command(flatten)]
     pub(crate) selection: StopArgs,
-}
-
-#[derive(Debug, Args)]
-pub struct RestartArgs {
-    /// Succeed even if a domain responds with errors
-    #[arg(long)]
-    pub(crate) accept_errors: bool,
-    #[command(flatten)]
-    pub(crate) start: StartArgs,
 }
 
 #[derive(Debug, Args)]

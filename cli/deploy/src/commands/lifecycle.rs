@@ -14,8 +14,13 @@ use super::{
     replicas,
 };
 use crate::{
-    apply::{merges::Merges, responses, rollout::Rollout, suspension::Users},
-    args::{ClusterArgs, RestartArgs, StartArgs, StopArgs, Timing},
+    apply::{
+        merges::Merges,
+        responses::{self, Scope},
+        rollout::Rollout,
+        suspension::Users,
+    },
+    args::{ClusterArgs, StartArgs, StopArgs, Timing},
     planning::{
         Plan, World, describe, lifecycle,
         needs::{self, Needs},
@@ -164,11 +169,22 @@ pub(super) async fn start(ssh: &Ssh, screen: &Screen, args: &StartArgs) -> Resul
         return Ok(Exit::Unchanged);
     }
 
-    match run_start(&session, &plan, &world, args.timing).await {
-        Ok(after) => {
-            let started: BTreeSet<&str> = plan.stages.iter().flatten().map(|step| &*step.service).collect();
-            Ok(report(&session, &after, &format!("has started {}", english_list(started))))
+    let started: BTreeSet<&str> = plan.stages.iter().flatten().map(|step| &*step.service).collect();
+    let checked = async {
+        let after = run_start(&session, &plan, &world, args.timing).await?;
+        if !args.accept_errors {
+            let mut release = plan.release.clone();
+            release.services.retain(|name, _| started.contains(name.as_str()));
+            let (faults, _) =
+                responses::find_faults(&session, &release, Scope::All, args.timing.port_timeout).await?;
+            for fault in faults {
+                screen.fail(&fault.to_string());
+            }
         }
+        anyhow::Ok(after)
+    };
+    match checked.await {
+        Ok(after) => Ok(report(&session, &after, &format!("has started {}", english_list(&started)))),
         Err(error) => {
             screen.fail(&with_causes(&error));
             Ok(Exit::Failure)
@@ -210,8 +226,7 @@ pub(super) async fn run_start(
     started.and(recorded.await)
 }
 
-pub(super) async fn restart(ssh: &Ssh, screen: &Screen, args: &RestartArgs) -> Result<Exit, Refusal> {
-    let RestartArgs { accept_errors, start: args } = args;
+pub(super) async fn restart(ssh: &Ssh, screen: &Screen, args: &StartArgs) -> Result<Exit, Refusal> {
     let StopArgs { names, change } = &args.selection;
     let dependents = |names: &Names, world: &World| {
         if args.no_deps { Names::new() } else { lifecycle::dependents(names, world) }
@@ -252,8 +267,8 @@ pub(super) async fn restart(ssh: &Ssh, screen: &Screen, args: &RestartArgs) -> R
     }
 
     // A replica may read settings that have changed since its predecessor started.
-    responses::record_baseline(&mut session, *accept_errors).await?;
+    responses::record_baseline(&mut session, args.accept_errors).await?;
     let settings =
-        Settings { timing: args.timing, accepts_errors: Some(*accept_errors), ..Settings::default() };
+        Settings { timing: args.timing, accepts_errors: Some(args.accept_errors), ..Settings::default() };
     roll_out(&mut session, plan, &Merges::default(), &world, &settings).await
 }
