@@ -285,6 +285,16 @@ impl Item {
     fn describe_conflict(&self, host: &str, summary: &Summary) -> String {
         let entry =
             summary.conflict_path.iter().filter_map(|entry| entry.to_str()).find(|entry| !entry.is_empty());
+        if let Some(entry) = entry.filter(|_| summary.is_removal) {
+            return format!(
+                "{} has also changed on {host}, so this machine's version, which removes {}, is not deployed. \
+                 If that entry may go, delete it in {} there",
+                self.shown,
+                output::name(entry),
+                self.target.path
+            );
+        }
+
         let example = entry.map_or_default(|entry| format!(", such as {},", output::name(entry)));
         format!(
             "{} has also changed on {host}, so this machine's version is not deployed. Copy the files that \

@@ -81,6 +81,9 @@ pub struct Summary {
     /// The first entry that has the conflict. Release 0.7.0 does not say.
     #[serde(default)]
     pub conflict_path: Option<PathBuf>,
+    /// Whether the operator has removed that entry.
+    #[serde(default)]
+    pub is_removal: bool,
     /// Whether the host keeps an owner or a mode although the operator's has changed.
     pub keeps_attributes: bool,
     /// The number of entries that the operator lacks, but that stay because they did not come from this
@@ -216,6 +219,7 @@ impl Sides<'_> {
             merged.base.values().any(|entry| matches!(entry.content, Content::File { size: 1.., .. }));
         let first =
             pending.iter().find_map(|&path| Some((self.conflict(path, has_operators_files)?, path.clone())));
+        merged.summary.is_removal = first.as_ref().is_some_and(|(_, path)| !self.operator.contains_key(path));
         (merged.summary.conflict, merged.summary.conflict_path) = first.unzip();
         if merged.summary.conflict.is_some() {
             // The entries that happen to be equal must not pass for a complete base in the next merge.
