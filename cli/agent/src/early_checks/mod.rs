@@ -64,9 +64,7 @@ async fn check(id: &FullId) -> Result<()> {
     let Some(container) = docker.container(id).await? else { return Ok(()) };
     let Some((check, pass)) = Check::of(&container).zip(Pass::of(&container)) else { return Ok(()) };
 
-    let began = Instant::now();
-    let code = docker.exec(id.as_str(), json!({"Cmd": check.command})).await?;
-    if code != 0 || began.elapsed() > check.timeout {
+    if docker.exec(id.as_str(), json!({"Cmd": check.command}), check.timeout).await? != 0 {
         return Ok(());
     }
 

@@ -3,13 +3,16 @@
 
 use std::{path::Path, time::Duration};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use overlay_api::containers::engine::{self, ApiVersion, FullId};
 use overlay_api::containers::inspect::InspectedContainer;
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use super::{Api, ApiError};
 
@@ -42,6 +45,9 @@ struct Created {
 #[serde(rename_all = "PascalCase")]
 struct InspectedExec {
     exit_code: Option<i64>,
+    running: bool,
+    /// The ID of the process on the host.
+    pid: i32,
 }
 
 /// Returns the query that selects objects by one property.
@@ -113,18 +119,27 @@ impl<'a> Docker<'a> {
         self.api.change(Method::POST, &format!("/v{}/{path}", self.version), body, Duration::MAX).await
     }
 
-    /// Runs a command in a container, waits for its end, and returns its exit code.
-    pub(crate) async fn exec(&self, container: &str, mut settings: Value) -> Result<i64> {
+    /// Runs a command in a container, waits for its end, and returns its exit code. After `limit`, it kills the
+    /// command, as Docker does with a health check.
+    pub(crate) async fn exec(&self, container: &str, mut settings: Value, limit: Duration) -> Result<i64> {
         // Docker waits for the command only if it has an output to forward.
         settings["AttachStdout"] = true.into();
         settings["AttachStderr"] = true.into();
 
         let created = self.post_and_wait(&format!("containers/{container}/exec"), Some(&settings)).await?;
         let Created { id } = serde_json::from_slice(&created)?;
-        self.post_and_wait(&format!("exec/{}/start", id.as_str()), Some(&json!({}))).await?;
+        let start = format!("exec/{}/start", id.as_str());
+        let waited = timeout(limit, self.post_and_wait(&start, Some(&json!({})))).await;
+        let has_ended = waited.ok().transpose()?.is_some();
 
-        let inspected: InspectedExec = self.get(&format!("exec/{}/json", id.as_str())).await?;
-        inspected.exit_code.context("the command has no exit code")
+        let InspectedExec { exit_code, running, pid } =
+            self.get(&format!("exec/{}/json", id.as_str())).await?;
+        // Docker's API cannot end the command. Its ID is 0 until it has started.
+        if !has_ended && running && pid > 0 {
+            kill(Pid::from_raw(pid), Signal::SIGKILL).context("cannot kill the command")?;
+        }
+        ensure!(has_ended, "the command has taken more than {limit:?}");
+        exit_code.context("the command has no exit code")
     }
 
     /// Returns Docker's data directory, which depends on `data-root` and `userns-remap`.

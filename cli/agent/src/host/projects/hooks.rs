@@ -1,6 +1,8 @@
 //! Runs the `post_start` and `pre_stop` hooks of a service. Compose would run them, but it starts and stops
 //! only all replicas together, and fails a one-off container that has ended before its hooks.
 
+use std::time::Duration;
+
 use cli_common::json::{fields, items};
 use serde_json::{Value, json};
 
@@ -29,7 +31,7 @@ pub(super) async fn run(
         });
 
         // A hook that fails must not keep a replica from being replaced.
-        let failure = match docker.exec(id, exec).await {
+        let failure = match docker.exec(id, exec, Duration::MAX).await {
             Ok(0) => continue,
             Ok(code) => format!("has exited with {code}"),
             Err(error) => format!("has failed: Docker: {error:#}"),
