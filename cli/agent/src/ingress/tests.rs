@@ -281,8 +281,13 @@ fn certificate_without_its_intermediate_is_refused() {
     let issue = |name, issuer| named(name).signed_by(&key, &Issuer::new(named(issuer), &key)).unwrap().pem();
     let read = |chain: &[String]| own::read(&chain.concat(), &key.serialize_pem(), OffsetDateTime::now_utc());
 
-    for chain in [vec![issue("leaf", "R11")], vec![issue("leaf", "R11"), issue("R10", "root")]] {
-        let error = read(&chain).unwrap_err().to_string();
+    let with_other_key = named("R11").self_signed(&KeyPair::generate().unwrap()).unwrap().pem();
+    let mut expired = named("R11");
+    expired.not_after = OffsetDateTime::now_utc() - Duration::DAY;
+    let expired = expired.self_signed(&key).unwrap().pem();
+
+    for intermediate in [String::new(), issue("R10", "root"), with_other_key, expired] {
+        let error = read(&[issue("leaf", "R11"), intermediate]).unwrap_err().to_string();
         assert!(error.contains("lacks the certificate of its issuer, CN=R11"), "{error}");
     }
     read(&[issue("leaf", "R11"), issue("R11", "root")]).unwrap();
