@@ -75,7 +75,7 @@ impl Session<'_> {
         let needs_fast_path = match choice.or(network.and_then(|config| config.datapath)).unwrap_or_default()
         {
             DatapathChoice::Rust => true,
-            // An upgrade does not change the data path.
+            // An upgrade gives the pods no further capability.
             DatapathChoice::Auto => replaces_flannel || wanted.has_added_bpf(),
             DatapathChoice::Kernel => false,
         };

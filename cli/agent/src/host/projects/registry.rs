@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs, time::Duration};
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use cli_common::{hosts::NETWORK_PREFIX, member::first_responder};
 use cli_diagnose::containers::service::Snapshot;
 use cli_protocol::{
@@ -117,10 +117,6 @@ async fn read_pool(client: &Client) -> Result<Pool> {
         .context("the network config is invalid: see `cli health`")?;
     let leases = network.keys.leases(NETWORK_PREFIX).await?.leases;
     let published = published::read(client, NETWORK_PREFIX).await?;
-
-    if let Some(old) = published.service_hosts.values().find(|host| host.balancer.is_none()) {
-        bail!("the release on {} has no service addresses: run `cli cluster upgrade`", old.hostname);
-    }
     Ok(Pool::new(&config, obstacles(&leases, &published.service_hosts)))
 }
 
