@@ -49,10 +49,8 @@ async fn run_async(command: &Command) -> Result<ExitCode> {
                 .await
         }
         Command::Restart(args) => {
-            with_screen(&args.start.selection.change, async |screen| {
-                lifecycle::restart(ssh, screen, args).await
-            })
-            .await
+            with_screen(&args.selection.change, async |screen| lifecycle::restart(ssh, screen, args).await)
+                .await
         }
         Command::Volume(VolumeCommand::Backup(args)) => {
             with_screen(&args.change, async |screen| volume::backup::run(ssh, screen, args).await).await
