@@ -52,7 +52,7 @@ fn drain_warns_of_a_disconnected_host_that_may_still_balance_connections() {
     });
     put(&store, "names/10.1.1.0-24/0123456789ab", &container);
 
-    let drained = run_line(&store, "drain --wait=1ms web1");
+    let drained = run_line(&store, "drain --wait=1ms --accept last-replica web1");
     let warning = "note: 192.0.2.2 is not connected to the store";
     assert!(drained.code == 0 && drained.stderr.contains(warning), "{drained:?}");
     assert!(!drained.stderr.contains("web1"), "{drained:?}");

@@ -119,8 +119,8 @@ impl<'a> Docker<'a> {
         self.api.change(Method::POST, &format!("/v{}/{path}", self.version), body, Duration::MAX).await
     }
 
-    /// Runs a command in a container, waits for its end, and returns its exit code. After `limit`, it kills the
-    /// command, as Docker does with a health check.
+    /// Runs a command in a container, waits for its end, and returns its exit code. After `limit`, it kills
+    /// the command, as Docker does with a health check.
     pub(crate) async fn exec(&self, container: &str, mut settings: Value, limit: Duration) -> Result<i64> {
         // Docker waits for the command only if it has an output to forward.
         settings["AttachStdout"] = true.into();

@@ -287,8 +287,8 @@ impl Item {
             summary.conflict_path.iter().filter_map(|entry| entry.to_str()).find(|entry| !entry.is_empty());
         if let Some(entry) = entry.filter(|_| summary.is_removal) {
             return format!(
-                "{} has also changed on {host}, so this machine's version, which removes {}, is not deployed. \
-                 If that entry may go, delete it in {} there",
+                "{} has also changed on {host}, so this machine's version, which removes {}, is not \
+                 deployed. If that entry may go, delete it in {} there",
                 self.shown,
                 output::name(entry),
                 self.target.path
