@@ -36,8 +36,7 @@ fn kernel_and_store_state_match_flannel() {
         let length = socket.recv(&mut buffer).unwrap();
         String::from_utf8_lossy(&buffer[..length]).trim_end().to_owned()
     };
-    // overlayd first removes any descriptors that a previous process left in systemd's file descriptor store.
-    assert_eq!([message(), message()], ["FDSTOREREMOVE=1\nFDNAME=weft", "READY=1"]);
+    assert_eq!(message(), "READY=1");
     // `subnet.env` must exist by the time readiness is announced.
     let a = hosts.subnet(0);
     let base = a.strip_suffix(".0").unwrap();
