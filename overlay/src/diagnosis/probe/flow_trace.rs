@@ -150,20 +150,22 @@ impl Prober {
 /// Returns the events of the flow's test packets and of their replies. It follows a packet through DNAT.
 fn events_of<'a>(flow: &Flow, events: &'a [TraceEvent]) -> Vec<&'a TraceEvent> {
     let client = SocketAddr::new(flow.client, PORT);
-    let server = SocketAddr::new(flow.server, flow.port.number);
     // These are the server, and the addresses to which DNAT has translated it.
-    let mut servers = BTreeSet::from([server]);
+    let mut servers = BTreeSet::from([SocketAddr::new(flow.server, flow.port.number)]);
     let mut own_ids = BTreeSet::new();
 
     let mut own_events = Vec::new();
     for event in events {
         if let Some(packet) = event.packet {
-            // The kernel reuses an ID as soon as its packet is gone.
+            // The kernel reuses an ID as soon as its packet is gone. A packet keeps its ID during DNAT, but
+            // gets another one when it leaves a bridge.
             if sees_new_packets(&event.rule) {
                 own_ids.remove(&event.id);
             }
             match ends_of(packet).filter(|_| packet.protocol == flow.port.protocol as u8) {
-                Some([from, to]) if from == client && (to == server || own_ids.contains(&event.id)) => {
+                Some([from, to])
+                    if from == client && (servers.contains(&to) || own_ids.contains(&event.id)) =>
+                {
                     servers.insert(to);
                     own_ids.insert(event.id)
                 }

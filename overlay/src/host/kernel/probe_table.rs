@@ -16,13 +16,13 @@ use super::nftables::{ARP, BRIDGE, INET, NETDEV, PROBE_TABLE_PREFIX, PROTOCOL};
 use super::traced::RuleId;
 
 /// The chain priority that runs before all other chains.
-const FIRST_PRIORITY: u32 = i32::MIN.cast_unsigned();
+const FIRST_PRIORITY: i32 = i32::MIN;
+/// The name and the priority of the chain that runs right after DNAT.
+const AFTER_DNAT: (&str, i32) = ("after_dnat", -99);
 /// The hook `NF_INET_PRE_ROUTING`, which has the same number as `NF_ARP_IN` and `NF_NETDEV_INGRESS`.
 pub(super) const IN: u32 = 0;
 /// The hook `NF_ARP_OUT`.
 pub(super) const ARP_OUT: u32 = 1;
-/// The hook `NF_INET_FORWARD`.
-pub(super) const FORWARD: u32 = 2;
 /// The hook `NF_INET_LOCAL_OUT`.
 pub(super) const OUT: u32 = 3;
 
@@ -35,13 +35,9 @@ pub(super) struct ProbeTable {
     families: BTreeSet<u8>,
 }
 
-fn chain_name(hook: u32, device: Option<&str>) -> String {
-    format!("hook{hook}{}", device.unwrap_or_default())
-}
-
 /// Returns whether this rule sees packets as they arrive or are created, before any address is translated.
 pub(crate) fn sees_new_packets(rule: &RuleId) -> bool {
-    rule.table.starts_with(PROBE_TABLE_PREFIX) && rule.chain != chain_name(FORWARD, None)
+    rule.table.starts_with(PROBE_TABLE_PREFIX) && rule.chain != AFTER_DNAT.0
 }
 
 impl ProbeTable {
@@ -64,17 +60,33 @@ impl ProbeTable {
         device: Option<&str>,
         rules: &[Vec<Expression<'_>>],
     ) -> io::Result<()> {
-        let chain = chain_name(hook, device);
+        let chain = format!("hook{hook}{}", device.unwrap_or_default());
+        self.install_chain(family, (&chain, FIRST_PRIORITY), hook, device, rules)
+    }
+
+    /// Adds rules that see arriving IP packets once their destination has been translated.
+    pub(super) fn install_after_dnat(&mut self, rules: &[Vec<Expression<'_>>]) -> io::Result<()> {
+        self.install_chain(INET, AFTER_DNAT, IN, None, rules)
+    }
+
+    fn install_chain(
+        &mut self,
+        family: u8,
+        (chain, priority): (&str, i32),
+        hook: u32,
+        device: Option<&str>,
+        rules: &[Vec<Expression<'_>>],
+    ) -> io::Result<()> {
         // The attribute numbers are `NFTA_TABLE_*`, `NFTA_CHAIN_*`, `NFTA_HOOK_*` and `NFTA_RULE_*`.
         let table = text(1, &self.table);
         let device = device.map_or_else(Vec::new, |device| text(3, device));
-        let hook = nested(4, &[number(1, hook), number(2, FIRST_PRIORITY), device]);
+        let hook = nested(4, &[number(1, hook), number(2, priority.cast_unsigned()), device]);
         let mut all = vec![
             message(NEW_TABLE, family, std::slice::from_ref(&table)),
-            message(NEW_CHAIN, family, &[table.clone(), text(3, &chain), hook, text(7, "filter")]),
+            message(NEW_CHAIN, family, &[table.clone(), text(3, chain), hook, text(7, "filter")]),
         ];
         for rule in rules {
-            all.push(message(NEW_RULE, family, &[table.clone(), text(2, &chain), encode_rule(rule)]));
+            all.push(message(NEW_RULE, family, &[table.clone(), text(2, chain), encode_rule(rule)]));
         }
         self.change(&all)?;
 

@@ -23,7 +23,7 @@ use super::bulk::enlarge_receive_buffer;
 use super::nftables::expression::Expression::{self, Is, IsUdp, Trace};
 use super::nftables::expression::{Field, bytes};
 use super::nftables::{ARP, BRIDGE, INET, NETDEV};
-use super::probe_table::{ARP_OUT, FORWARD, IN, OUT, ProbeTable};
+use super::probe_table::{ARP_OUT, IN, OUT, ProbeTable};
 use super::responses::messages;
 use super::rule_effects;
 use super::trace_events::{NEIGHBOUR_DISCOVERY, parse_event};
@@ -92,7 +92,7 @@ impl Tracing {
         let both = [&ip[..], &arp].concat();
         table.install(INET, IN, None, &ip)?;
         // The reply to a masqueraded packet has the probe port only once it has been translated back.
-        table.install(INET, FORWARD, None, &ip)?;
+        table.install_after_dnat(&ip)?;
         table.install(INET, OUT, None, &ip)?;
         let mut optional_hooks = vec![(BRIDGE, IN, None, &both), (BRIDGE, OUT, None, &both)];
         optional_hooks.extend([(ARP, IN, None, &arp), (ARP, ARP_OUT, None, &arp)]);
