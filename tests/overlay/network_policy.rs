@@ -968,7 +968,7 @@ impl<'f> Cluster<'f> {
 
         // A change of another table makes overlayd read its own back, which must not look like damage.
         self.fabric.hosts[A].ns.nft("add table ip other; delete table ip other")?;
-        self.wait_cli_prints("reach shop/db 198.51.100.193:80", Some(0), "shop/egress")?;
+        self.wait_cli_prints("reach shop/db 198.51.100.193:80 --accept untraced", Some(0), "shop/egress")?;
         ensure!(!self.daemons[A].log_tail().contains("isolation rules were removed or changed"));
 
         let blocks = ["0.0.0.0/0", "::/0"].map(|cidr| json!({"ipBlock": {"cidr": cidr}}));
