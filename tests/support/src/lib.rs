@@ -25,4 +25,4 @@ pub mod programs;
 pub mod wait;
 
 // `Cargo.toml` says why the crate depends on these.
-use {either as _, fnv as _, log as _, prost_reflect as _, regex as _, tokio as _};
+use {either as _, fnv as _, log as _, prost_reflect as _, regex as _, semver as _, tokio as _};
