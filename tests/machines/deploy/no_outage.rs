@@ -212,7 +212,7 @@ fn restore_before_the_deployment(site: &Site<'_>) -> Result<()> {
     site.expect("cli volume backup shop other.tar --yes", 3, "that is not loaded yet")?;
 
     // No service may run on a part of the dump.
-    site.edit(FILE, "-U $$user postgres", "-U $$user postgres; echo no more room >&2; false")?;
+    site.edit(FILE, ":-postgres} postgres", ":-postgres} postgres; echo no more room >&2; false")?;
     let failed = site.expect("cli deploy shop --yes", 1, "the restore command has exited with 1 after")?;
     ensure!(failed.stdout.contains("The data of shop is incomplete"), "{failed}");
     ensure!(site.on(1, "docker ps -qf name=shop")?.is_empty(), "the application runs");

@@ -94,7 +94,7 @@ fn killed_backup(site: &Site<'_>) -> Result<()> {
     let commands = site.on(0, &script)?;
     ensure!(commands.contains("restic backup"), "{commands}");
     let boot = site.on(0, "cat /proc/sys/kernel/random/boot_id")?;
-    ensure!(commands.ends_with(&format!("weft-{boot}")), "restic has the host's own name: {commands}");
+    ensure!(commands.ends_with(&format!("weft-web1-{boot}")), "restic has the host's own name: {commands}");
     ensure!(!commands.contains(PASSWORD) && !commands.contains(CREDENTIAL), "{commands}");
 
     expect_health(site, 1, "it was ended by the signal KILL")?;

@@ -285,7 +285,7 @@ fn manage(site: &mut Site<'_>) -> Result<()> {
 
     site.0.cut_power(0)?;
     site.expect(
-        "cli cluster replace web1 root@192.168.31.67 --yes",
+        "cli cluster replace web1 root@192.168.31.67 --accept kept-secrets --yes",
         0,
         "from before the cluster was adopted",
     )?;
