@@ -151,7 +151,7 @@ fn restore(site: &Site<'_>) -> Result<()> {
 }
 
 fn moved_data(site: &Site<'_>) -> Result<()> {
-    site.expect("DB=web2 cli deploy shop --yes", 0, "web2: restic is not installed")?;
+    site.expect("DB=web2 cli deploy shop --yes", 1, "web2: restic is not installed")?;
     site.on(0, &format!("! systemctl cat {UNIT}.timer"))?;
     site.on(1, &format!("systemctl is-active {UNIT}.timer"))?;
 
