@@ -747,6 +747,44 @@ fn v2_authentication_also_protects_alarms_and_leadership_transfer() -> Result<()
     send_steps(&member, &[alarm("GET")], &[])
 }
 
+#[test]
+fn only_users_of_the_protected_api_write_through_the_other() -> Result<()> {
+    let post = |path, json: &str| ("POST", path, json.to_owned());
+    let v2_writes = vec![
+        ("PUT", "/v2/keys/a?value=1", String::new()),
+        ("POST", "/v2/keys/queue?value=1", String::new()),
+        ("DELETE", "/v2/keys/a", String::new()),
+    ];
+    let v3_writes = vec![
+        post("/v3/kv/put", r#"{"key":"YQ=="}"#),
+        post("/v3/kv/txn", r#"{"success":[{"requestPut":{"key":"Yg=="}}]}"#),
+        post("/v3/lease/grant", r#"{"TTL":"600","ID":"7"}"#),
+        post("/v3/lock/lock", r#"{"name":"bA==","lease":"7"}"#),
+        post("/v3/lease/revoke", r#"{"ID":"7"}"#),
+        post("/v3/kv/deleterange", r#"{"key":"YQ=="}"#),
+    ];
+    let v2_user = ("PUT", "/v2/auth/users/ann", r#"{"user":"ann","password":"x"}"#.to_owned());
+    let v3_user = post("/v3/auth/user/add", r#"{"name":"ann","password":"x"}"#);
+
+    for (protected, user, writes) in [(Api::V3, v3_user, v2_writes), (Api::V2, v2_user, v3_writes)] {
+        let cluster = start_single_member()?;
+        let member = cluster.members[0].endpoint();
+        send_steps(&member, &[writes[0].clone(), user], &[])?;
+        send_steps(&member, &root_setup_steps(protected, "secret"), &[])?;
+
+        for write in writes {
+            for stranger in [None, Some("ann:wrong"), Some("bob:x")] {
+                let login = stranger.map(basic_login);
+                let headers: Vec<_> = login.iter().map(|login| ("Authorization", login.as_str())).collect();
+                let reply = send(&member, &write, &headers)?.text();
+                ensure!(reply.contains("so only they may write"), "{stranger:?}: {write:?}: {reply}");
+            }
+            send_steps(&member, &[write], &[("Authorization", &basic_login("ann:x"))])?;
+        }
+    }
+    Ok(())
+}
+
 /// The mirror copies writes in both directions, so the unprotected API exposes the mirrored keys of the
 /// protected one.
 #[test]
@@ -757,19 +795,17 @@ fn mirror_warns_when_only_one_api_requires_authentication() -> Result<()> {
         cluster.members[0].push_flag("--mirror-overlay=/net");
         cluster.start()?;
         let member = cluster.members[0].endpoint();
-        let write_unprotected = |key: &str| {
-            if protected == Api::V3 {
-                return member.set(key, "{}").map(drop);
-            }
-            let put = format!(r#"{{"key":"{}","value":"e30="}}"#, BASE64.encode(key));
-            send_steps(&member, &[("POST", "/v3/kv/put", put)], &[])
+        let write = if protected == Api::V3 {
+            ("PUT", "/v2/keys/net/config?value=%7B%7D", String::new())
+        } else {
+            ("POST", "/v3/kv/put", format!(r#"{{"key":"{}","value":"e30="}}"#, BASE64.encode("/net/config")))
         };
 
         // An API without keys would be closed.
-        write_unprotected("/in-use")?;
+        send_steps(&member, std::slice::from_ref(&write), &[])?;
         send_steps(&member, &root_setup_steps(protected, "secret"), &[])?;
-        write_unprotected("/net/config")?;
-        let warning = format!("anyone can read and change the mirrored keys {warning}");
+        send_steps(&member, &[write], &[("Authorization", &basic_login("root:secret"))])?;
+        let warning = format!("anyone can read the mirrored keys {warning}");
         cluster.members[0].process()?.wait_for_log(&warning, TIMEOUT)?;
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! Prints a warning after `auth enable` if the store's other API is still unprotected. The v2 and v3 APIs
-//! have separate users, and authentication is enabled separately for each. Weft's store closes an API that
-//! has no keys, but etcd does not.
+//! have separate users, and authentication is enabled separately for each. Weft's store refuses the writes of
+//! strangers in the other API, but etcd does not.
 
 use std::time::Duration;
 
@@ -26,8 +26,8 @@ async fn warning(enabled: Api, store: &Client) -> Option<&'static str> {
             let is_open = answer.is_ok_and(|answer| answer["enabled"] == false);
             is_open.then_some(
                 "warning: only v3 keys are protected now: anyone who can reach the client port can still \
-                 read and write every v2 key, including those of the overlay. Weft's store refuses v2 \
-                 writes only while it has no v2 keys. To protect v2 keys too, first give overlayd a user \
+                 read every v2 key. In Weft's store, only v3 users may now write them, so v2 clients such as \
+                 flanneld need a v3 user. To protect v2 keys too, first give overlayd a user \
                  (see the section on the v2 API in `cli help authentication`), and then run: export \
                  ETCDCTL_API=2; cli -u root user add root; cli -u root auth enable; cli -u root role revoke \
                  guest --path '/*' --readwrite",
@@ -37,7 +37,8 @@ async fn warning(enabled: Api, store: &Client) -> Option<&'static str> {
             let answer = store.auth_status(AuthStatusRequest {}).await;
             answer.is_ok_and(|answer| !answer.enabled).then_some(
                 "warning: only v2 keys are protected now: anyone who can reach the client port can still \
-                 read and write every v3 key. Weft's store refuses v3 writes only while it has no v3 keys. \
+                 read every v3 key. In Weft's store, only v2 users may now write them, so v3 clients such as \
+                 a Kubernetes API server need a v2 user. \
                  To protect v3 keys too, run: export ETCDCTL_API=3; cli --user root user add root; cli \
                  --user root auth enable",
             )

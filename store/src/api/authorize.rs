@@ -14,9 +14,10 @@ use super::context::ApiContext;
 use super::grpc_status::{GrpcCode, GrpcStatus};
 use super::identity::{ClientCertificate, Credentials, V2Client};
 use crate::api::worker_access::{self, WorkerRefusal};
-use crate::auth::access::{AccessLevel, Api, AuthRequirement, RouteAccess};
+use crate::auth::access::{AccessLevel, Api, AuthEnabled, AuthRequirement, RouteAccess};
 use crate::auth::{UserRefusal, Users};
 use crate::consensus::replica::ProposalMemory;
+use crate::keyspace::v2::children::Children;
 use crate::keyspace::v2::users::{self, V2Access};
 use crate::keyspace::v2::{Tree, path};
 use crate::wire::v2::{ApiError, full_path};
@@ -210,6 +211,58 @@ async fn is_v3_root(api: &ApiContext, credentials: &Credentials) -> bool {
                 .v3_user_by_password(api.handle.shared(), credentials)
                 .await
                 .is_some_and(|name| is_root(&name)))
+}
+
+/// Checks that a client may write v2 keys although only the v3 API has authentication enabled. That takes a
+/// v3 user, and v2 keys that exist already, because v3 permissions cannot restrict a user's v2 writes.
+///
+/// # Errors
+/// Fails if the v2 API is unused, or the client is no v3 user.
+pub(super) async fn check_v2_writer(
+    api: &ApiContext,
+    from: SocketAddr,
+    parts: &Parts,
+) -> Result<(), ApiError> {
+    let shared = api.handle.shared();
+    if shared.auth_required() != AuthEnabled::ONLY_V3 {
+        return Ok(());
+    }
+    if has_no_keys(&shared.machine.read().tree) {
+        return Err(ApiError::closed(Api::V2));
+    }
+
+    // Boxed, so that the future stays small when authentication is disabled.
+    let is_user = Box::pin(is_v3_user(api, &Credentials::new(from, parts))).await;
+    if is_user { Ok(()) } else { Err(ApiError::needs_other_user(Api::V2)) }
+}
+
+/// The counterpart of [`check_v2_writer`]. Call it while only the v2 API has authentication enabled.
+///
+/// # Errors
+/// Fails if the v3 API is unused, or the client is no v2 user.
+pub(super) async fn check_v3_writer(api: &ApiContext, credentials: &Credentials) -> Result<(), ApiError> {
+    let shared = api.handle.shared();
+    if shared.machine.read().keyspace.is_empty() {
+        return Err(ApiError::closed(Api::V3));
+    }
+
+    match api.authenticator.v2_client(shared, credentials).await {
+        V2Client::User(_) => Ok(()),
+        V2Client::Guest | V2Client::InvalidCredentials => Err(ApiError::needs_other_user(Api::V3)),
+    }
+}
+
+fn has_no_keys(tree: &Tree) -> bool {
+    let keys = tree.get(&full_path("/"), false);
+    keys.is_ok_and(|keys| keys.listing().node.children().is_some_and(Children::is_empty))
+}
+
+/// Returns whether an HTTP client is a v3 user, by its certificate, its token or its password.
+async fn is_v3_user(api: &ApiContext, credentials: &Credentials) -> bool {
+    let shared = api.handle.shared();
+    let name = api.authenticator.v3_user(shared, credentials);
+    name.is_ok_and(|name| shared.machine.read().keyspace.users().check_user(&name).is_ok())
+        || api.authenticator.v3_user_by_password(shared, credentials).await.is_some()
 }
 
 /// Applies the restrictions of a worker certificate to an HTTP request, if the client has one. `key` is the

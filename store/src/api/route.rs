@@ -15,7 +15,7 @@ use super::response::{json, message, not_allowed, not_found, text};
 use super::v2::{keys, members, stats, users};
 use super::v3::{gateway, grpc};
 use super::{authorize, debug, health, revocations};
-use crate::auth::access::{AccessLevel, Api, RouteAccess, find_route};
+use crate::auth::access::{AccessLevel, RouteAccess, find_route};
 use crate::client::escape_path;
 use crate::keyspace::v2::path;
 use crate::wire::v2::ApiError;
@@ -120,7 +120,7 @@ async fn dispatch(
 
     if matched_route.path == KEYS
         && !is_read
-        && let Err(error) = api.handle.check_open(Api::V2)
+        && let Err(error) = authorize::check_v2_writer(api, from, parts).await
     {
         discard(body).await;
         return keys::api_error(api, from, &error);

@@ -47,6 +47,11 @@ pub struct AuthEnabled {
     pub v3: bool,
 }
 
+impl AuthEnabled {
+    pub const ONLY_V2: AuthEnabled = AuthEnabled { v2: true, v3: false };
+    pub const ONLY_V3: AuthEnabled = AuthEnabled { v2: false, v3: true };
+}
+
 /// The user as which a client must authenticate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AuthRequirement {

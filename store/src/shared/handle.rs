@@ -11,9 +11,7 @@ use tokio::sync::oneshot;
 
 use super::read_group::{ReadGroup, ReadReady};
 use super::{ProposalResult, SharedState};
-use crate::auth::access::{Api, AuthEnabled};
 use crate::consensus::replica::{LeaseQuery, LeaseTtl, Proposal, ProposalMemory, ProposalQueueFull};
-use crate::keyspace::v2::children::Children;
 use crate::keyspace::v2::{Event, FrozenNode, TreeError};
 use crate::keyspace::v3;
 use crate::keyspace::v3::request::V3Op;
@@ -86,26 +84,6 @@ impl MemberHandle {
         self.election
     }
 
-    /// Checks that clients may write keys through `api`.
-    ///
-    /// Authentication in one API closes the other while that has no keys. It is closed for root too, because
-    /// one key would open it for everybody. An API with keys stays open, because its clients have no users.
-    ///
-    /// # Errors
-    /// Fails if the API is closed.
-    pub fn check_open(&self, api: Api) -> Result<(), ApiError> {
-        let is_closed = match (api, self.shared.auth_required()) {
-            (Api::V2, AuthEnabled { v2: false, v3: true }) => {
-                let machine = self.shared.machine.read();
-                let keys = machine.tree.get("/1", false);
-                keys.is_ok_and(|keys| keys.listing().node.children().is_some_and(Children::is_empty))
-            }
-            (Api::V3, AuthEnabled { v2: true, v3: false }) => self.shared.machine.read().keyspace.is_empty(),
-            _ => false,
-        };
-        if is_closed { Err(ApiError::closed(api)) } else { Ok(()) }
-    }
-
     /// Replicates a command of any kind but v3 requests and membership changes. `ttl_ns` is the time to live
     /// of the node that it writes, if any.
     ///
@@ -127,8 +105,8 @@ impl MemberHandle {
     /// store itself.
     ///
     /// # Errors
-    /// Fails for a client's write during the `CORRUPT` alarm or while the API is closed, or if
-    /// [`MemberHandle::replicate`] fails. A rejection by the keyspace is returned in the inner `Result`.
+    /// Fails for a client's write during the `CORRUPT` alarm, or if [`MemberHandle::replicate`] fails. A
+    /// rejection by the keyspace is returned in the inner `Result`.
     pub async fn propose_v3(
         &self,
         op: V3Op,
@@ -138,9 +116,6 @@ impl MemberHandle {
         // Checked before proposing, because members of earlier releases apply whatever is in the log.
         if user.is_some() && op.is_blocked_by_corruption() && self.shared.is_corrupt() {
             return Err(ApiError::corrupt());
-        }
-        if user.is_some() && !matches!(op, V3Op::Users(_)) {
-            self.check_open(Api::V3)?;
         }
 
         // The leader writes its clock into a v3 request that is proposed with any time to live.

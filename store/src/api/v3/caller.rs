@@ -21,13 +21,13 @@ use super::messages::{EncodedResponses, encode, to_json};
 use crate::api::admission::memory::{ClientMemory, Reservation, with_reservation};
 use crate::api::admission::permits::{CONNECTION_FULL, StreamLimit, StreamPermit};
 use crate::api::admission::slots::ConnectionState;
-use crate::api::authorize::{AccessCheck, worker_refusal};
+use crate::api::authorize::{AccessCheck, check_v3_writer, worker_refusal};
 use crate::api::context::ApiContext;
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::api::identity::Credentials;
 use crate::api::worker_access::{WorkerHost, WorkerRefusal};
 use crate::auth::UserRefusal;
-use crate::auth::access::{AccessLevel, Api, Rpc};
+use crate::auth::access::{AccessLevel, Api, AuthEnabled, Rpc};
 use crate::consensus::replica::ProposalMemory;
 use crate::keyspace::v3::read::LoadCost;
 use crate::keyspace::v3::request::{V3Op, V3Response};
@@ -327,6 +327,11 @@ impl Caller {
         op: V3Op,
         memory: ProposalMemory,
     ) -> Result<V3Response, GrpcStatus> {
+        if self.shared().auth_required() == AuthEnabled::ONLY_V2 && !matches!(op, V3Op::Users(_)) {
+            // Boxed, so that the futures of writes stay small.
+            Box::pin(check_v3_writer(&self.api, &self.credentials)).await?;
+        }
+
         // This member may not have applied the entry that enables authentication yet.
         let certified = self.credentials.only_certificate_name().filter(|_| self.user.is_empty());
         let user = certified.unwrap_or(&self.user).to_owned();
