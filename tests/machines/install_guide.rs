@@ -6,6 +6,7 @@ mod adoption;
 use std::fmt::Display;
 use std::fs;
 use std::os::unix::fs::symlink;
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Server;
@@ -87,12 +88,15 @@ impl Site<'_> {
 
 /// Creates the operator's source directory, with a prebuilt package.
 fn create_source_tree(operator: &Operator<'_>) -> Result<()> {
+    create_source_tree_with(operator, &prepared::package()?.deb, programs::directory()?)
+}
+
+fn create_source_tree_with(operator: &Operator<'_>, deb: &Path, binaries: &Path) -> Result<()> {
     let file = |path: &str| operator.directory().join(path);
     fs::create_dir_all(file("packaging"))?;
     fs::create_dir_all(file("target/packages"))?;
-    let deb = prepared::package()?.deb;
-    fs::copy(&deb, file("target/packages").join(deb.file_name().context("the package's name")?))?;
-    symlink(programs::directory()?, file("target/packages/bin"))?;
+    fs::copy(deb, file("target/packages/weft_0_all.deb"))?;
+    symlink(binaries, file("target/packages/bin"))?;
     symlink("/bin/true", file("packaging/package"))?;
     Ok(())
 }

@@ -17,7 +17,7 @@ mod losses;
 mod no_outage;
 mod operator;
 mod projects;
-mod restic;
+pub(crate) mod restic;
 mod restored;
 mod restores;
 mod schedules;

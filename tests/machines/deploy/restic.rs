@@ -13,7 +13,7 @@ pub(super) const PASSWORD: &str = "open-sesame";
 pub(super) const CREDENTIAL: &str = "letmein-4711";
 
 /// Starts the server, and writes its settings to the operator's `restic.env`. The repositories outlive it.
-pub(super) fn start_server(site: &Site<'_>) -> Result<Process> {
+pub(crate) fn start_server(site: &Site<'_>) -> Result<Process> {
     let directory = site.directory();
     let mut server = site.fabric().outside.command(prepared::directory("debian-restic")?.join("rclone"))?;
     server.args([
@@ -34,7 +34,7 @@ pub(super) fn start_server(site: &Site<'_>) -> Result<Process> {
 }
 
 /// Gives a host Debian's restic.
-pub(super) fn install(site: &Site<'_>, host: usize) -> Result<()> {
+pub(crate) fn install(site: &Site<'_>, host: usize) -> Result<()> {
     site.upload(host, &prepared::directory("debian-restic")?.join("restic"))?;
     site.on(host, "mv /root/restic /usr/bin").map(drop)
 }

@@ -68,7 +68,7 @@ const WRITER: &str = "
     done </dev/null &
     trap 'touch stop; wait' EXIT";
 
-fn old_binaries() -> Result<String> {
+pub(crate) fn old_binaries() -> Result<String> {
     std::env::var("WEFT_OLD_BIN_DIR").context("WEFT_OLD_BIN_DIR: the binaries of the previous release")
 }
 

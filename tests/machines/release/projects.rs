@@ -1,14 +1,14 @@
 //! Upgrades a cluster on which the previous release serves a domain and runs a database, and rolls it back.
-//! Further projects have every kind of data, a build, a job and an earlier release.
+//! Further projects have every kind of data, a backup schedule, a build, a job and an earlier release.
 
 use anyhow::{Context as _, Result, ensure};
 use weft_tests::compose_hosts::ComposeHosts;
 use weft_tests::fabric::{Fabric, HOSTS};
-use weft_tests::wait::{TIMEOUT, wait_for};
+use weft_tests::wait::{LONG, TIMEOUT, wait_for};
 
 use super::{UP, old_binaries};
-use crate::deploy::Site;
 use crate::deploy::https::{client::Client, pebble::Pebble};
+use crate::deploy::{Site, restic};
 
 /// `writer` keeps one connection to a database on another host, and logs each acknowledged row. It exits if
 /// that connection fails.
@@ -50,6 +50,7 @@ const FILES: &str = "
     echo settings >conf/site.conf; echo seed >uploads/seed; echo sample >app.db; echo key >key; : >acme.json
     printf 'FROM busybox\\nCOPY Dockerfile /\\n' >image/Dockerfile";
 const WRITTEN: &str = "/volume/rows /anonymous/rows /uploads/rows /app.db /acme.json";
+const BACKUP_UNIT: &str = "weft-volume-backup-files";
 const ENTRY_HOSTS: [usize; 2] = [0, 1];
 /// No certificate is renewed during the test.
 const CERTIFICATE_LIFETIME_S: u32 = 90 * 24 * 3600;
@@ -69,6 +70,7 @@ fn projects_keep_their_containers_certificates_and_data() -> Result<()> {
     let fabric = Fabric::new(&HOSTS)?;
     let site = &Site(ComposeHosts::new(&fabric)?);
     let pebble = &Pebble::with_lifetime(site, CERTIFICATE_LIFETIME_S)?;
+    let _repository = restic::start_server(site)?;
     deploy_with(site, old).context("the previous release")?;
 
     let client = &Client::new(site, "pebble-root.pem")?;
@@ -118,6 +120,8 @@ fn deploy_with(site: &Site<'_>, old: &str) -> Result<()> {
     site.expect(&format!("{old} deploy files --yes"), 0, "files is deployed")?;
     append_rows(site, old)?;
     site.ok(&format!("{old} volume backup files old.tar --yes"))?;
+    (0..HOSTS.len()).try_for_each(|host| restic::install(site, host))?;
+    site.ok(&format!("{old} volume schedule files --restic-env restic.env --yes"))?;
 
     site.write("blog/compose.yaml", BLOG)?;
     site.ok(&format!("for page in 1 2; do PAGE=\"blog $page\" {old} deploy blog --yes; done")).map(drop)
@@ -129,6 +133,8 @@ fn use_the_old_records(site: &Site<'_>) -> Result<()> {
     site.ok("cli deploy files --yes")?;
     ensure!(site.containers("files")? == containers, "an unchanged replica was replaced");
 
+    continue_the_schedule(site, "cli", 0)?;
+
     site.ok("cli deploy --rollback blog --yes")?;
     expect_page(site, "cli", "blog 1")?;
 
@@ -138,11 +144,14 @@ fn use_the_old_records(site: &Site<'_>) -> Result<()> {
 
     append_rows(site, "cli")?;
     site.ok("cli volume restore files old.tar --yes; cli volume backup files new.tar --yes")?;
-    expect_one_row(site, "cli")
+    expect_one_row(site, "cli")?;
+    make_scheduled_backup(site, "cli", 2)
 }
 
 /// Lets the previous release go on with what the new one has stored.
 fn use_the_new_records(site: &Site<'_>, old: &str) -> Result<()> {
+    continue_the_schedule(site, old, 2)?;
+
     site.ok(&format!("{old} deploy --rollback blog --yes"))?;
     expect_page(site, old, "blog 2")?;
 
@@ -152,6 +161,28 @@ fn use_the_new_records(site: &Site<'_>, old: &str) -> Result<()> {
     append_rows(site, old)?;
     site.ok(&format!("{old} volume restore files new.tar --yes"))?;
     expect_one_row(site, old)
+}
+
+/// Restores the snapshot that the other release has made, and then lets its schedule on `host` make one.
+fn continue_the_schedule(site: &Site<'_>, cli: &str, host: usize) -> Result<()> {
+    append_rows(site, cli)?;
+    site.ok(&format!("{cli} volume restore files --yes"))?;
+    expect_one_row(site, cli)?;
+    make_scheduled_backup(site, cli, host)
+}
+
+/// Starts the unit of the schedule on `host`, as its timer does.
+fn make_scheduled_backup(site: &Site<'_>, cli: &str, host: usize) -> Result<()> {
+    let snapshots = || site.ok(&format!("{cli} volume snapshots files | cut -d ' ' -f 1"));
+    let before = snapshots()?;
+
+    site.on(host, &format!("systemctl start {BACKUP_UNIT}"))?;
+    wait_for("the end of the backup", LONG, || {
+        site.on(host, &format!("! systemctl is-active {BACKUP_UNIT}"))
+    })?;
+
+    ensure!(snapshots()?.lines().any(|id| !before.contains(id)), "no snapshot is newer than {before}");
+    wait_for("a healthy cluster", TIMEOUT, || site.ok(&format!("{cli} health --strict")).map(drop))
 }
 
 fn observe(site: &Site<'_>, client: &Client<'_>, pebble: &Pebble) -> Result<Unchanged> {

@@ -60,7 +60,7 @@ pub(super) fn nothing_is_lost(machines: &[Machine], stage: &str) -> Result<()> {
             wait_for(&what, TIMEOUT, || {
                 let arrived = arrived()?;
                 let last = *arrived.last().filter(|last| **last > sent + 10).context("no more arrive")?;
-                // Release 0.3.0 drops a new container's packets until it has identified the container.
+                // A sink drops a new container's packets until its host has learned the container's name.
                 let first = arrived.first().copied().unwrap_or_default();
                 let lost: Vec<usize> = (first..last).filter(|number| !arrived.contains(number)).collect();
                 ensure!(lost.is_empty(), "{} of {last} are lost: {lost:?}", lost.len());

@@ -1,6 +1,7 @@
 //! Follows `docs/install/adoption.md` on clusters from the manual installation, from the migration guide, and
 //! from the [`tutorial`]'s own units.
 
+mod previous_release;
 mod tutorial;
 
 use std::fs;

@@ -1,0 +1,51 @@
+//! Adopts a cluster that was installed by hand from the previous release's package.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::Result;
+use weft_tests::command::expect_stdout;
+use weft_tests::fabric::Fabric;
+use weft_tests::operator::{Operator, boot};
+
+use super::adopts_without_restarting_containers;
+use crate::install_guide::{HELLO, Site, create_source_tree_with, disks, installs};
+use crate::release::old_binaries;
+
+/// The previous release's `cli` does not ask the local daemons for these settings.
+const PROFILE: &str = "
+export WEFT_ENDPOINTS=https://192.168.31.63:2379,https://192.168.31.65:2379,https://192.168.31.66:2379
+export WEFT_CA_FILE=/etc/weft/ssl/ca.pem
+export WEFT_CERT_FILE=/etc/weft/ssl/admin.pem
+export WEFT_KEY_FILE=/etc/weft/ssl/admin-key.pem
+";
+
+#[test]
+#[ignore = "needs the binaries and the weft.deb of the previous release in WEFT_OLD_BIN_DIR"]
+fn manual_installation_is_adopted_and_upgraded() -> Result<()> {
+    let old = old_binaries()?;
+    let fabric = Fabric::tutorial()?;
+    let operator = Operator::new(&fabric)?;
+    create_source_tree_with(&operator, &Path::new(&old).join("weft.deb"), Path::new(&old))?;
+    let disks = disks(&operator)?;
+    fs::write(disks[0].file("/etc/profile.d/weft-cli.sh"), PROFILE)?;
+    let site = Site { machines: boot(&fabric, &disks)?, operator };
+
+    let steps = || {
+        installs(&site)?;
+        site.machines[1].run(HELLO)?.ok()?;
+        site.on_first("cli kv put /kept value")?;
+
+        adopts_without_restarting_containers(&site)?;
+
+        let version = site.run("cli --version | cut -d ' ' -f 2")?.stdout;
+        for machine in &site.machines {
+            for daemon in ["store", "overlayd"] {
+                let running = machine.run(&format!("/proc/$(pgrep -x {daemon})/exe --version 2>&1"))?;
+                expect_stdout(&running, version.trim())?;
+            }
+        }
+        expect_stdout(&site.on_first("cli kv get /kept")?, "value")
+    };
+    site.with_journals(steps())
+}
