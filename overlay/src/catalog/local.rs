@@ -15,20 +15,26 @@ use overlay_api::wire::env::Previous;
 use overlay_api::wire::problem::Code;
 use overlay_types::{Family, Subnet};
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use weft_common::host::hostname;
 use weft_common::watchdog::Progress;
 
 use super::expected::{ExpectedLabels, LabelledRuntimes};
-use super::reused_addresses::{Assignments, ReusedAddresses};
+use super::reused_addresses::{Assignments, COOLDOWN_MS, ReusedAddresses};
 use super::table::{Table, Upstreams};
 use crate::host::saved_subnet;
 use crate::host::system::file;
-use crate::host::system::file_watch::FileWatch;
+use crate::host::system::file_watch::{DirectoryEvents, FileWatch};
+use crate::host::system::tick::until_tick;
 use crate::problem::Problems;
 
 /// How often the files are checked, with one system call each.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// That interval while there is a list, and nothing has changed for [`SETTLING_TIME`].
+const SETTLED_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// One poll after a change is not enough: the kernel reports that the list's writer has closed it before it
+/// releases the lock, and a reused address must return as soon as it has cooled down.
+const SETTLING_TIME: Duration = Duration::from_millis(COOLDOWN_MS + 1000);
 /// How long to keep the last container list after it has become unavailable. Its writer restarts within a
 /// second.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -138,13 +144,30 @@ impl HostFiles {
 
     pub(super) async fn follow(mut self, trigger: Arc<Notify>) {
         let progress = Progress::expect("the catalog of containers");
+        let events = DirectoryEvents::open().ok();
+        // The table has the drained containers.
+        let mut table = self.table.subscribe();
+        let mut changed_at = Instant::now();
         loop {
-            tokio::select! {
-                () = sleep(POLL_INTERVAL) => {}
-                () = trigger.notified() => {}
-            }
+            let files = [&self.list_file, &self.subnet_env.path];
+            let watching =
+                events.as_ref().filter(|events| files.iter().all(|file| events.watch_beside(file)));
             self.poll();
             progress.advance();
+
+            let is_settled =
+                changed_at.elapsed() > SETTLING_TIME && self.list_seen_at.elapsed() < POLL_INTERVAL;
+            if let Some(events) = watching.filter(|_| is_settled) {
+                tokio::select! {
+                    () = sleep(until_tick(SETTLED_POLL_INTERVAL)) => continue,
+                    () = trigger.notified() => {}
+                    () = events.next() => {}
+                    _ = table.changed() => {}
+                }
+                changed_at = Instant::now();
+            } else {
+                let _ = timeout(POLL_INTERVAL, trigger.notified()).await;
+            }
         }
     }
 

@@ -134,6 +134,11 @@ impl Listener {
         }
     }
 
+    /// Returns whether the last attempt to listen has failed.
+    pub(super) fn has_failed(&self) -> bool {
+        self.failure.is_some()
+    }
+
     fn bind(&self, address: SocketAddr) -> io::Result<Socket> {
         let is_tcp = self.transport == Transport::Tcp;
         let socket = Socket::new(Domain::for_address(address), socket_type(self.transport), None)?;

@@ -25,10 +25,13 @@ use super::upstream_check;
 use crate::catalog::Catalog;
 use crate::host::system::file_watch::FileWatch;
 use crate::host::system::mutex::lock;
+use crate::host::system::tick::until_tick;
 use crate::problem::Problems;
 
-/// How often `resolv.conf` is checked, and a port that is in use is tried again.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a port that is in use is tried again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How often `resolv.conf` is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a stop waits for the answers to the queries that have already been read.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -132,8 +135,9 @@ impl HostSettings {
                 }
             }
 
+            let has_failed = self.listeners.iter().any(Listener::has_failed);
             tokio::select! {
-                () = sleep(POLL_INTERVAL) => {}
+                () = sleep(if has_failed { RETRY_INTERVAL } else { until_tick(POLL_INTERVAL) }) => {}
                 Ok(_) = table.wait_for(|table| table.server_address() != ip) => {}
             }
         }

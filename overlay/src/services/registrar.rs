@@ -27,6 +27,7 @@ use tracing::{debug, info};
 
 use super::failover::Failover;
 use crate::catalog::table::{Origin, Table};
+use crate::host::system::tick::until_tick;
 use crate::problem::log_warn;
 
 /// The minimum time between two rounds.
@@ -93,7 +94,7 @@ impl Registrar {
             if !has_work {
                 tokio::select! {
                     changed = self.table.changed() => if changed.is_err() { return },
-                    () = sleep(TICK), if is_postponed || failover.has_services() => {}
+                    () = sleep(until_tick(TICK)), if is_postponed || failover.has_services() => {}
                 }
             }
         }

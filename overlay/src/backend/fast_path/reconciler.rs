@@ -33,6 +33,7 @@ use crate::host::kernel::topology::LinkInfo;
 use crate::host::kernel::traffic_control::{Slot, TcHook};
 use crate::host::kernel::{conntrack, offloads, sysctl};
 use crate::host::system::cpu_time::measure_cpu_time;
+use crate::host::system::tick::until_tick;
 
 /// How often the reconciler polls the state for which the kernel sends no notifications, and sends the
 /// programs a heartbeat.
@@ -120,7 +121,7 @@ impl Reconciler {
             let due = Instant::now() + if is_complete { RECONCILE_LATER } else { RECONCILE_SOON };
             loop {
                 self.publish();
-                if timeout(HEARTBEAT_INTERVAL, changes.next()).await.is_ok() {
+                if timeout(until_tick(HEARTBEAT_INTERVAL), changes.next()).await.is_ok() {
                     sleep(CHANGE_DELAY).await;
                     break;
                 }

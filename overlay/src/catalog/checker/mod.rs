@@ -31,6 +31,7 @@ use self::probe::{Prober, RETRY_INTERVAL};
 use super::table::{Claim, Table};
 use crate::host::kernel::activity;
 use crate::host::system::mutex::lock;
+use crate::host::system::tick::until_tick;
 use crate::problem::{log_info, log_warn, retract};
 
 /// The time between the starts of two rounds.
@@ -133,7 +134,7 @@ impl LivenessChecker {
             if is_idle != *self.is_idle.borrow() {
                 self.is_idle.send_replace(is_idle);
             }
-            sleep(CHECK_INTERVAL).await;
+            sleep(until_tick(CHECK_INTERVAL)).await;
         }
     }
 

@@ -1,8 +1,12 @@
-//! Polls a file for changes.
+//! Polls a file for changes, and tells when a poll is worth its cost.
 
-use std::fs;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+use tokio::io::unix::AsyncFd;
 
 /// Detects that a file was written, replaced or removed. It follows symbolic links.
 pub(crate) struct FileWatch {
@@ -22,5 +26,40 @@ impl FileWatch {
             (metadata.ino(), metadata.len(), metadata.ctime(), metadata.ctime_nsec())
         });
         self.stamp.replace(stamp) != Some(stamp)
+    }
+}
+
+/// Reports that files may have changed. The caller must still poll now and then, because there is no event if
+/// the target of a symbolic link changes.
+pub(crate) struct DirectoryEvents {
+    inotify: Inotify,
+    readable: AsyncFd<OwnedFd>,
+}
+
+impl DirectoryEvents {
+    /// # Errors
+    /// Fails if the user has too many inotify instances.
+    pub(crate) fn open() -> io::Result<Self> {
+        let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC)?;
+        let readable = AsyncFd::new(inotify.as_fd().try_clone_to_owned()?)?;
+        Ok(Self { inotify, readable })
+    }
+
+    /// Watches the directory of `file`, unless it does so already. Returns false if that is impossible.
+    pub(crate) fn watch_beside(&self, file: &Path) -> bool {
+        let changes = AddWatchFlags::IN_CREATE
+            | AddWatchFlags::IN_MOVED_TO
+            | AddWatchFlags::IN_CLOSE_WRITE
+            | AddWatchFlags::IN_DELETE;
+        file.parent().is_some_and(|directory| self.inotify.add_watch(directory, changes).is_ok())
+    }
+
+    /// Waits for an event, and discards all that are queued.
+    pub(crate) async fn next(&self) {
+        let ready = self.readable.readable().await;
+        while self.inotify.read_events().is_ok() {}
+        if let Ok(mut ready) = ready {
+            ready.clear_ready();
+        }
     }
 }

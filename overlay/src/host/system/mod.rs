@@ -13,4 +13,5 @@ pub(crate) mod retry;
 pub(crate) mod service_manager;
 pub(crate) mod state_file;
 pub(crate) mod tasks;
+pub(crate) mod tick;
 pub(crate) mod unix_socket;

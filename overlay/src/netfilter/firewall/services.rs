@@ -6,11 +6,12 @@ use anyhow::{Context as _, anyhow};
 use overlay_api::wire::problem::Code;
 use overlay_types::{Family, Vni};
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use tracing::debug;
 
 use super::{
     Installer, Outcome, OutcomeReporter, Reconcile, RuleListing, check_chain, find, iptables_name,
-    reconciler, remove_table, run,
+    reconciler, remove_table, ruleset_version, run,
 };
 use crate::host::kernel::nftables::table::is_missing;
 use crate::netfilter::rules::docker_table::{DOCKER_TABLE, Mark};
@@ -20,7 +21,8 @@ use crate::netfilter::rules::services::{self, ServiceAccess};
 /// Keeps the rules equal to `wanted`, for as long as the future is polled. Does nothing while that is `None`.
 pub(crate) async fn maintain(vni: Vni, wanted: watch::Receiver<Option<ServiceAccess>>, interval: Duration) {
     let reporter = OutcomeReporter::new(Code::LoadBalancer);
-    reconciler::run_loop(Checks { vni, wanted, table: Installer::default(), reporter }, interval).await;
+    let checks = Checks { vni, wanted, table: Installer::default(), in_sync: None, reporter };
+    reconciler::run_loop(checks, interval).await;
 }
 
 /// Removes the rules. A failure is ignored, because they match nothing without the load balancer.
@@ -58,6 +60,8 @@ struct Checks {
     vni: Vni,
     wanted: watch::Receiver<Option<ServiceAccess>>,
     table: Installer,
+    /// What the last check has installed, and the [`ruleset_version`] before it.
+    in_sync: Option<(ServiceAccess, u32)>,
     reporter: OutcomeReporter,
 }
 
@@ -91,8 +95,16 @@ impl Reconcile for Checks {
 
     async fn check(&mut self, _: bool) {
         let Some(access) = self.wanted.borrow_and_update().clone() else { return };
-        let iptables = reconcile_iptables(access.own.family(), self.vni, Some(&access)).await;
+        let family = access.own.family();
+        let version = spawn_blocking(move || ruleset_version(family)).await.unwrap_or_default();
+        let state = version.map(|version| (access.clone(), version));
+        if state.is_some() && state == self.in_sync {
+            return;
+        }
+
+        let iptables = reconcile_iptables(family, self.vni, Some(&access)).await;
         let result = iptables.and(self.reconcile_marking(&access).await);
+        self.in_sync = state.filter(|_| result.is_ok());
         self.reporter.report(
             result.map_err(|error| anyhow!("dockerd may drop connections to this host's replicas: {error}")),
             "repairing the rules that let connections to services pass dockerd's rules",

@@ -21,6 +21,7 @@ use crate::host::kernel::conntrack::tcp::{self, Key, Lookup, Stage};
 use crate::host::kernel::sysctl::{self, Timeout};
 use crate::host::kernel::tcp_sockets::{HostSockets, Place, Sockets as _};
 use crate::host::system::cpu_time::measure_cpu_time;
+use crate::host::system::tick::until_tick;
 use crate::problem::{log_info, log_warn};
 
 /// The polling interval after resets were found. It is short, because a client that resets all of its
@@ -96,7 +97,7 @@ impl Releaser {
         let packets = || programs.as_deref().map(Programs::counters);
         let mut last_pass = (Instant::now(), packets());
         loop {
-            sleep(interval).await;
+            sleep(if interval == idle_interval { until_tick(interval) } else { interval }).await;
             let with_resets =
                 programs.clone().filter(|programs| programs.has_resets() || !self.survivors.is_empty());
             interval =
