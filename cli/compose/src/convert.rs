@@ -12,12 +12,12 @@ use overlay_api::containers::{
     ALLOW, INTERNAL, INTERNAL_MARKER, NETWORK as NAME, NETWORKS, RESOLV_CONF, allow,
 };
 
-use super::project::{Project, Service, Spelling, entries, scalar};
+use super::view::{Network, Project, Service, Spelling};
+use super::written::entries;
 use super::{HEADER, OPTION_COMMENT, Options, dns};
 
 /// The `driver_opts` that can be dropped without exposing the project.
-pub(super) const HARMLESS_OPTIONS: [&str; 2] =
-    ["com.docker.network.driver.mtu", "com.docker.network.bridge.name"];
+const HARMLESS_OPTIONS: [&str; 2] = ["com.docker.network.driver.mtu", "com.docker.network.bridge.name"];
 /// The settings of a network whose purpose the overlay and the labels take over.
 const REPLACED_SETTINGS: [&str; 5] = ["attachable", "driver", "external", "internal", "name"];
 /// The label that tells Traefik which of a container's addresses to use.
@@ -33,7 +33,7 @@ pub(super) struct NothingJoins(pub(super) Vec<String>);
 /// Returns the override file and notes for the user.
 pub(super) fn render(project: &Project, options: &Options) -> Result<(String, Vec<String>)> {
     ensure!(!project.services.is_empty(), "the project has no services");
-    let used: BTreeSet<&str> = project.services.values().flat_map(Service::networks).collect();
+    let used: BTreeSet<&str> = project.services.values().flat_map(Service::network_keys).collect();
     if let Some(unknown) = options.local.iter().find(|network| !used.contains(network.as_str())) {
         let used = list(used.iter().map(|network| name(network)));
         bail!("--local names {}, but the project's services use only these networks: {used}", name(unknown));
@@ -142,13 +142,13 @@ impl<'a> Conversion<'a> {
     /// network joins `weft` in addition, because the project has no network to map.
     fn service(&mut self, key: &str, service: &'a Service, adds_network: bool) -> Result<String> {
         let mut lines = String::new();
-        if let Some(mode) = &service.mode {
+        if let Some(mode) = &service.network_mode {
             self.notes.push(format!("{} has network_mode {}, and is left as it is", name(key), name(mode)));
             return Ok(lines);
         }
 
         let (mapped, kept): (Vec<&str>, Vec<&str>) =
-            service.networks().into_iter().partition(|network| self.reason_to_keep(network).is_none());
+            service.network_keys().into_iter().partition(|network| self.reason_to_keep(network).is_none());
         self.note_kept_networks(key, &kept);
         let adds_network =
             adds_network && kept.iter().any(|network| self.reason_to_keep(network) == Some(Kept::External));
@@ -257,18 +257,18 @@ impl<'a> Conversion<'a> {
     /// so each of them needs all the aliases.
     fn attachments(&mut self, key: &str, service: &Service, mapped: &[&str]) -> Result<String> {
         let mut aliases = BTreeSet::new();
-        for (network, attachment) in &service.attachments {
+        for (network, attachment) in &service.networks {
             if !mapped.contains(&network.as_str()) {
                 continue;
             }
 
             let [key, network] = [key, network].map(name);
+            ensure!(
+                !attachment.has_fixed_ip(),
+                "{key} has a fixed address in the network {network}, which would not fit a host's subnet: \
+                 remove it and use the service's name, or pass --local {network}"
+            );
             for setting in attachment.settings.keys() {
-                ensure!(
-                    setting != "ipv4_address" && setting != "ipv6_address",
-                    "{key} has a fixed address in the network {network}, which would not fit a host's \
-                     subnet: remove it and use the service's name, or pass --local {network}"
-                );
                 if mapped.len() > 1 && !setting.ends_with("priority") {
                     self.notes.push(format!(
                         "{key} gets one interface for several networks, so it may lose its {} in {network}",
@@ -293,11 +293,11 @@ impl<'a> Conversion<'a> {
 
     /// If the label names a network that the container has left, Traefik logs a warning and picks any other.
     fn must_redirect_traefik(&self, service: &Service, mapped: &[&str], kept: &[&str]) -> bool {
-        let Some(label) = service.labels.get(TRAEFIK_NETWORK).and_then(scalar) else { return false };
+        let Some(label) = service.labels.get(TRAEFIK_NETWORK) else { return false };
         let is_named = |key: &&str| {
             let network = self.project.network(key);
-            label == *key
-                || network.value("name").as_ref() == Some(&label)
+            label == key
+                || network.value("name").as_ref() == Some(label)
                 || (network.shared_name.is_none() && label.ends_with(&format!("_{key}")))
         };
 
@@ -318,7 +318,7 @@ impl<'a> Conversion<'a> {
         );
 
         let networks = service
-            .networks()
+            .network_keys()
             .into_iter()
             .map(|network| self.logical_name(network))
             .collect::<Result<BTreeSet<_>>>()?;
@@ -342,7 +342,7 @@ impl<'a> Conversion<'a> {
         }
 
         let is_internal =
-            service.networks().iter().all(|network| self.project.network(network).is_on("internal"));
+            service.network_keys().iter().all(|network| self.project.network(network).is_on("internal"));
         if is_internal && !service.labels.contains_key(INTERNAL) {
             labels.insert(INTERNAL, "true".to_owned());
         }
@@ -368,13 +368,11 @@ impl<'a> Conversion<'a> {
         let network = self.project.network(key);
         let shown = name(key);
 
-        // Other options may restrict ports or traffic, so dropping them would expose the project.
-        let options = network.settings.get("driver_opts").map_or_default(entries);
-        if let Some(option) = options.keys().find(|option| !HARMLESS_OPTIONS.contains(&option.as_str())) {
+        if let Some(option) = essential_option(&network) {
             bail!(
                 "the network {shown} has the option {}, which {NAME} cannot keep: remove it, or pass --local \
                  {shown}. To publish a port at one address, write that in `ports`",
-                name(option)
+                name(&option)
             );
         }
 
@@ -410,6 +408,12 @@ impl<'a> Conversion<'a> {
         let tag = if has_settings { " !override" } else { "" };
         Ok(format!("  {}:{tag} {{name: {NAME}, external: true}}\n", quoted(key)))
     }
+}
+
+/// Returns one of the `driver_opts` that may restrict ports or traffic, and so must not be dropped.
+pub(super) fn essential_option(network: &Network) -> Option<String> {
+    let options = entries(network.settings.get("driver_opts")?);
+    options.into_keys().find(|option| !HARMLESS_OPTIONS.contains(&option.as_str()))
 }
 
 fn list(items: impl IntoIterator<Item = impl ToString>) -> String {

@@ -7,8 +7,8 @@ use anyhow::Result;
 use serde_json::Value;
 
 use super::Options;
-use super::convert::{self, HARMLESS_OPTIONS, NothingJoins};
-use super::project::{Project, Service, entries};
+use super::convert::{self, NothingJoins};
+use super::view::{Attachment, Project, Service};
 
 /// The key with which a network asks to stay local to each host.
 const LOCAL_KEY: &str = "x-local";
@@ -19,10 +19,8 @@ pub fn isolate(
     document: &Value,
     special_networks: &BTreeSet<String>,
 ) -> Result<(Option<String>, Vec<String>)> {
-    let mut project = Project::default();
-    project.add(document, true);
-
-    let used: BTreeSet<&str> = project.services.values().flat_map(Service::networks).collect();
+    let project = Project::read(document)?;
+    let used: BTreeSet<&str> = project.services.values().flat_map(Service::network_keys).collect();
     let local = used.into_iter().filter(|key| must_stay_local(&project, key, special_networks));
     let options = Options {
         isolate: true,
@@ -41,14 +39,8 @@ fn must_stay_local(project: &Project, key: &str, special_networks: &BTreeSet<Str
     let network = project.network(key);
     let is_special = network.is_on("external")
         && network.value("name").is_some_and(|name| special_networks.contains(&name));
+    let has_own_options = convert::essential_option(&network).is_some();
 
-    let options = network.settings.get("driver_opts").map_or_default(entries);
-    let has_own_options = options.keys().any(|option| !HARMLESS_OPTIONS.contains(&option.as_str()));
-
-    let mut attachments = project.services.values().filter_map(|service| service.attachments.get(key));
-    let has_fixed_address = attachments.any(|attachment| {
-        ["ipv4_address", "ipv6_address"].iter().any(|setting| attachment.settings.contains_key(*setting))
-    });
-
-    network.is_on(LOCAL_KEY) || is_special || has_own_options || has_fixed_address
+    let mut attachments = project.services.values().filter_map(|service| service.networks.get(key));
+    network.is_on(LOCAL_KEY) || is_special || has_own_options || attachments.any(Attachment::has_fixed_ip)
 }

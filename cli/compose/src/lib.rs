@@ -8,7 +8,8 @@
 //! | [`resolve`] | lets Compose resolve the project | |
 //! | [`yaml`] | reads the files that need no Compose | yes |
 //! | `syntax` | parses all YAML that Compose reads and prints, for `cli deploy` | yes |
-//! | [`project`] | models the project's network settings | yes |
+//! | [`view`] | gives types to the settings that this command and `cli deploy` read | yes |
+//! | `written` | reads the network settings into that view, in all their forms | yes |
 //! | [`convert`] | computes the override file | yes |
 //! | `deployed` | chooses the options for `cli deploy` | yes |
 //! | [`dns`] | decides how a service's queries reach overlayd | yes |
@@ -24,12 +25,13 @@ mod dotenv;
 mod files;
 mod install;
 mod program;
-mod project;
 mod resolve;
 mod syntax;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests;
+pub mod view;
+mod written;
 mod yaml;
 
 use std::io::Write;

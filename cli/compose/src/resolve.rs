@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::files::{Files, Origin};
 use super::program::Program;
-use super::project::Project;
+use super::view::Project;
 use super::yaml;
 
 /// Replaces the project's name, so that the network names that Compose derives from it can be recognized.

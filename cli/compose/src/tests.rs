@@ -6,7 +6,7 @@ use std::fs;
 use anyhow::Result;
 use weft_test_support::encodings;
 
-use super::project::Project;
+use super::view::Project;
 use super::{Files, Options, convert, dotenv, yaml};
 
 fn render(text: &str) -> Result<(String, Vec<String>)> {
@@ -92,6 +92,35 @@ networks:
     assert_eq!(text.split_once('\n').unwrap().1, expected);
     let subjects: Vec<&str> = notes.iter().map(|note| note.split(' ').next().unwrap()).collect();
     assert_eq!(subjects, ["agent", "cron", "vault", "the", "other"]);
+}
+
+#[test]
+fn short_forms_and_variables_are_accepted_in_every_key() {
+    let (text, notes) = render(
+        "
+services:
+  web:
+    build: .
+    scale: ${COUNT}
+    depends_on: [db]
+    tmpfs: /run
+    hostname: 7
+    labels: {a: 1, b: null}
+    ports: [80, '${PORT}:80', {target: '${PORT}', published: 80}]
+    volumes: [/data, {type: bind, source: ., target: /src, read_only: '${LOCKED}'}]
+    secrets: [key]
+    dns_search: example.com
+    network_mode: host
+  db: {volumes: ['${FILE:-/etc/other.conf}:/etc/resolv.conf:ro'], deploy: 5}
+volumes: [invalid]
+---
+services: {web: {network_mode: '', dns_search: []}}",
+    )
+    .unwrap();
+
+    assert!(text.contains("services:\n  web:\n    volumes:"), "{text}");
+    assert!(notes[0].starts_with("db has DNS settings of its own"), "{notes:?}");
+    assert_eq!(notes[1], "web uses the host's DNS settings instead of its dns_search");
 }
 
 #[test]

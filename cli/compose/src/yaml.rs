@@ -6,8 +6,7 @@ use cli_common::output::name;
 use serde_json::Value;
 use weft_common::yaml::{LocalTag, Stream};
 
-use super::project::{entries, scalar};
-use super::syntax;
+use super::{syntax, view::scalar, written::entries};
 
 /// The number of mappings around a service's setting: the document, `services` and the service.
 const SETTING_DEPTH: usize = 3;

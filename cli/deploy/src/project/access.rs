@@ -4,7 +4,7 @@
 //! The label that isolation generates admits all of those. The proxy of `cli ingress` needs no check, because
 //! [`super::domains`] adds it to the label.
 
-use std::{collections::BTreeSet, iter::successors};
+use std::collections::BTreeSet;
 
 use cli_common::section::english_list;
 use overlay_api::containers::{
@@ -30,7 +30,7 @@ pub(super) fn note(project: &str, view: &Project, name: &str) -> Option<String> 
     let server = Namespace::of(project, view, name);
     let is_shut_out = |other: &&String| {
         let client = Namespace::of(project, view, other);
-        owner(view, other) != owner(view, name)
+        view.namespace_owner(other) != view.namespace_owner(name)
             && !client.networks().is_disjoint(&server.networks())
             && !server.admits(&client)
     };
@@ -44,15 +44,10 @@ pub(super) fn note(project: &str, view: &Project, name: &str) -> Option<String> 
     ))
 }
 
-/// Returns the service whose network namespace a service uses.
-fn owner<'a>(view: &'a Project, name: &'a str) -> &'a str {
-    let next = |name: &&str| view.services.get(*name)?.network_mode.as_ref()?.strip_prefix("service:");
-    successors(Some(name), next).take(view.services.len()).last().unwrap_or(name)
-}
-
 impl<'a> Namespace<'a> {
     fn of(project: &'a str, view: &'a Project, name: &str) -> Self {
-        let members = view.services.iter().filter(|(other, _)| owner(view, other) == owner(view, name));
+        let owner = view.namespace_owner(name);
+        let members = view.services.iter().filter(|(other, _)| view.namespace_owner(other) == owner);
         Self { project, members: members.collect() }
     }
 

@@ -13,7 +13,7 @@ use cli_protocol::projects::Resolved;
 use serde_json::{Map, Value, json};
 
 pub(crate) use self::versions::remove_marks;
-use super::view::{self, MountKind};
+use super::view::{self, MountKind, Spelling};
 
 /// The settings that only decide when and where a service runs. A change of them does not change its
 /// containers.
@@ -91,7 +91,7 @@ pub(super) fn replace_links(document: &mut Value) -> Result<()> {
 
     for (target, added) in grouped::<_, _, Vec<&str>>(aliases) {
         for (network, attachment) in project.services.get(target).iter().flat_map(|target| &target.networks) {
-            let own = attachment.aliases.iter().map(String::as_str);
+            let own = attachment.aliases.iter().filter_map(Spelling::text);
             let all: BTreeSet<&str> = own.chain(added.iter().copied()).collect();
             services[target]["networks"][network]["aliases"] = json!(all);
         }

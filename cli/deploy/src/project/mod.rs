@@ -6,7 +6,6 @@
 //! | `references` | Finds the files and variables that Compose needs for that | Yes |
 //! | `paths` | Translates between this machine's paths and those that Compose sees | Yes |
 //! | [`document`] | Reads the resolved project, and splits it into one definition for each service | Yes |
-//! | [`view`] | Gives types to the settings that Weft reads | Yes |
 //! | `keys` | Decides which of Compose's keys work, and which are named or refused | Yes |
 //! | `access` | Finds the services that a `weft.allow` label shuts out | Yes |
 //! | `settings`, `domains` | Read what the planner must know of a service | Yes |
@@ -38,7 +37,6 @@ mod source;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests;
-pub(crate) mod view;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -47,6 +45,7 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow};
 use cli_common::{output, section::english_list};
+pub(crate) use cli_compose::view;
 use cli_protocol::projects::{
     Definition, IMAGE_LABEL, REVISION_LABEL, hash,
     image::check_reference,

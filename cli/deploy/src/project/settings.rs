@@ -55,9 +55,9 @@ pub(super) fn wishes(project: &view::Project, name: &str) -> Result<Wishes> {
 
     let is_local = |key: &&String| {
         project.networks.get(*key).is_none_or(|network| {
-            network.name != NETWORK
-                && !network.external
-                && network.driver.as_ref().is_none_or(|driver| driver == "bridge")
+            network.value("name").as_deref() != Some(NETWORK)
+                && !network.is_on("external")
+                && network.value("driver").is_none_or(|driver| driver == "bridge")
         })
     };
     let volumes = service.volumes.iter().map(|mount| mount.target.as_str());
@@ -126,7 +126,7 @@ pub(super) fn service(project: &view::Project, own: &view::Project, name: &str) 
         starts_first: update.order == Some(Order::StartFirst),
         parallelism: update.parallelism.map(|count| u32::try_from(count).unwrap_or(u32::MAX)),
         container_name: settings.container_name.clone(),
-        is_in_overlay: networks.any(|network| network.name == NETWORK),
+        is_in_overlay: networks.any(|network| network.value("name").as_deref() == Some(NETWORK)),
         is_job: dependents.any(|dependency| dependency.condition == Condition::Completed),
         may_be_job: !keeps_running,
         ..Service::default()

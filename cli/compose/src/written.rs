@@ -1,5 +1,7 @@
-//! The network-related settings of a Compose project, from its files or from the output of `compose config`.
-//! This module performs no I/O.
+//! Reads the settings that affect the override file into the [view](super::view), from the output of
+//! `compose config` or as the user has written them. This module performs no I/O.
+//!
+//! It accepts short forms and variables, and never fails because of a setting that it does not need.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,68 +9,7 @@ use cli_common::{json::items, output::name};
 use overlay_api::containers::RESOLV_CONF;
 use serde_json::Value;
 
-pub(super) type Settings = BTreeMap<String, Value>;
-
-#[derive(Debug, Default)]
-pub(super) struct Project {
-    /// The file format version. Compose v1 requires the same version in all files.
-    pub version: Option<String>,
-    pub services: BTreeMap<String, Service>,
-    pub networks: BTreeMap<String, Network>,
-}
-
-#[derive(Debug, Default)]
-pub(super) struct Service {
-    pub mode: Option<String>,
-    /// The networks that the service lists.
-    pub attachments: BTreeMap<String, Attachment>,
-    pub labels: Settings,
-    /// The names of all settings that have a value.
-    keys: BTreeSet<String>,
-    pub has_own_resolv_conf: bool,
-    pub dns_servers: Vec<String>,
-    /// The settings `container_name` and `hostname`, as the user has written them.
-    pub names: BTreeMap<&'static str, String>,
-    /// The names that the service's own links define.
-    pub link_aliases: BTreeSet<String>,
-}
-
-#[derive(Debug, Default)]
-pub(super) struct Attachment {
-    pub aliases: BTreeSet<Spelling>,
-    /// All other settings.
-    pub settings: Settings,
-}
-
-#[derive(Debug, Default, Clone)]
-pub(super) struct Network {
-    pub settings: Settings,
-    /// The name by which other projects know the network, unless Compose derives it from the project's name.
-    pub shared_name: Option<Spelling>,
-}
-
-/// A value that the override file may have to repeat.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Spelling {
-    /// The value as the user has written it, with its variables.
-    Written(String),
-    /// Only the interpolated value is known, which may be secret or differ between hosts.
-    Unknown,
-}
-
-impl Spelling {
-    pub(super) fn text(&self) -> Option<&str> {
-        if let Self::Written(text) = self { Some(text) } else { None }
-    }
-}
-
-pub(super) fn scalar(value: &Value) -> Option<String> {
-    match value {
-        Value::String(text) => Some(text.clone()),
-        Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
-        _ => None,
-    }
-}
+use super::view::{Attachment, Network, Project, Service, Settings, Spelling, scalar};
 
 /// Reads a mapping, or its alternative form: a list of `KEY` or `KEY=VALUE`.
 pub(super) fn entries(value: &Value) -> Settings {
@@ -88,22 +29,24 @@ fn has_value(value: &Value) -> bool {
 
 impl Service {
     fn add(&mut self, settings: &Value) {
-        self.mode = scalar(&settings["network_mode"]).or(self.mode.take()).filter(|mode| !mode.is_empty());
+        self.network_mode =
+            scalar(&settings["network_mode"]).or(self.network_mode.take()).filter(|mode| !mode.is_empty());
         for (network, added) in entries(&settings["networks"]) {
-            let attachment = self.attachments.entry(network).or_default();
+            let attachment = self.networks.entry(network).or_default();
             attachment.aliases.extend(items(&added["aliases"]).filter_map(scalar).map(Spelling::Written));
             attachment.settings.extend(entries(&added).into_iter().filter(|entry| entry.0 != "aliases"));
         }
-        self.labels.extend(entries(&settings["labels"]));
+        for (label, value) in entries(&settings["labels"]) {
+            self.labels.insert(label, scalar(&value).unwrap_or_default());
+        }
+        self.container_name = scalar(&settings["container_name"]).or(self.container_name.take());
+        self.hostname = scalar(&settings["hostname"]).or(self.hostname.take());
+        self.links.extend(items(&settings["links"]).filter_map(scalar));
+        self.external_links.extend(items(&settings["external_links"]).filter_map(scalar));
+        self.dns.extend(items(&settings["dns"]).chain([&settings["dns"]]).filter_map(scalar));
         self.keys
             .extend(entries(settings).into_iter().filter(|entry| has_value(&entry.1)).map(|entry| entry.0));
-        self.dns_servers.extend(items(&settings["dns"]).chain([&settings["dns"]]).filter_map(scalar));
-        for key in ["container_name", "hostname"] {
-            self.names.extend(scalar(&settings[key]).map(|name| (key, name)));
-        }
-        let links = items(&settings["links"]).chain(items(&settings["external_links"]));
-        self.link_aliases
-            .extend(links.filter_map(|link| Some(link.as_str()?.rsplit(':').next()?.to_owned())));
+
         let is_resolv_conf = |mount: &Value| match mount.as_str() {
             Some(short) => short.split(':').skip(1).any(|part| part == "/etc/resolv.conf"),
             None => mount["target"] == "/etc/resolv.conf",
@@ -111,20 +54,6 @@ impl Service {
         let mut mounts = ["volumes", "configs", "secrets"].into_iter().flat_map(|key| items(&settings[key]));
         self.has_own_resolv_conf |=
             mounts.any(|mount| is_resolv_conf(mount) && !mount.to_string().contains(RESOLV_CONF));
-    }
-
-    pub(super) fn has(&self, setting: &str) -> bool {
-        self.keys.contains(setting)
-    }
-
-    pub(super) fn networks(&self) -> Vec<&str> {
-        if self.mode.is_some() || self.has("provider") {
-            Vec::new()
-        } else if self.attachments.is_empty() {
-            vec!["default"]
-        } else {
-            self.attachments.keys().map(String::as_str).collect()
-        }
     }
 }
 
@@ -152,15 +81,6 @@ impl Network {
         };
         self.shared_name = shared.map(Spelling::Written);
     }
-
-    pub(super) fn value(&self, setting: &str) -> Option<String> {
-        self.settings.get(setting).and_then(scalar)
-    }
-
-    pub(super) fn is_on(&self, setting: &str) -> bool {
-        let is_true = |text: String| ["true", "yes", "y", "on"].contains(&text.to_ascii_lowercase().as_str());
-        self.settings.get(setting).is_some_and(Value::is_object) || self.value(setting).is_some_and(is_true)
-    }
 }
 
 impl Project {
@@ -175,17 +95,6 @@ impl Project {
         }
     }
 
-    pub(super) fn network(&self, key: &str) -> Network {
-        self.networks.get(key).cloned().unwrap_or_default()
-    }
-
-    /// Returns the service whose network namespace the service `key` uses. That is `key` itself, unless it is
-    /// a sidecar.
-    pub(super) fn namespace_owner<'a>(&'a self, key: &'a str) -> &'a str {
-        let next = |key: &&str| self.services.get(*key)?.mode.as_ref()?.strip_prefix("service:");
-        std::iter::successors(Some(key), next).take(self.services.len()).last().unwrap_or(key)
-    }
-
     /// Describes a setting that affects the override file, and is known only after interpolation.
     pub(super) fn unresolved_setting(&self) -> Option<String> {
         for (key, network) in &self.networks {
@@ -196,7 +105,7 @@ impl Project {
             }
         }
         self.services.iter().find_map(|(key, service)| {
-            if service.mode.iter().chain(service.attachments.keys()).any(|name| name.contains('$')) {
+            if service.network_mode.iter().chain(service.networks.keys()).any(|name| name.contains('$')) {
                 return Some(format!("the networks of {} depend on a variable", name(key)));
             }
             (service.has("label_file") || service.labels.keys().any(|key| key.starts_with('$')))
@@ -209,7 +118,7 @@ impl Project {
         let aliases = self
             .services
             .values()
-            .flat_map(|service| service.attachments.values())
+            .flat_map(|service| service.networks.values())
             .flat_map(|attachment| &attachment.aliases);
         let names = self.networks.values().filter_map(|network| network.shared_name.as_ref());
         aliases.chain(names).filter_map(Spelling::text).collect()
@@ -233,11 +142,11 @@ impl Project {
             }
         }
         for (key, service) in &mut self.services {
-            service.names = written.services.get(key).map_or_default(|original| original.names.clone());
-            for (network, Attachment { aliases, .. }) in &mut service.attachments {
-                let original =
-                    written.services.get(key).and_then(|original| original.attachments.get(network));
-                let original = original.map_or_default(|attachment| attachment.aliases.clone());
+            let original = written.services.get(key).cloned().unwrap_or_default();
+            service.container_name = original.container_name;
+            service.hostname = original.hostname;
+            for (network, Attachment { aliases, .. }) in &mut service.networks {
+                let original = original.networks.get(network).map_or_default(|own| own.aliases.clone());
                 let is_same = original.iter().map(value).collect::<BTreeSet<_>>()
                     == aliases.iter().map(Spelling::text).collect();
                 *aliases = if is_same { original } else { [Spelling::Unknown].into() };
