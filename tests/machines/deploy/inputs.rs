@@ -50,7 +50,8 @@ fn configuration(site: &Site<'_>) -> Result<()> {
     write_project(site, "configured", json!({"app": app}))?;
     let dockerfile = "FROM busybox\nCOPY compose.yaml /\n";
     site.write("configured/Dockerfile", dockerfile)?;
-    let output = deploy(site, "configured", "app opens 81/tcp on every public address of web1 and web2")?;
+    let accepting = "configured --accept ignored-mac-address";
+    let output = deploy(site, accepting, "app opens 81/tcp on every public address of web1 and web2")?;
 
     // The Docker of Debian 12 ignores `mac_address`, and that of Debian 13 applies it.
     let script = "docker exec $(docker ps -qf name=configured-app) busybox cat /sys/class/net/eth0/address";
@@ -59,7 +60,10 @@ fn configuration(site: &Site<'_>) -> Result<()> {
 
     // All layers come from the cache, so the image also keeps its date.
     site.write("configured/Dockerfile", &[dockerfile, SETTINGS].concat())?;
-    deploy(site, "configured", "is deployed")?;
+    if lacks_address {
+        site.expect("cli deploy configured --yes", 3, "add --accept ignored-mac-address")?;
+    }
+    deploy(site, accepting, "is deployed")?;
     expect_signal("SIGINT")?;
     let output = deploy_unchanged(site, "configured")?;
     ensure!(!output.contains("Note:") && !output.contains("has built"), "{output}");

@@ -30,7 +30,7 @@ use crate::{
     args::DeployArgs,
     cluster::{Cluster, Host},
     planning,
-    planning::{Options, Plan, World, adoption, describe, hooks, records, rollback, steps},
+    planning::{Options, Plan, World, adoption, describe, records, rollback, steps, unmet},
     project,
     project::{Compose, Project, Source},
     session::{Refusal, Session, require_whole_cluster},
@@ -313,7 +313,7 @@ async fn confirm(
         None => describe::rollback_notes(plan, world),
     };
     if let Some(project) = project {
-        notes.extend(session.screen.shortfalls.require_accepted(hooks::skipped(project, plan, world))?);
+        notes.extend(session.screen.shortfalls.require_accepted(unmet::settings(project, plan, world))?);
     } else if let Some(current) = &world.current {
         notes.extend(rollback::job_note(session.project.as_str(), &plan.release, current));
     }

@@ -26,6 +26,7 @@
 //! | [`restore`] | What a failed deployment undoes |
 //! | [`describe`], [`rollback`] | How the plan reads |
 //! | `notes` | What the plan says, once, about the settings of a service |
+//! | [`unmet`] | Which settings a deployment cannot follow |
 //! | [`records`] | What the history and the store say afterwards |
 
 pub(crate) mod adoption;
@@ -37,7 +38,7 @@ pub(crate) mod dumps;
 mod existing;
 mod groups;
 mod homes;
-pub(crate) mod hooks;
+mod hooks;
 pub(crate) mod images;
 pub(crate) mod item;
 mod layer;
@@ -64,6 +65,7 @@ pub(crate) mod steps;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests;
+pub(crate) mod unmet;
 pub(crate) mod unused;
 pub(crate) mod usage;
 pub(crate) mod volumes;
@@ -273,7 +275,7 @@ impl Plan {
         apply_rules_for_data(&mut service, name, draft, world);
         check_count(&service, draft)?;
 
-        service.notes = notes::of_service(project, name, &service, world);
+        service.notes = notes::of_service(project, name, &service);
         self.notes.extend(notes::unseen(&service, current));
 
         self.release.services.insert(name.to_owned(), service);

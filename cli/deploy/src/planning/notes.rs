@@ -10,16 +10,10 @@ use cli_common::section::english_list;
 use cli_protocol::projects::release::Service;
 use overlay_api::{domains::INGRESS, vpn::is_public};
 
-use super::World;
 use crate::project::{Project, view};
 
 /// Returns the notes about a service that has its hosts.
-pub(super) fn of_service(
-    project: &Project,
-    name: &str,
-    service: &Service,
-    world: &World,
-) -> BTreeSet<String> {
+pub(super) fn of_service(project: &Project, name: &str, service: &Service) -> BTreeSet<String> {
     let draft = &project.services[name];
     let mut notes = draft.notes.clone();
     // The plan of `cli ingress up` names the ports of the proxy.
@@ -29,16 +23,6 @@ pub(super) fn of_service(
 
     notes.extend(host_ports(name, &draft.settings, service));
     notes.extend(published_ports(name, service));
-
-    let mut ignoring: Vec<&String> = service.replicas.keys().collect();
-    ignoring.retain(|host| world.hosts.get(*host).is_some_and(|state| state.ignores_mac_address));
-    if draft.settings.has_mac_address() && !ignoring.is_empty() {
-        notes.insert(format!(
-            "{name} does not get its mac_address on {}, because Compose needs Docker 25 or later for that: \
-             upgrade Docker, and pass --recreate {name}",
-            english_list(ignoring)
-        ));
-    }
     notes
 }
 
@@ -174,15 +158,5 @@ mod tests {
         assert!(
             notes(&model, on("web2", settings("old"))).contains("80/tcp on every public address of web2")
         );
-    }
-
-    #[test]
-    fn host_that_ignores_a_mac_address_is_named() {
-        let mut model = Model::new();
-        model.world.hosts.get_mut("web2").unwrap().ignores_mac_address = true;
-
-        let settings = json!({"mac_address": "02:00:00:00:00:07"});
-        assert_eq!(notes(&model, on("web1", settings.clone())), "");
-        assert!(notes(&model, on("all", settings)).starts_with("web does not get its mac_address on web2,"));
     }
 }

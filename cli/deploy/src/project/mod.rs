@@ -55,7 +55,7 @@ use cli_protocol::projects::{
 use overlay_api::{containers::Name, dns::ZONE};
 use serde_json::json;
 
-use self::{build::Build, copies::Copies, files::Rewriter, layout::Layout, view::PullPolicy};
+use self::{build::Build, copies::Copies, files::Rewriter, layout::Layout};
 pub(crate) use self::{
     copies::{Upload, Uploads},
     existing::Existing,
@@ -271,9 +271,6 @@ fn draft(copies: Copies<'_>, layout: &Layout, name: &str) -> Result<Draft> {
 
     let mut notes = keys::check_service(&document::everything_of(document, name, settings), name)?;
     notes.extend(access::note(project.as_str(), view, name));
-    if settings.build.is_some() && settings.pull_policy == PullPolicy::Always {
-        notes.insert(format!("{name} is built whatever its pull_policy says: to pull it, remove `build`"));
-    }
 
     let mut own = document::extract(document, view, name);
     let files = Rewriter::new(copies, layout, name).rewrite(&mut own)?;

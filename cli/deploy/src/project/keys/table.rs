@@ -71,7 +71,7 @@ pub(super) const TABLE: &[(&str, &str, Decision)] = &[
         Named("does not keep a failure of that service from failing the deployment"),
     ),
     // Isolating the project names what a network or a service loses. The planner names the public ports, and
-    // the hosts that ignore a MAC address.
+    // refuses the hosts that ignore a MAC address.
     (SERVICE, "dns dns_opt dns_search extra_hosts.* expose mac_address", Works),
     ("services.*.ports", "name mode host_ip target published protocol app_protocol", Works),
     ("services.*.networks.*", "aliases interface_name ipv4_address ipv6_address mac_address", Works),
@@ -105,7 +105,7 @@ pub(super) const TABLE: &[(&str, &str, Decision)] = &[
     ("secrets.*", "external driver template_driver", Refused("needs Swarm: use `file` or `environment`")),
     ("secrets.*", "driver_opts", Unused),
     ("configs.*", "external template_driver", Refused("needs Swarm: use `file` or `content`")),
-    // One host pulls or builds for all. The planner says when it has not followed a periodic `pull_policy`.
+    // One host pulls or builds for all. The planner refuses a `pull_policy` that asks to pull a built image.
     (SERVICE, "image platform pull_policy pull_refresh_after", Works),
     (BUILD, "context dockerfile dockerfile_inline additional_contexts.* args.* target labels.*", Works),
     (BUILD, "pull no_cache no_cache_filter cache_from cache_to platforms provenance sbom", Works),
