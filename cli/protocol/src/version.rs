@@ -4,6 +4,11 @@ pub use semver::Version;
 
 /// The oldest release that may run on a host or on the operator's machine.
 pub const OLDEST_SUPPORTED: Version = Version::new(0, 7, 0);
+/// The commit from which [`OLDEST_SUPPORTED`] is built.
+const OLDEST_SUPPORTED_COMMIT: &str = "c978b70d";
+/// How a host that has no package of Weft reaches [`OLDEST_SUPPORTED`].
+pub const UPGRADE_WITH_CLI: &str =
+    "run `cli cluster upgrade` and `cli cluster up` with the `cli` of that release";
 /// The release that has added `x-backup`, the verification of snapshots, and merges that spare a database
 /// with a journal. Its overlayd also resets the proxy's connections to lost replicas.
 pub const V0_8_0: Version = Version::new(0, 8, 0);
@@ -14,10 +19,12 @@ pub fn own() -> Version {
     env!("CARGO_PKG_VERSION").parse().expect("the version of a package is valid")
 }
 
-/// Returns the reason why a host below [`OLDEST_SUPPORTED`] is refused, with its fix.
-pub fn unsupported_host() -> String {
+/// Returns the reason why a host below [`OLDEST_SUPPORTED`] is refused. `version` is the host's release, if
+/// that is known, and `how` says how to upgrade the host.
+pub fn unsupported_host(version: Option<&str>, how: &str) -> String {
+    let release = version.map_or("an old release of Weft".to_owned(), |version| format!("Weft {version}"));
     format!(
-        "its release of Weft is older than {OLDEST_SUPPORTED}: run `cli cluster upgrade` with the `cli` of \
-         {OLDEST_SUPPORTED} first, and then with this one"
+        "it has {release}, and this `cli` needs {OLDEST_SUPPORTED} or later. First upgrade it to Weft \
+         {OLDEST_SUPPORTED} (commit {OLDEST_SUPPORTED_COMMIT}): {how}"
     )
 }

@@ -17,10 +17,13 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use cli_common::output::{self, last_line, shell_word, to_line};
-use cli_protocol::cluster::{
-    files::CLI,
-    prefix::Prefix,
-    wire::{LOCKED, READY},
+use cli_protocol::{
+    cluster::{
+        files::CLI,
+        prefix::Prefix,
+        wire::{LOCKED, READY},
+    },
+    version::{UPGRADE_WITH_CLI, unsupported_host},
 };
 use tempfile::TempDir;
 use tokio::{
@@ -288,7 +291,7 @@ impl Ssh {
             let copy = match agent {
                 Agent::Installer(binaries) => self.copy(destination, binaries.for_machine(&machine)?).await?,
                 Agent::Versioned(_) if identities.contains(&OLD_CLI) => {
-                    return Err(LoginError::Host(cli_protocol::version::unsupported_host()));
+                    return Err(LoginError::Host(unsupported_host(None, UPGRADE_WITH_CLI)));
                 }
                 Agent::Versioned(_) => return Err(LoginError::Host(NOT_IN_CLUSTER.to_owned())),
             };

@@ -59,7 +59,10 @@ impl Peer {
 
     /// Fails if this peer is an agent that `cli` no longer works with.
     pub fn require_supported_agent(&self) -> Result<()> {
-        ensure!(self.is_at_least(&OLDEST_SUPPORTED), version::unsupported_host());
+        ensure!(
+            self.is_at_least(&OLDEST_SUPPORTED),
+            version::unsupported_host(None, version::UPGRADE_WITH_CLI)
+        );
         Ok(())
     }
 
@@ -101,7 +104,7 @@ mod tests {
     fn releases_before_0_7_0_are_refused_in_both_directions() {
         for fields in [json!({}), json!({"protocol": 2})] {
             let error = agent(fields.clone()).require_supported_agent().unwrap_err().to_string();
-            assert!(error.contains("`cli cluster upgrade` with the `cli` of 0.7.0 first"), "{error}");
+            assert!(error.contains("Weft 0.7.0 (commit c978b70d): run `cli cluster upgrade`"), "{error}");
 
             let error = caller(fields).require_supported_cli().unwrap_err().to_string();
             assert!(error.contains("older than 0.7.0"), "{error}");

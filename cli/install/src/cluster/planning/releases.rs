@@ -1,7 +1,7 @@
 //! Refuses hosts whose release is older than the oldest one that `cli cluster` supports. All other modules
 //! rely on this check, and never ask what a host's binaries can do. This module performs no I/O.
 
-use cli_protocol::version::{OLDEST_SUPPORTED, Version};
+use cli_protocol::version::{OLDEST_SUPPORTED, UPGRADE_WITH_CLI, Version, unsupported_host};
 use cli_ssh::finding::Finding;
 
 use super::{
@@ -9,9 +9,6 @@ use super::{
     inspected::InspectedHost,
     layout::{Layout, Status},
 };
-
-/// The commit from which [`OLDEST_SUPPORTED`] is built.
-const OLDEST_SUPPORTED_COMMIT: &str = "c978b70d";
 
 /// Parses a version such as `0.7.0`. An invalid one compares as older than all releases.
 pub(super) fn parse(version: &str) -> Option<Version> {
@@ -31,11 +28,7 @@ pub(super) fn is_too_old(version: &str) -> bool {
 }
 
 fn refusal(machine: &InspectedHost, version: &str, how: &str) -> Finding {
-    let text = format!(
-        "it has Weft {version}, and this `cli` needs {OLDEST_SUPPORTED} or later. First upgrade it to Weft \
-         {OLDEST_SUPPORTED} (commit {OLDEST_SUPPORTED_COMMIT}): {how}"
-    );
-    Finding::fatal("version", &machine.facts.name, text)
+    Finding::fatal("version", &machine.facts.name, unsupported_host(Some(version), how))
 }
 
 /// Reports the machines that a command may change, and whose release is too old.
@@ -55,7 +48,7 @@ pub(crate) fn unsupported(layout: &Layout) -> Vec<Finding> {
         let version = installed(machine).filter(|version| is_too_old(version))?;
         let how = match machine.facts.weft.package {
             Some(_) => "install the package of that release",
-            None => "run `cli cluster upgrade` and `cli cluster up` with the `cli` of that release",
+            None => UPGRADE_WITH_CLI,
         };
         Some(refusal(machine, version, how))
     };
