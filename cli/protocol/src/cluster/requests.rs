@@ -76,7 +76,6 @@ requests! {
     ConfigureDocker {
         restart: bool,
         /// New contents for `network.env`, which are rolled back with the rest.
-        #[serde(default)]
         settings: Option<String>,
     } -> PartialFailures;
     /// Starts these services, and waits until DNS and the network `weft` work.

@@ -27,10 +27,8 @@ pub struct StoreState {
     /// The rollback point of an unfinished network change, as JSON.
     pub network_before: Option<String>,
     /// The acknowledgements of requested downgrades.
-    #[serde(default)]
     pub acknowledged: Acknowledgements,
     /// The service addresses, if there is a quorum.
-    #[serde(default)]
     pub services: Registry,
     /// The drain records, if there is a quorum.
     pub drains: Option<Records>,
@@ -83,7 +81,6 @@ pub enum StoreChange {
         from: String,
         to: String,
         /// The protections whose end was requested. They are acknowledged once the config is `to`.
-        #[serde(default)]
         ends: Protections,
     },
     /// Adds the acknowledgements from before a restore.

@@ -95,7 +95,6 @@ pub struct Reachability {
     /// For TCP: the connection is established, but full-sized segments are lost.
     pub hangs: bool,
     /// The VPN into which the sender routes the probe, if it was lost.
-    #[serde(default)]
     pub captured_by: Option<Vpn>,
 }
 
@@ -116,32 +115,25 @@ pub struct Facts {
     /// The distribution's name, from /etc/os-release.
     #[serde(deserialize_with = "checked::line")]
     pub system: String,
-    #[serde(default)]
     pub package_manager: Option<PackageManager>,
-    #[serde(default)]
     pub docker_source: DockerSource,
     /// A directory that an installation would write to, and that is read-only.
-    #[serde(default, deserialize_with = "checked::optional_line")]
+    #[serde(deserialize_with = "checked::optional_line")]
     pub read_only_dir: Option<String>,
     /// The directory for the binaries, if it is mounted with `noexec`.
-    #[serde(default, deserialize_with = "checked::optional_line")]
+    #[serde(deserialize_with = "checked::optional_line")]
     pub noexec_dir: Option<String>,
     pub systemd: Option<u32>,
     pub has_vxlan: bool,
     /// Whether WireGuard is available, in the kernel or in user space.
-    #[serde(default)]
     pub has_wireguard: bool,
     /// Whether WireGuard needs /dev/net/tun, which overlayd's user may not open.
-    #[serde(default)]
     pub is_tun_closed: bool,
     /// Whether it has the key of `cli ingress`.
-    #[serde(default)]
     pub is_entry_host: bool,
     /// Whether other hosts can reach it by IPv6.
-    #[serde(default)]
     pub has_ipv6: bool,
     /// Whether new devices, such as the tunnel, cannot have an IPv6 address.
-    #[serde(default)]
     pub disables_ipv6: bool,
     /// Whether the kernel can limit the memory of containers.
     pub has_memory_limits: bool,
@@ -150,10 +142,9 @@ pub struct Facts {
     pub has_firewall_tool: bool,
     pub firewall: Option<Firewall>,
     /// The rules that `--open-ports` has added to the firewall, or has found there.
-    #[serde(default)]
     pub opened: Vec<AllowRule>,
     /// Weft's binaries whose labels differ from the policy, if `SELinux` enforces one.
-    #[serde(default, deserialize_with = "checked::programs")]
+    #[serde(deserialize_with = "checked::programs")]
     pub mislabeled: Vec<String>,
     /// The free disk space for the store's data, in bytes.
     pub free: u64,
@@ -165,12 +156,11 @@ pub struct Facts {
     /// The address of the default route's interface.
     pub default_address: Option<Ipv4Addr>,
     /// The MAC address of the default route's gateway, which tells two LANs with the same addresses apart.
-    #[serde(default, deserialize_with = "checked::optional_line")]
+    #[serde(deserialize_with = "checked::optional_line")]
     pub gateway_mac: Option<String>,
     /// The interfaces that have an IPv6 address other than the link-local one.
-    #[serde(default, deserialize_with = "checked::words")]
+    #[serde(deserialize_with = "checked::words")]
     pub ipv6_interfaces: Vec<String>,
-    #[serde(default)]
     pub tunnel: Tunnel,
     /// The networks that the host has addresses in or routes to, each with a description. The default route
     /// is omitted.
@@ -185,15 +175,11 @@ pub struct Facts {
     pub docker: Option<Docker>,
     /// Whether this is a new host without a Compose that `cli deploy` can use. The hosts of a cluster are not
     /// checked, so that a cluster that needs no Compose is warned only once.
-    #[serde(default)]
     pub lacks_compose: bool,
-    #[serde(default)]
     pub lacks_restic: bool,
     /// Whether containerd, or podman with CNI, is installed.
-    #[serde(default)]
     pub has_other_runtime: bool,
     /// Whether the standard CNI plugins are installed.
-    #[serde(default)]
     pub has_cni_plugins: bool,
     #[serde(rename = "names", default)]
     pub dns: DnsFacts,
@@ -202,7 +188,6 @@ pub struct Facts {
 
 /// The facts that container DNS and the network `weft` depend on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct DnsFacts {
     /// Whether overlayd runs with DNS enabled.
     pub is_served: bool,
@@ -368,7 +353,7 @@ pub struct DockerOption {
     pub name: String,
     pub value: String,
     /// The configuration file that sets it. `None` for the command line.
-    #[serde(default, deserialize_with = "checked::optional_line")]
+    #[serde(deserialize_with = "checked::optional_line")]
     pub file: Option<String>,
 }
 
@@ -376,7 +361,7 @@ pub struct DockerOption {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Installed {
     /// The output of `weft-cli --version` without the commit, if all binaries are installed.
-    #[serde(default, deserialize_with = "checked::optional_line")]
+    #[serde(deserialize_with = "checked::optional_line")]
     pub version: Option<String>,
     /// The contents of settings, certificates and the cluster's other files, by path. Private keys are never
     /// included.
@@ -384,7 +369,7 @@ pub struct Installed {
     /// SHA-256 of each binary, in hexadecimal.
     pub sums: Vec<String>,
     /// The system package that owns the binaries.
-    #[serde(default, deserialize_with = "checked::optional_word")]
+    #[serde(deserialize_with = "checked::optional_word")]
     pub package: Option<String>,
     /// Whether the store has ever started here.
     pub has_data: bool,
@@ -397,7 +382,7 @@ pub struct Installed {
     /// The values of the variables in `files::WATCHED` with which the running services were started.
     pub in_force: BTreeMap<String, String>,
     /// The output of `systemctl is-enabled` for the backup timer, or `None` if it is not installed.
-    #[serde(default, deserialize_with = "checked::optional_word")]
+    #[serde(deserialize_with = "checked::optional_word")]
     pub backup_timer: Option<String>,
 }
 
