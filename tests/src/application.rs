@@ -180,7 +180,6 @@ impl<'f> Application<'f> {
             Balancing::VirtualIp => {
                 block("docs/guides/compose.md#running-a-project-on-several-hosts", 0)?.to_string()
             }
-            // Hosts of earlier releases understand this override file too.
             Balancing::Dns => {
                 "cli network compose --file shop/compose.yaml >shop/compose.override.yaml\n".to_owned()
             }

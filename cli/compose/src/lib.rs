@@ -96,7 +96,7 @@ struct Options {
 }
 
 impl Options {
-    /// Returns whether the output must be that of release 0.3.0, which also suits podman and older hosts.
+    /// Returns whether the output must omit the links and the DNS label, so that it also suits podman.
     fn is_plain(&self) -> bool {
         !self.isolate && !self.write
     }

@@ -339,7 +339,7 @@ fn confirm<R: Remote>(
         session.screen.print(&format!(
             "Warning: this plan creates a second cluster, apart from the one that is listed in {path}."
         ));
-        // Scripts that were written for earlier releases create further clusters in this way.
+        // With `--yes`, a script may create further clusters in this way.
         if !consent.yes {
             return Ok(Some(session.abort(&format!(
                 ". Repeat the command with one of these options:\n  \
