@@ -64,7 +64,8 @@ fn database_never_loses_sight_of_its_data() -> Result<()> {
     // web1 still has an outdated copy of the volume.
     site.ok("cli undeploy books --yes")?;
     site.edit(FILE, "x-hosts: [web2]", "")?;
-    site.expect("cli deploy books --host web1 --accept ./archive --yes", 0, "db: start 1 replica on web2")?;
+    let deploy = "cli deploy books --host web1 --accept unmoved-services --accept ./archive --yes";
+    site.expect(deploy, 0, "db: start 1 replica on web2")?;
     // A project that was removed has forgotten its jobs.
     expect_runs(site, "1,1,2,2,2")
 }

@@ -313,7 +313,8 @@ async fn confirm(
         None => describe::rollback_notes(plan, world),
     };
     if let Some(project) = project {
-        notes.extend(session.screen.shortfalls.require_accepted(hooks::skipped(project, plan, world))?);
+        let required = plan.shortfalls.iter().cloned().chain(hooks::skipped(project, plan, world));
+        notes.extend(session.screen.shortfalls.require_accepted(required)?);
     } else if let Some(current) = &world.current {
         notes.extend(rollback::job_note(session.project.as_str(), &plan.release, current));
     }

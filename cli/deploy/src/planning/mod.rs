@@ -71,7 +71,7 @@ mod world;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cli_common::section::english_list;
+use cli_common::{section::english_list, shortfall::Shortfall};
 use cli_protocol::projects::{
     Definition,
     release::{Data, Exclusive, Mount, PinnedImage, Release, Service},
@@ -113,6 +113,8 @@ pub(crate) struct Plan {
     pub(crate) moves: Vec<moves::Move>,
     pub(crate) stages: Vec<Stage>,
     pub(crate) notes: Vec<String>,
+    /// The differences from the request that the operator must accept before the first change.
+    pub(crate) shortfalls: Vec<Shortfall>,
 }
 
 /// Plans a deployment of the project.
@@ -136,7 +138,7 @@ pub(crate) fn plan(project: &Project, world: &World, options: &Options) -> Resul
 
     let mut plan = Plan::default();
     let mut problems = Problems::new();
-    for (name, hosts) in placement::place(project, world, options, &mut plan.notes)? {
+    for (name, hosts) in placement::place(project, world, options, &mut plan)? {
         if let Err(why) = plan.add_service(project, &name, &hosts, world, options) {
             problems.push(format!("{name}: {why}"));
         }

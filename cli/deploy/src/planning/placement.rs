@@ -11,30 +11,31 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cli_common::section::english_list;
+use cli_common::{section::english_list, shortfall::Shortfall};
 
-use super::{Options, Problems, World, groups, homes::homes, usage::Usages};
+use super::{Options, Plan, Problems, World, groups, homes::homes, usage::Usages};
 use crate::project::{Draft, Hosts, Project};
 
 type HostSet = BTreeSet<String>;
 type Group<'a> = BTreeSet<&'a str>;
 
-/// Returns the hosts of every service.
+/// Returns the hosts of every service. The `plan` learns which services do not follow `--host`.
 pub(super) fn place(
     project: &Project,
     world: &World,
     options: &Options,
-    notes: &mut Vec<String>,
+    plan: &mut Plan,
 ) -> Result<BTreeMap<String, HostSet>, Problems> {
     let usages = Usages::new(project.services.iter().map(|(name, draft)| (name, &draft.service)));
     let placer = Placer { project, usages, world };
     let names = project.services.keys().map(String::as_str);
     let mut placed = BTreeMap::new();
     let mut unplaced = Vec::new();
+    let mut unmoved = Vec::new();
     let mut problems = Problems::new();
 
     for group in groups::connected(names, |one, other| placer.must_stay_together(one, other)) {
-        match placer.place_group(&group, options, notes) {
+        match placer.place_group(&group, options, &mut unmoved) {
             Ok(hosts) if hosts.is_empty() => unplaced.push(group),
             Ok(hosts) => placer.assign(&group, &hosts, &mut placed),
             Err(why) => problems.push(why),
@@ -66,6 +67,14 @@ pub(super) fn place(
             english_list(world.hosts.keys())
         )]);
     }
+
+    // The option may be meant only for a new service, also in a command that is repeated.
+    let is_used = |host: &String| placed.values().any(|hosts| hosts.contains(host));
+    if options.hosts.iter().all(is_used) {
+        plan.notes.extend(unmoved);
+    } else {
+        plan.shortfalls.extend(unmoved.into_iter().map(|text| Shortfall::new("unmoved-services", text)));
+    }
     Ok(placed)
 }
 
@@ -92,7 +101,7 @@ impl Placer<'_> {
         &self,
         group: &Group<'_>,
         options: &Options,
-        notes: &mut Vec<String>,
+        unmoved: &mut Vec<String>,
     ) -> Result<HostSet, String> {
         if let Some(hosts) = self.named_hosts(group)? {
             return Ok(hosts);
@@ -103,7 +112,7 @@ impl Placer<'_> {
             return Ok(hosts);
         }
         if !options.hosts.is_empty() && hosts != options.hosts {
-            notes.push(format!(
+            unmoved.push(format!(
                 "--host places only new services, and does not move {} from {}. To do that, set x-hosts",
                 english_list(group),
                 english_list(&hosts)

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use cli_common::shortfall::Shortfalls;
 use cli_protocol::projects::{
     Container, State,
     image::Image,
@@ -101,6 +102,20 @@ fn service_without_x_hosts_stays_and_a_new_one_follows_a_project_on_one_host() {
     let planned = try_plan(&model, services, &on("web3")).unwrap();
     assert_eq!([hosts_of(&planned, "web"), hosts_of(&planned, "cron")], [["web2"], ["web3"]]);
     assert!(planned.notes[0].contains("does not move web from web2"));
+    assert_eq!(planned.shortfalls, []);
+}
+
+#[test]
+fn host_option_that_places_nothing_needs_consent() {
+    let mut model = Model::new();
+    let services = json!({"web": {"image": "app"}});
+    model.deploy(services.clone(), &on("web2"));
+    assert_eq!(try_plan(&model, services.clone(), &on("web2")).unwrap().shortfalls, []);
+
+    let planned = try_plan(&model, services, &on("web3")).unwrap();
+    let refusal = Shortfalls::default().require_accepted(planned.shortfalls).unwrap_err().to_string();
+    assert!(refusal.contains("does not move web from web2"), "{refusal}");
+    assert!(refusal.ends_with("--accept unmoved-services"), "{refusal}");
 }
 
 #[test]

@@ -398,7 +398,8 @@ impl<'s> History<'s> {
     }
 
     fn command(&self) -> String {
-        format!("{} --host web{} {OPTIONS}", self.project.command("cli deploy"), self.host + 1)
+        let command = self.project.command("cli deploy");
+        format!("{command} --host web{} --accept unmoved-services {OPTIONS}", self.host + 1)
     }
 
     fn service(&mut self, name: &str) -> &mut Service {

@@ -162,6 +162,13 @@ fn age_is_never_guessed_and_no_command_discards_data_that_may_have_a_backup() {
 }
 
 #[test]
+fn advised_deployment_is_not_refused_if_the_successor_gets_no_service() {
+    let mut loss = Loss { host: "web2".to_owned(), ..loss(&json!({})) };
+    loss.survivors = ["web1", "web3"].map(str::to_owned).into();
+    assert_says(&loss, "`cli deploy DIR --host web4 --accept unmoved-services`");
+}
+
+#[test]
 fn data_that_cannot_be_restored_is_accepted_empty() {
     let backups = [(shop_name(), scheduled(&["shop_data"], Ok(&[])))].into();
     let excluded = Loss { backups, ..loss(&json!({})) };
