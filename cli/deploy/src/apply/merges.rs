@@ -188,6 +188,8 @@ impl Merges {
         for ((host, path), item) in &self.0 {
             let state = &world.hosts[host];
             let summary = item.request(session, host, true, state.links.get(&item.target.root)).await?;
+            // The merge records the operator's modes, so a repeated command would no longer notice this.
+            session.screen.shortfalls.require_accepted(item.rejected_attributes(host, &summary))?;
             preview.notes.extend(item.notes(host, &summary, &session.screen.shortfalls));
             if summary.has_changes() {
                 let _ = writeln!(preview.lines, "  {} on {host}: {}", item.shown, describe(&summary));
@@ -345,13 +347,29 @@ impl Item {
             let is_requested = matches!(self.input, MergeInput::Contents { listing: Some(_), .. });
             notes.push(if is_requested { shortfalls.note(Shortfall::new("kept-files", text)) } else { text });
         }
-        if summary.keeps_attributes {
-            notes.push(format!(
-                "{shown} keeps its owners and modes on {host}, which differ from this machine's. To change \
-                 them, run chown or chmod on {path} there"
-            ));
+        if let Some(shortfall) = self.rejected_attributes(host, summary) {
+            notes.push(shortfalls.note(shortfall));
+        } else if summary.keeps_attributes {
+            notes.push(self.describe_kept_attributes(host));
         }
         notes
+    }
+
+    /// Returns the shortfall of a `chown` or `chmod` that the host does not apply. A rollback asks for none.
+    fn rejected_attributes(&self, host: &str, summary: &Summary) -> Option<Shortfall> {
+        let is_rollback = matches!(self.input, MergeInput::Contents { listing: None, .. });
+        if is_rollback || !summary.rejects_attributes {
+            return None;
+        }
+        Some(Shortfall::new("kept-modes", self.describe_kept_attributes(host)))
+    }
+
+    fn describe_kept_attributes(&self, host: &str) -> String {
+        format!(
+            "{} keeps its owners and modes on {host}, which differ from this machine's. To change them, run \
+             chown or chmod on {} there",
+            self.shown, self.target.path
+        )
     }
 }
 

@@ -72,6 +72,7 @@ pub enum Change {
 
 /// The effect of a merge, as a plan reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts in a wire format")]
 pub struct Summary {
     pub written: usize,
     pub removed: usize,
@@ -86,6 +87,9 @@ pub struct Summary {
     pub is_removal: bool,
     /// Whether the host keeps an owner or a mode although the operator's has changed.
     pub keeps_attributes: bool,
+    /// Whether the operator has made such a change, so that it is not only a trait of another checkout.
+    #[serde(default)]
+    pub rejects_attributes: bool,
     /// The number of entries that the operator lacks, but that stay because they did not come from this
     /// checkout.
     pub kept: usize,
@@ -185,6 +189,9 @@ impl Sides<'_> {
                 merged.summary.new_attributes += 1;
             } else {
                 merged.summary.keeps_attributes = true;
+                if base.is_some_and(|base| is_deliberate(base, theirs, host.attributes)) {
+                    merged.summary.rejects_attributes = true;
+                }
             }
         }
         merged
@@ -322,6 +329,22 @@ impl Sides<'_> {
             None => merged.base.remove(path),
         };
     }
+}
+
+/// Returns whether the operator has run a `chown` or `chmod` that the host lacks. Another checkout has its
+/// own owner and umask, but Git records whether a file is executable.
+fn is_deliberate(base: &Entry, theirs: &Entry, host: Attributes) -> bool {
+    let (former, origin) = (&base.origin, &theirs.origin);
+    if former.parent.is_none() {
+        return false;
+    }
+    if (&former.parent, &former.own) == (&origin.parent, &origin.own) {
+        return true;
+    }
+
+    let [was_executable, is_executable, is_executable_on_host] =
+        [base.attributes, theirs.attributes, host].map(|attributes| attributes.mode & 0o100 != 0);
+    is_executable != was_executable && is_executable != is_executable_on_host
 }
 
 /// Returns the host's attributes after the operator's `chown` or `chmod`, or `None` if they must stay.

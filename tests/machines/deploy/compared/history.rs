@@ -399,7 +399,10 @@ impl<'s> History<'s> {
 
     fn command(&self) -> String {
         let command = self.project.command("cli deploy");
-        format!("{command} --host web{} --accept unmoved-services {OPTIONS}", self.host + 1)
+        format!(
+            "{command} --host web{} --accept unmoved-services --accept kept-modes {OPTIONS}",
+            self.host + 1
+        )
     }
 
     fn service(&mut self, name: &str) -> &mut Service {

@@ -212,8 +212,27 @@ fn chmod_is_deployed_but_the_modes_of_another_checkout_are_not() {
     host.operator = host.root.path().join("clone");
     fs::create_dir(&host.operator).unwrap();
     fs::set_permissions(&host.operator, Permissions::from_mode(0o755)).unwrap();
-    assert!(host.merge(false).keeps_attributes);
+    let summary = host.merge(false);
+    assert!(summary.keeps_attributes);
+    assert!(!summary.rejects_attributes);
     assert_eq!(mode(&host.live), 0o777);
+}
+
+#[test]
+fn chmod_that_is_not_applied_is_reported_until_the_host_has_it() {
+    let chmod = |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+    let mut host = Fixture::new(&["run"]);
+    chmod(&host.live.join("run"), 0o400);
+    chmod(&host.operator.join("run"), 0o606);
+    assert!(host.merge(true).rejects_attributes);
+
+    chmod(&host.live.join("run"), 0o606);
+    assert!(!host.merge(false).rejects_attributes);
+
+    host.operator = host.root.path().join("clone");
+    write(&host.operator.join("run"), "seed");
+    chmod(&host.operator.join("run"), 0o755);
+    assert!(host.merge(true).rejects_attributes);
 }
 
 #[test]
