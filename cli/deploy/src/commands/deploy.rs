@@ -315,6 +315,8 @@ async fn confirm(
     if let Some(project) = project {
         let required = plan.shortfalls.iter().cloned().chain(hooks::skipped(project, plan, world));
         notes.extend(session.screen.shortfalls.require_accepted(required)?);
+        let unreadable = describe::unreadable_paths(project).into_iter();
+        notes.extend(unreadable.map(|shortfall| session.screen.shortfalls.note(shortfall)));
     } else if let Some(current) = &world.current {
         notes.extend(rollback::job_note(session.project.as_str(), &plan.release, current));
     }

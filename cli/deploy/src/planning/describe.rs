@@ -1,9 +1,15 @@
 //! Writes a plan as text: one line for each image that must be fetched, and one for each service that
 //! changes.
 
-use std::{collections::BTreeSet, fmt::Write as _};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+};
 
-use cli_common::section::{count, english_list};
+use cli_common::{
+    section::{count, english_list},
+    shortfall::Shortfall,
+};
 use cli_protocol::projects::{
     Launch,
     release::{Release, Revision, Service},
@@ -195,6 +201,17 @@ pub(crate) fn notes(project: &Project, plan: &Plan, world: &World) -> Vec<String
     notes.extend(separate_copies(project, plan));
     notes.extend(anonymous_volumes(plan, world));
     notes
+}
+
+/// Returns the shortfalls of the paths inside data whose changes cannot be read on this machine.
+pub(crate) fn unreadable_paths(project: &Project) -> Vec<Shortfall> {
+    let paths: BTreeMap<&String, &String> =
+        project.services.values().flat_map(|draft| &draft.files.unreadable).collect();
+    let shortfall = |(shown, why): (&String, &String)| {
+        let text = format!("{shown} belongs to its host, and no change in it is deployed: {why}");
+        Shortfall::new(shown, text)
+    };
+    paths.into_iter().map(shortfall).collect()
 }
 
 /// Names those of the selected services that are new, and have no restart policy.

@@ -47,6 +47,8 @@ pub(crate) struct Files {
     pub(crate) followed: BTreeMap<String, Followed>,
     /// The writable directories that are not followed, by their paths.
     pub(crate) obstacles: BTreeMap<String, Obstacle>,
+    /// The other paths inside data that are not followed, as the Compose file has them, each with the error.
+    pub(crate) unreadable: BTreeMap<String, String>,
     /// The hashes of the files that the service mounts as copies in place of an adopted container's, by
     /// target.
     pub(crate) adopted_hashes: BTreeMap<String, String>,
@@ -345,7 +347,7 @@ impl<'a> Rewriter<'a> {
             }
             // Containers on this machine may have left files there that the operator cannot read.
             Err(error) => {
-                self.files.notes.insert(format!("{shown} belongs to its host: {}", with_causes(&error)));
+                self.files.unreadable.insert(shown, with_causes(&error));
             }
         }
     }
