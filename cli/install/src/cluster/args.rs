@@ -184,7 +184,8 @@ certificates and the network config stay as they are now, as far as the remainin
 them. Lost hosts that ran a store member are removed from the cluster. If the restore is interrupted, run it \
 again.
 
-Exit codes: 0 done; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing was changed")]
+Exit codes: 0 done; 1 incomplete, a host was unreachable, or revocations may be missing and --accept \
+    missing-revocations is not given; 2 usage; 3 nothing was changed")]
     Restore {
         /// A backup on this machine, or HOST:FILE
         #[arg(value_name = "FILE")]
@@ -192,6 +193,8 @@ Exit codes: 0 done; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing 
         /// Also restore the network config, even if that ends encryption or isolation
         #[arg(long)]
         restore_network_config: bool,
+        #[command(flatten)]
+        accepted: AcceptArgs,
         #[command(flatten)]
         change: ChangeArgs,
     },

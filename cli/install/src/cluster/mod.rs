@@ -117,7 +117,8 @@ async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>)
         ClusterCommand::Upgrade(args) => upgrade::run(session, &args.consent).await,
         ClusterCommand::Renew(args) => renew::run(session, &args.maintenance.consent, args.new_ca).await,
         ClusterCommand::Backup { file, .. } => backup::run(session, file.as_deref()).await,
-        ClusterCommand::Restore { file, restore_network_config, change } => {
+        ClusterCommand::Restore { file, restore_network_config, accepted, change } => {
+            session.screen.shortfalls.accept(accepted);
             restore::run(session, change, file, *restore_network_config).await
         }
         ClusterCommand::Pack(args) => pack::run(args).await,

@@ -15,6 +15,7 @@ use cli_common::{
     exit::Exit,
     hosts::{self, Roster},
     output::with_causes,
+    shortfall::Shortfall,
 };
 use cli_protocol::cluster::{files, store_wire::StoreChange, wire::Service};
 use cli_ssh::finding::Finding;
@@ -121,7 +122,9 @@ pub(crate) async fn run<R: Remote>(
         session.screen.print(&format!("Note: {warning}."));
     }
     if !plan.journal.is_complete {
-        session.screen.print(&format!("Note: {INCOMPLETE}."));
+        let text = format!("the keys are restored, so do not repeat the restore. However, {INCOMPLETE}");
+        let note = session.screen.shortfalls.note(Shortfall::new("missing-revocations", text));
+        session.screen.print(&format!("Note: {note}."));
     }
     if is_verified && matches!(up_result, Ok(Exit::Success)) {
         return Ok(Exit::Success);

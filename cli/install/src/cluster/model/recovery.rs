@@ -235,14 +235,14 @@ fn restore_recovers_keys_but_not_removed_hosts() {
 }
 
 #[test]
-fn restore_without_members_warns_of_missing_revocations() {
+fn restore_without_members_reports_missing_revocations_as_a_shortfall() {
     let (mut sim, restore, removed) = changed_since_backup();
     for machine in &mut sim.world().machines {
         machine.disk.data = None;
         machine.disk.store = None;
     }
     sim.expect(0, "up", Unchanged, "cli cluster restore FILE");
-    sim.expect(0, &restore, Success, "revocations from after the backup may be missing");
+    sim.expect(0, &restore, Success, "afterwards. To accept that, add --accept missing-revocations");
     assert_restored(&sim, &removed, &["web1", "web2", "web3", "web5"]);
 }
 
