@@ -290,7 +290,7 @@ impl Item {
         if let Some(entry) = entry.filter(|_| summary.is_removal) {
             return format!(
                 "{} has also changed on {host}, so this machine's version, which removes {}, is not \
-                 deployed. If that entry may go, delete it in {} there",
+                 deployed, and neither are its other changes. If that entry may go, delete it in {} there",
                 self.shown,
                 output::name(entry),
                 self.target.path
@@ -386,4 +386,41 @@ fn describe(summary: &Summary) -> String {
     ];
     let parts = parts.into_iter().filter(|(_, number)| *number > 0);
     english_list(parts.map(|(verb, number)| format!("{verb} {}", count(number, "path"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn conflict_names_the_fix_for_a_removal_or_an_edit() {
+        let item = Item {
+            shown: "./html".to_owned(),
+            services: BTreeSet::new(),
+            target: LivePath { path: "/srv/html".to_owned(), ..LivePath::default() },
+            input: MergeInput::Attributes(Listing::new()),
+            uploads: Uploads::new(),
+            former_host: None,
+            restored_base: None,
+            kind: Kind::Other,
+        };
+
+        for (is_removal, expected) in [
+            (
+                true,
+                "which removes old.html, is not deployed, and neither are its other changes. If that entry \
+                 may go, delete it in /srv/html there. To accept that, add --accept ./html",
+            ),
+            (false, "Copy the files that differ, such as old.html, to or from /srv/html there"),
+        ] {
+            let summary = Summary {
+                conflict: Some(Conflict::BothChanged),
+                conflict_path: Some("old.html".into()),
+                is_removal,
+                ..Summary::default()
+            };
+            let notes = item.notes("web1", &summary, &Shortfalls::default()).concat();
+            assert!(notes.contains(expected), "{notes}");
+        }
+    }
 }

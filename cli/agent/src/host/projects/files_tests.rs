@@ -148,6 +148,21 @@ fn operators_database_is_not_mixed_into_the_hosts() {
 }
 
 #[test]
+fn removal_beside_a_containers_file_holds_back_the_edits_until_the_host_has_it() {
+    let host = Fixture::new(&["index.html", "old.html"]);
+    write(&host.live.join("upload"), "data");
+    remove(&host.operator.join("old.html"));
+    write(&host.operator.join("index.html"), "new page");
+
+    let summary = host.merge(false);
+    assert_eq!((summary.conflict_path, summary.is_removal), (Some("old.html".into()), true));
+    assert_eq!(summary.written, 0);
+
+    remove(&host.live.join("old.html"));
+    assert_eq!(host.merge(false).written, 1);
+}
+
+#[test]
 fn database_whose_changes_are_in_its_journal_is_not_replaced() {
     let host = Fixture::new(&["app.db", "index.html"]);
     write(&host.live.join("app.db-wal"), "production");
