@@ -15,6 +15,8 @@ use super::{Problems, World, backups, item::Item, usage, volumes};
 pub(crate) struct Pending<'a> {
     pub(crate) item: Item,
     pub(crate) state: DumpState,
+    /// Whether the data still exists. A dump must not be loaded into later data of the same name.
+    has_data: bool,
     target: &'a str,
     /// The service's `restore` command.
     pub(crate) command: Option<&'a String>,
@@ -33,9 +35,10 @@ pub(crate) fn pending<'a>(name: &str, service: &'a Service, host: &str, world: &
     for mount in service.mounts.iter().filter(|mount| mount.is_writable) {
         let Some(key) = usage::key(name, mount) else { continue };
         for item in volumes::items_of(&key, world.ledger.data.get(&key), host) {
+            let has_data = state.survey.data.contains(&item.name);
             let Some(&state) = state.survey.dumps.get(&item.name) else { continue };
             let command = backups::commands(service, &mount.target).map(|commands| &commands.restore);
-            found.push(Pending { item, state, target: &mount.target, command });
+            found.push(Pending { item, state, has_data, target: &mount.target, command });
         }
     }
     found
@@ -62,6 +65,11 @@ pub(crate) fn check(release: &Release, world: &World, accepted: &BTreeSet<String
             DumpState::Failed => format!(
                 "it has read only a part of its restored dump on {host}. Repeat the restore. To change its \
                  restore command, run `cli stop` before that, and `cli deploy` after it"
+            ),
+            DumpState::Waiting if !dump.has_data => format!(
+                "{host} has a restored dump of {target}, but no longer has {}. Bring that back, or repeat \
+                 the restore",
+                dump.item.name
             ),
             DumpState::Waiting => {
                 format!(
@@ -102,6 +110,6 @@ pub(super) fn describe(release: &Release, world: &World) -> String {
 
 impl Pending<'_> {
     pub(crate) fn is_loadable(&self) -> bool {
-        self.state == DumpState::Waiting && self.command.is_some()
+        self.state == DumpState::Waiting && self.has_data && self.command.is_some()
     }
 }

@@ -110,12 +110,8 @@ pub(super) async fn run(
     add_paths(&mut survey, &wanted, directory, &received, began);
 
     for name in &wanted {
-        if survey.data.contains(name) {
-            survey.dumps.extend(dumps::state(directory, name).map(|state| (name.clone(), state)));
-        } else {
-            // The operator has deleted the data. Its dump must not be loaded into later data of that name.
-            dumps::delete(directory, name)?;
-        }
+        // Missing data may be on a disk that is not mounted, so only the operator can give its dump up.
+        survey.dumps.extend(dumps::state(directory, name).map(|state| (name.clone(), state)));
     }
     Ok(survey)
 }

@@ -138,3 +138,22 @@ fn nothing_starts_before_a_restored_dump_is_loaded() {
     services["db"]["x-backup"] = Value::Null;
     assert!(with_dump(DumpState::Waiting, services).unwrap_err().contains("no restore command"));
 }
+
+#[test]
+fn dump_whose_data_is_missing_is_deleted_only_on_request() {
+    let mut model = deployed(services());
+    let survey = &mut model.world.hosts.get_mut("web1").unwrap().survey;
+    survey.dumps.insert("shop_data".to_owned(), DumpState::Waiting);
+    survey.data.remove("shop_data");
+
+    let refusal = planned(&model, services()).unwrap_err();
+    assert!(refusal.contains("has a restored dump of /data, but no longer has shop_data"), "{refusal}");
+
+    let (world, accepted) = (&model.world, ["db".to_owned()].into());
+    let release = world.current.as_ref().unwrap();
+    assert_eq!(crate::planning::dumps::check(release, world, &accepted), [""; 0]);
+    assert_eq!(
+        crate::planning::dumps::describe(release, world),
+        "  delete the restored dump of db on web1\n"
+    );
+}
