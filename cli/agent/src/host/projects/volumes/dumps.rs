@@ -58,8 +58,28 @@ if (set -o pipefail) 2>/dev/null; then shell='sh -o pipefail'
 elif command -v bash >/dev/null; then shell='bash -o pipefail'
 else shell=sh; case $1 in *\|*) echo 'no shell in the image has pipefail: remove the |' >&2; exit 1; esac
 fi";
-/// The script ends only when the agent has read the marker, and has closed the input.
-const DUMP: &str = r#"$shell -ec "$1" </dev/null || exit; printf %s "$2"; read -r end"#;
+/// The script ends only when the agent has read the marker, and has closed the input. If the input ends
+/// earlier, the backup was aborted, and the command is terminated so that it holds no locks in the database.
+///
+/// Only the processes without children get the signal, and their parents then fail. A killed parent would
+/// leave orphans, and PostgreSQL restarts if it inherits one that was killed.
+const DUMP: &str = r#"
+terminate() (
+  is_leaf=true
+  for stat in /proc/[0-9]*/stat; do
+    read -r line <"$stat" || continue
+    fields=${line##*) }; fields=${fields#* }
+    if test "${fields%% *}" = "$1"; then is_leaf=false; terminate "${line%% *}"; fi
+  done
+  if $is_leaf; then kill "$1"; fi
+)
+exec 3<&0
+$shell -ec "$1" </dev/null 3<&- & dump=$!
+{ read -r end <&3; trap '' TERM; terminate $dump; exit 0; } >/dev/null 2>&1 & watcher=$!
+wait $dump; code=$?
+{ kill $watcher; wait $watcher; } 2>/dev/null && exit 1
+test $code = 0 || exit $code
+printf %s "$2"; read -r end"#;
 const RESTORE: &str = r#"$shell -ec "$1" >/dev/null || exit
 if read -r rest || test -n "$rest"; then echo 'it has not read all of its input' >&2; exit 1; fi
 printf %s "$2""#;
@@ -70,8 +90,7 @@ struct Shell {
     max_silence: Duration,
 }
 
-/// A script that is running. Dropping it ends only Docker's client. A signal could leave orphans in the
-/// container, and PostgreSQL restarts if it inherits one that was killed.
+/// A script that is running. Dropping it ends Docker's client, and so the script's input.
 struct Script {
     child: Child,
     marker: String,
@@ -304,6 +323,20 @@ mod tests {
 
         let dumped = shell.dump("echo rows", root.path(), Path::new("web1/data"), &mut io::sink());
         assert!(dumped.is_err_and(|error| error.to_string().contains("has written nothing for")));
+        Ok(())
+    }
+
+    #[test]
+    fn aborted_dump_ends_all_of_its_processes() -> Result<()> {
+        let mut script = shell("").start(DUMP, "sh -c 'echo running; exec sleep 60' | cat")?;
+        let mut output = script.child.stdout.take().context("no output")?;
+        output.read_exact(&mut [0; b"running\n".len()])?;
+        drop(script);
+
+        // The output ends when the last process has ended.
+        let mut readable = [PollFd::new(output.as_fd(), PollFlags::POLLIN)];
+        assert_eq!(poll(&mut readable, PollTimeout::from(20_000_u16))?, 1, "the dump is still running");
+        assert_eq!(output.read(&mut [0])?, 0);
         Ok(())
     }
 
