@@ -149,7 +149,7 @@ fn scheduled_backup(site: &Site<'_>) -> Result<()> {
     under_load(site, schedule, "its live copies must follow the backup of web1")?;
     site.edit(FILE, "sleep 10; ", "")?;
 
-    site.expect("cli volume verify shop", 0, "is complete and intact")?;
+    site.expect("cli volume verify shop", 0, "no dump was loaded")?;
     lose_data(site)?;
     site.expect("cli volume restore shop --yes", 0, "shop-db-1 has loaded its dump")?;
     expect_restored(site)

@@ -135,7 +135,7 @@ fn restore(site: &Site<'_>) -> Result<()> {
     ensure!(listed.contains("postgres"), "the list lacks the release: {listed}");
 
     let verify = block("docs/guides/volumes.md#verifying-a-backup", 0)?.command()?;
-    site.expect(&verify, 0, "the backup of shop is complete and intact")?;
+    site.expect(&verify, 0, "the backup of shop is readable, and its checksums are correct")?;
 
     // The parts are from different instants, so only the first row is certain to be in all of them.
     let mut counts = Vec::new();

@@ -46,16 +46,17 @@ changed")]
     /// List the snapshots of a project's scheduled backups
     #[command(after_help = "Exit codes: 0 success; 1 the repository or a snapshot cannot be read; 2 usage")]
     Snapshots(SnapshotsArgs),
-    /// Read a whole backup, and verify that it is complete and intact
+    /// Read a whole backup, and verify its checksums
     #[command(after_help = "\
 Examples:
   cli volume verify shop                              the newest scheduled backup
   cli volume verify shop --snapshot 4f2a9c1e
   cli volume verify shop shop.tar.gz
 
-No service stops, and nothing is written. A file needs no cluster.
+No service stops, and nothing is written. No dump is loaded, so only a restore shows that the application \
+works with the data. A file needs no cluster.
 
-Exit codes: 0 the backup is intact; 1 it is damaged, incomplete or cannot be read; 2 usage")]
+Exit codes: 0 the checksums are correct; 1 the backup is damaged, incomplete or cannot be read; 2 usage")]
     Verify(VerifyArgs),
     /// Replace a project's data with that of a backup
     #[command(after_help = "\

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result};
-use cli_common::{exit::Exit, output::OutputFormat};
+use cli_common::{exit::Exit, output::OutputFormat, section::english_list};
+use cli_protocol::projects::CopyMode;
 use cli_ssh::{screen::Screen, ssh::Ssh};
 
-use super::{repository::Reader, source::Source};
+use super::{Manifest, repository::Reader, source::Source};
 use crate::{args::VerifyArgs, cluster::Cluster};
 
 pub(crate) async fn run(ssh: &Ssh, args: &VerifyArgs) -> Result<Exit> {
@@ -28,17 +29,34 @@ pub(crate) async fn run(ssh: &Ssh, args: &VerifyArgs) -> Result<Exit> {
 
     for item in &source.manifest.items {
         let shown = source.manifest.shown(item);
-        screen.print(&format!("  {shown} from {} is intact: {}", item.host, source.origin(item)));
+        screen.print(&format!("  {shown} from {} has correct checksums: {}", item.host, source.origin(item)));
     }
-    for note in source.notes.iter().chain(&source.gaps) {
+    for note in unchecked(&source.manifest).iter().chain(&source.notes).chain(&source.gaps) {
         screen.print(&format!("Note: {note}."));
     }
 
     if source.gaps.is_empty() {
-        screen.step(&format!("the backup of {} is complete and intact", args.source.project));
+        screen.step(&format!(
+            "the backup of {} is readable, and its checksums are correct",
+            args.source.project
+        ));
         Ok(Exit::Success)
     } else {
         screen.step(&format!("the backup of {} is incomplete", args.source.project));
         Ok(Exit::Failure)
     }
+}
+
+/// Returns the notes about the data for which correct checksums prove too little.
+fn unchecked(manifest: &Manifest) -> Vec<String> {
+    let mut notes = Vec::new();
+    let dumps = manifest.items.iter().filter(|item| item.mode == CopyMode::Dump);
+    let dumps = english_list(dumps.map(|item| manifest.shown(item)).collect::<BTreeSet<_>>());
+    if !dumps.is_empty() {
+        notes.push(format!("no dump was loaded, so only a restore shows whether that of {dumps} works"));
+    }
+    if !manifest.excluded.is_empty() {
+        notes.push(format!("the backup excludes {}", english_list(&manifest.excluded)));
+    }
+    notes
 }
