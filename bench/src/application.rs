@@ -42,7 +42,9 @@ const WEFT_COMMANDS: [Event; 4] = [
     ("cli cluster restore", |app| app.run("cli cluster restore saved.db --yes")?.ok().map(drop)),
     ("cli cluster up --encrypt", |app| app.run("cli cluster up --encrypt --yes")?.ok().map(drop)),
     ("cli cluster up --no-encrypt", |app| app.run("cli cluster up --no-encrypt --yes")?.ok().map(drop)),
-    ("cli cluster remove", |app| app.run("cli cluster remove web2 --yes --restart-docker")?.ok().map(drop)),
+    ("cli cluster remove", |app| {
+        app.run("cli cluster remove web2 --yes --restart-docker --accept kept-secrets")?.ok().map(drop)
+    }),
 ];
 
 /// Repeats the power cut, and runs each other event once.

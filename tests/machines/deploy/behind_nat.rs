@@ -118,7 +118,7 @@ fn a_server_and_two_homes_run_one_application() -> Result<()> {
     wait_for("a healthy cluster", TIMEOUT, || site.ok("cli health --strict"))?;
 
     // The other home has the same private address, and must keep its lease and its certificate.
-    site.ok("cli cluster remove home2 --yes --restart-docker")?;
+    site.ok("cli cluster remove home2 --yes --restart-docker --accept kept-secrets")?;
     site.expect(&ping_mesh, 0, "2 hosts, 2 of 2 paths")?;
 
     let home1 = &fabric.hosts[1].ns;

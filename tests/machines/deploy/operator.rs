@@ -214,11 +214,12 @@ fn containers_survive_the_cluster(site: &mut Site<'_>) -> Result<()> {
         type=bind,src=/run/weft/docker,dst=/weft busybox sleep 9999";
     site.on(0, proxy)?;
 
-    site.expect(
+    let removal = site.expect(
         "cli cluster remove web2 --yes --restart-docker",
-        0,
+        1,
         "only a cluster can isolate them: shop-",
     )?;
+    ensure!(removal.stdout.contains("fails without --accept kept-secrets"), "{removal}");
     site.on(
         1,
         "systemctl restart docker; test -z \"$(docker ps --quiet --filter name=shop-)\"; test -z \"$(find \

@@ -437,7 +437,7 @@ fn entry_hosts_fail_return_and_change() -> Result<()> {
 fn departing_hosts_keep_neither_caddy_nor_its_keys(site: &Site<'_>) -> Result<()> {
     let has_no_caddy = "test -z \"$(docker ps --all --quiet --filter name=weft-ingress)\"";
 
-    site.ok("cli cluster remove web2 --yes --restart-docker")?;
+    site.ok("cli cluster remove web2 --yes --restart-docker --accept kept-secrets")?;
     site.on(1, has_no_caddy)?;
     site.on(1, "test ! -e /srv/weft/weft-ingress")?;
 

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use cli_common::{section::english_list, shortfall::Shortfall};
+use cli_protocol::projects::{FILES, project_dir};
 use overlay_api::{containers::Name, domains::domains_of};
 
 use super::{Backups, Kind, Loss, Share};
@@ -25,12 +26,11 @@ impl Loss {
         let shares = self.shares();
         let (deployed, others): (Vec<_>, Vec<_>) =
             shares.iter().partition(|share| !share.services.is_empty());
-        let deployed = english_list(deployed.iter().map(|share| share.project));
-
         if let Kind::Running { .. } = self.kind {
             return self.describe_leftovers(&deployed, &others);
         }
 
+        let deployed = english_list(deployed.iter().map(|share| share.project));
         let mut secrets = Vec::new();
         if !deployed.is_empty() {
             secrets.push(format!("the passwords and keys in the variables and files of {deployed}"));
@@ -70,7 +70,7 @@ impl Loss {
     }
 
     /// Names what stays on a running host: the containers of `deployed`, and the data of the `others`.
-    fn describe_leftovers(&self, deployed: &str, others: &[&Share<'_>]) -> String {
+    fn describe_leftovers(&self, deployed: &[&Share<'_>], others: &[&Share<'_>]) -> String {
         let host = &self.host;
         let has_copy = |share: &&&Share<'_>| {
             let mut records = share.deployment.ledger.data.values();
@@ -80,9 +80,15 @@ impl Loss {
 
         let mut text = String::new();
         if !deployed.is_empty() {
-            let _ = write!(
+            let _ = writeln!(text, "Containers may hold data, so they stay on {host} with these secrets:");
+        }
+        for Share { project, services, .. } in deployed {
+            let directory = project_dir(project);
+            let _ = writeln!(
                 text,
-                "The containers of {deployed} stay on {host}, with their variables and secret files. "
+                "  {project}: the variables in the containers of {} and in {directory}/revisions, and the \
+                 secret files in {directory}/{FILES} and in its data",
+                english_list(services)
             );
         }
         if !former.is_empty() {
@@ -94,11 +100,18 @@ impl Loss {
         text
     }
 
-    /// Returns the shortfall of removing a host whose secrets cannot be deleted.
+    /// Returns the shortfall of removing a host whose secrets cannot be deleted. A container's variables go
+    /// only with the container, and so with all files that it has written outside its mounts.
     pub(crate) fn kept_secrets(&self) -> Option<Shortfall> {
-        if self.kind != Kind::Dead || self.describe_secrets().is_empty() {
+        let keeps_secrets = match self.kind {
+            Kind::Dead => !self.describe_secrets().is_empty(),
+            Kind::Running { .. } => self.shares().iter().any(|share| !share.services.is_empty()),
+            Kind::Store { .. } => false,
+        };
+        if !keeps_secrets {
             return None;
         }
+
         let text = format!("{} keeps the secrets that are listed above, and they stay valid", self.host);
         Some(Shortfall::new("kept-secrets", text))
     }

@@ -124,9 +124,12 @@ fn store_host_has_the_credentials_of_all_backups_and_a_running_host_deletes_them
     assert_eq!(loss.describe_secrets(), "");
     add_data(&mut loss, "shop_old", json!({"current": {"web2": "1"}, "outdated": {"web9": "1"}}));
     assert_says(&loss, "The data of shop stays on web9");
-    loss.host = "web2".to_owned();
-    assert_says(&loss, "The containers of shop stay on web2, with their variables");
     assert_eq!(loss.kept_secrets(), None);
+
+    loss.host = "web2".to_owned();
+    assert_says(&loss, "shop: the variables in the containers of web and in /srv/weft/shop/revisions");
+    assert_says(&loss, "the secret files in /srv/weft/shop/files");
+    assert!(loss.kept_secrets().is_some());
 }
 
 #[test]
