@@ -27,9 +27,7 @@ use crate::{
 /// without containers.
 pub(super) async fn delete() -> Result<PartialFailures> {
     projects::remove_backup_timers().await?;
-    for secret in [SCHEDULES, KUBECONFIG] {
-        with_earlier_copies(Path::new(secret)).iter().try_for_each(|path| remove(path))?;
-    }
+    delete_credentials(Path::new("/"))?;
 
     let PartialFailures(mut failures) = remove_caddy().await?;
     for project in departure::deployed_projects() {
@@ -46,6 +44,15 @@ pub(super) async fn delete() -> Result<PartialFailures> {
         }
     }
     Ok(PartialFailures(failures))
+}
+
+/// Deletes the credentials in `etc/weft` below `root`.
+fn delete_credentials(root: &Path) -> Result<()> {
+    for secret in [SCHEDULES, KUBECONFIG] {
+        let current = root.join(secret.trim_start_matches('/'));
+        with_earlier_copies(&current).iter().try_for_each(|path| remove(path))?;
+    }
+    Ok(())
 }
 
 /// Returns an entry of `/etc/weft`, and its copies from the clusters that the host has left before.
@@ -104,5 +111,29 @@ mod tests {
             fs::create_dir_all(path).unwrap();
         }
         assert_eq!(with_earlier_copies(&current), [earlier, current]);
+    }
+
+    #[test]
+    fn adopted_kubeconfig_is_deleted_but_not_the_operators_own() {
+        let root = tempfile::tempdir().unwrap();
+        let files = [
+            ("etc/weft/overlayd.kubeconfig", false),
+            ("etc/weft.2027-01-01-120000/overlayd.kubeconfig", false),
+            ("etc/weft/backups/shop.json", false),
+            ("etc/weft/mine.kubeconfig", true),
+        ];
+        for (name, _) in files {
+            let path = root.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "secret").unwrap();
+        }
+
+        // An interrupted removal is repeated.
+        for _ in 0..2 {
+            delete_credentials(root.path()).unwrap();
+        }
+        for (name, stays) in files {
+            assert_eq!(root.path().join(name).exists(), stays, "{name}");
+        }
     }
 }

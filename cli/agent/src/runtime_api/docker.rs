@@ -179,3 +179,53 @@ impl<'a> Docker<'a> {
         Ok(all)
     }
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::{
+        io::{BufRead as _, BufReader, Write as _},
+        os::unix::{net::UnixListener, process::ExitStatusExt as _},
+        process::Command,
+        thread,
+    };
+
+    use super::*;
+
+    /// Acts as a Docker whose command has the process ID `pid`, and never ends.
+    fn serve_hanging_command(listener: &UnixListener, pid: u32) {
+        let mut connections = Vec::new();
+        for mut stream in listener.incoming().flatten() {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+
+            if !head[0].contains("/start ") {
+                // One object serves as the response to all other requests.
+                let body = json!({"ApiVersion": "1.44", "Id": "a".repeat(64), "Running": true, "Pid": pid});
+                let body = body.to_string();
+                let length = body.len();
+                write!(
+                    stream,
+                    "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
+                )
+                .unwrap();
+            }
+            connections.push(stream);
+        }
+    }
+
+    #[tokio::test]
+    async fn health_check_is_killed_at_its_timeout() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("docker.sock");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let mut check = Command::new("sleep").arg("20").spawn().unwrap();
+        let pid = check.id();
+        thread::spawn(move || serve_hanging_command(&listener, pid));
+
+        let docker = Docker::connect(&socket).await.unwrap();
+        let result = docker.exec("web", json!({"Cmd": ["probe"]}), Duration::from_millis(200)).await;
+        assert_eq!(check.wait().unwrap().signal(), Some(Signal::SIGKILL as i32), "{result:?}");
+        assert_eq!(result.unwrap_err().to_string(), "the command has taken more than 200ms");
+    }
+}

@@ -82,6 +82,15 @@ pub(super) fn release_is_compared_with_its_predecessor(site: &Site<'_>) -> Resul
     site.ok(restart)?;
     works()?;
 
+    // So does a start.
+    let start = "cli stop wiki --yes; cli start wiki --yes --port-timeout 8s";
+    site.on(2, "printf 500 >/opt/status/code")?;
+    site.expect(start, 1, ERROR)?;
+    site.expect(&format!("{start} --accept-errors"), 0, "wiki has started")?;
+    site.on(2, "rm /opt/status/code")?;
+    site.ok(start)?;
+    works()?;
+
     // This replica stops its predecessor first, because it has a container_name.
     let closing = "environment: {STATUS: close}, container_name: wiki";
     write_wiki(site, closing, "")?;
