@@ -20,6 +20,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
 use serde::{Deserialize, Serialize};
+use weft_common::file::remove_if_exists;
 
 use super::cluster::command_lines::{shell_line, store_options};
 use super::leftovers;
@@ -145,10 +146,7 @@ fn remove_netns_mount(name: &Path) -> Option<String> {
 
 /// Removes a file if it exists. Returns an error message on failure.
 fn remove(file: &Path) -> Option<String> {
-    match fs::remove_file(file) {
-        Err(err) if err.kind() != io::ErrorKind::NotFound => Some(format!("{}: {err}", file.display())),
-        _ => None,
-    }
+    remove_if_exists(file).err().map(|err| format!("{}: {err}", file.display()))
 }
 
 /// Returns the mount point under which `ip netns` finds a namespace.

@@ -202,11 +202,7 @@ fn take_over(device: &str) -> io::Result<Tun> {
 fn listen(device: &str) -> io::Result<UnixListener> {
     fs::create_dir_all(SOCKET_DIR)?;
     let path = socket_path(device);
-    if let Err(error) = fs::remove_file(&path)
-        && error.kind() != ErrorKind::NotFound
-    {
-        return Err(error);
-    }
+    weft_common::file::remove_if_exists(&path)?;
     // A client can read the private key, so only this user and root may connect.
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
     let listener = UnixListener::bind(path)?;

@@ -1,7 +1,8 @@
-//! Replaces a file atomically: a reader sees the old contents or the new ones, never a part.
+//! Replaces and removes files. A replacement is atomic: a reader sees the old contents or the new ones, never
+//! a part.
 
 use std::ffi::OsString;
-use std::fs::File;
+use std::fs::{self, File};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Write as _};
 use std::os::fd::AsFd;
@@ -68,4 +69,15 @@ pub fn replace_at(
         .and_then(|()| Ok(renameat(&directory, &temporary, &directory, path)?))
         .inspect_err(|_| _ = remove())?;
     Ok(file)
+}
+
+/// Removes a file or a symlink, unless it is missing.
+///
+/// # Errors
+/// Fails if the path exists and cannot be removed, for example because it is a directory.
+pub fn remove_if_exists(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
 }

@@ -202,10 +202,7 @@ fn read(path: &Path) -> Result<Option<Value>, Failure> {
 }
 
 pub(super) fn remove(path: &Path) -> Result<(), Failure> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(Failure::io(path, &error)),
-        _ => Ok(()),
-    }
+    file::remove_if_exists(path).map_err(|error| Failure::io(path, &error))
 }
 
 pub(super) fn file_names(dir: &Path) -> Result<Vec<String>, Failure> {

@@ -2,7 +2,7 @@
 //! revoked.
 
 use std::{
-    fs, io,
+    fs,
     path::{Path, PathBuf},
 };
 
@@ -13,6 +13,7 @@ use cli_protocol::{
     projects::{ROOT, backups::files::SCHEDULES, project_dir},
 };
 use overlay_api::domains::INGRESS;
+use weft_common::file::remove_if_exists;
 
 use super::{
     aside::moved_aside,
@@ -90,11 +91,8 @@ async fn remove_containers(label: &str) -> Result<()> {
 
 /// Deletes a file or a directory, if it exists.
 fn remove(path: &Path) -> Result<()> {
-    let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-    match removed {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.with_context(|| format!("cannot delete {}", path.display())),
-    }
+    let removed = if path.is_dir() { fs::remove_dir_all(path) } else { remove_if_exists(path) };
+    removed.with_context(|| format!("cannot delete {}", path.display()))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeSet,
-    fs, io,
+    fs,
     net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
 };
@@ -17,6 +17,7 @@ use cli_protocol::cluster::{
 use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
 use overlay_datapath::kernel::socket_holder::{SocketHolder, of_inode};
 use overlay_types::sockets;
+use weft_common::file::remove_if_exists;
 
 pub(super) fn read_trimmed(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default().trim().to_owned()
@@ -52,10 +53,7 @@ pub(super) fn existing_ancestor(path: &Path) -> &Path {
 
 /// Removes a file, if it is there.
 pub(super) fn remove(path: &str) -> Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error).context(path.to_owned()),
-        _ => Ok(()),
-    }
+    remove_if_exists(path.as_ref()).context(path.to_owned())
 }
 
 /// Returns the subset of `services` that is active or activating.

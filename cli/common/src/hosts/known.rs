@@ -10,12 +10,13 @@
 //! deleted, or now describes another cluster.
 
 use std::{
-    fs, io,
+    fs,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
+use weft_common::file::remove_if_exists;
 
 use super::{Fingerprints, Host, LIST, is_name, parse_lenient};
 use crate::replace::replace;
@@ -197,10 +198,7 @@ fn write(path: &Path, text: &str) -> Result<()> {
 }
 
 fn remove(path: &Path) -> Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.with_context(|| path.display().to_string()),
-    }
+    remove_if_exists(path).with_context(|| path.display().to_string())
 }
 
 #[cfg(test)]

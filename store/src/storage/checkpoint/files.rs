@@ -214,10 +214,7 @@ pub(super) fn remove_others(dir: &Path, current: u64) {
 pub(super) fn check_space(dir: &Path, bytes: u64) -> Result<(), StateError> {
     let path = space_probe_path(dir);
     let allocated = OsDisk.create(&path).and_then(|file| OsDisk.allocate(&file, 0, bytes));
-    let removed = match fs::remove_file(&path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    };
+    let removed = weft_common::file::remove_if_exists(&path);
     allocated.and(removed).map_err(file_error(&path))
 }
 

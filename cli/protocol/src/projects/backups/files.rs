@@ -15,6 +15,7 @@ use overlay_api::{
     backups::{Status, Statuses},
     containers::{Label, Name},
 };
+use weft_common::file::remove_if_exists;
 
 use super::Assignment;
 
@@ -86,8 +87,5 @@ pub fn write_status(project: &Name, status: Option<&Status>) -> Result<()> {
 }
 
 fn remove(path: &Path) -> Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed.with_context(|| path.display().to_string()),
-    }
+    remove_if_exists(path).with_context(|| path.display().to_string())
 }
