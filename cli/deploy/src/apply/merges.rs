@@ -188,6 +188,8 @@ impl Merges {
         for ((host, path), item) in &self.0 {
             let state = &world.hosts[host];
             let summary = item.request(session, host, true, state.links.get(&item.target.root)).await?;
+            // The merge records the operator's modes, so a repeated command would no longer notice this.
+            session.screen.shortfalls.require_accepted(item.rejected_attributes(host, &summary))?;
             preview.notes.extend(item.notes(host, &summary, &session.screen.shortfalls));
             if summary.has_changes() {
                 let _ = writeln!(preview.lines, "  {} on {host}: {}", item.shown, describe(&summary));
@@ -288,7 +290,7 @@ impl Item {
         if let Some(entry) = entry.filter(|_| summary.is_removal) {
             return format!(
                 "{} has also changed on {host}, so this machine's version, which removes {}, is not \
-                 deployed. If that entry may go, delete it in {} there",
+                 deployed, and neither are its other changes. If that entry may go, delete it in {} there",
                 self.shown,
                 output::name(entry),
                 self.target.path
@@ -345,13 +347,29 @@ impl Item {
             let is_requested = matches!(self.input, MergeInput::Contents { listing: Some(_), .. });
             notes.push(if is_requested { shortfalls.note(Shortfall::new("kept-files", text)) } else { text });
         }
-        if summary.keeps_attributes {
-            notes.push(format!(
-                "{shown} keeps its owners and modes on {host}, which differ from this machine's. To change \
-                 them, run chown or chmod on {path} there"
-            ));
+        if let Some(shortfall) = self.rejected_attributes(host, summary) {
+            notes.push(shortfalls.note(shortfall));
+        } else if summary.keeps_attributes {
+            notes.push(self.describe_kept_attributes(host));
         }
         notes
+    }
+
+    /// Returns the shortfall of a `chown` or `chmod` that the host does not apply. A rollback asks for none.
+    fn rejected_attributes(&self, host: &str, summary: &Summary) -> Option<Shortfall> {
+        let is_rollback = matches!(self.input, MergeInput::Contents { listing: None, .. });
+        if is_rollback || !summary.rejects_attributes {
+            return None;
+        }
+        Some(Shortfall::new("kept-modes", self.describe_kept_attributes(host)))
+    }
+
+    fn describe_kept_attributes(&self, host: &str) -> String {
+        format!(
+            "{} keeps its owners and modes on {host}, which differ from this machine's. To change them, run \
+             chown or chmod on {} there",
+            self.shown, self.target.path
+        )
     }
 }
 
@@ -368,4 +386,41 @@ fn describe(summary: &Summary) -> String {
     ];
     let parts = parts.into_iter().filter(|(_, number)| *number > 0);
     english_list(parts.map(|(verb, number)| format!("{verb} {}", count(number, "path"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn conflict_names_the_fix_for_a_removal_or_an_edit() {
+        let item = Item {
+            shown: "./html".to_owned(),
+            services: BTreeSet::new(),
+            target: LivePath { path: "/srv/html".to_owned(), ..LivePath::default() },
+            input: MergeInput::Attributes(Listing::new()),
+            uploads: Uploads::new(),
+            former_host: None,
+            restored_base: None,
+            kind: Kind::Other,
+        };
+
+        for (is_removal, expected) in [
+            (
+                true,
+                "which removes old.html, is not deployed, and neither are its other changes. If that entry \
+                 may go, delete it in /srv/html there. To accept that, add --accept ./html",
+            ),
+            (false, "Copy the files that differ, such as old.html, to or from /srv/html there"),
+        ] {
+            let summary = Summary {
+                conflict: Some(Conflict::BothChanged),
+                conflict_path: Some("old.html".into()),
+                is_removal,
+                ..Summary::default()
+            };
+            let notes = item.notes("web1", &summary, &Shortfalls::default()).concat();
+            assert!(notes.contains(expected), "{notes}");
+        }
+    }
 }

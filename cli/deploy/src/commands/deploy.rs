@@ -313,7 +313,10 @@ async fn confirm(
         None => describe::rollback_notes(plan, world),
     };
     if let Some(project) = project {
-        notes.extend(session.screen.shortfalls.require_accepted(unmet::settings(project, plan, world))?);
+        let required = plan.shortfalls.iter().cloned().chain(unmet::settings(project, plan, world));
+        notes.extend(session.screen.shortfalls.require_accepted(required)?);
+        let unreadable = describe::unreadable_paths(project).into_iter();
+        notes.extend(unreadable.map(|shortfall| session.screen.shortfalls.note(shortfall)));
     } else if let Some(current) = &world.current {
         notes.extend(rollback::job_note(session.project.as_str(), &plan.release, current));
     }

@@ -148,6 +148,21 @@ fn operators_database_is_not_mixed_into_the_hosts() {
 }
 
 #[test]
+fn removal_beside_a_containers_file_holds_back_the_edits_until_the_host_has_it() {
+    let host = Fixture::new(&["index.html", "old.html"]);
+    write(&host.live.join("upload"), "data");
+    remove(&host.operator.join("old.html"));
+    write(&host.operator.join("index.html"), "new page");
+
+    let summary = host.merge(false);
+    assert_eq!((summary.conflict_path, summary.is_removal), (Some("old.html".into()), true));
+    assert_eq!(summary.written, 0);
+
+    remove(&host.live.join("old.html"));
+    assert_eq!(host.merge(false).written, 1);
+}
+
+#[test]
 fn database_whose_changes_are_in_its_journal_is_not_replaced() {
     let host = Fixture::new(&["app.db", "index.html"]);
     write(&host.live.join("app.db-wal"), "production");
@@ -212,8 +227,27 @@ fn chmod_is_deployed_but_the_modes_of_another_checkout_are_not() {
     host.operator = host.root.path().join("clone");
     fs::create_dir(&host.operator).unwrap();
     fs::set_permissions(&host.operator, Permissions::from_mode(0o755)).unwrap();
-    assert!(host.merge(false).keeps_attributes);
+    let summary = host.merge(false);
+    assert!(summary.keeps_attributes);
+    assert!(!summary.rejects_attributes);
     assert_eq!(mode(&host.live), 0o777);
+}
+
+#[test]
+fn chmod_that_is_not_applied_is_reported_until_the_host_has_it() {
+    let chmod = |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+    let mut host = Fixture::new(&["run"]);
+    chmod(&host.live.join("run"), 0o400);
+    chmod(&host.operator.join("run"), 0o606);
+    assert!(host.merge(true).rejects_attributes);
+
+    chmod(&host.live.join("run"), 0o606);
+    assert!(!host.merge(false).rejects_attributes);
+
+    host.operator = host.root.path().join("clone");
+    write(&host.operator.join("run"), "seed");
+    chmod(&host.operator.join("run"), 0o755);
+    assert!(host.merge(true).rejects_attributes);
 }
 
 #[test]
