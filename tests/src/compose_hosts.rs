@@ -13,6 +13,10 @@ use crate::manual::block;
 use crate::operator::{Operator, boot, boot_again, host_disks};
 use crate::prepared;
 
+/// The default image of `cli ingress up`. The tests give this name to the oldest supported Caddy, because
+/// conda-forge has no newer one.
+pub const CADDY_IMAGE: &str = "caddy:2.11.9";
+
 /// Three machines, and the operator who manages them.
 #[derive(Debug)]
 pub struct ComposeHosts<'f> {
@@ -88,7 +92,7 @@ impl<'f> ComposeHosts<'f> {
     /// # Errors
     /// See [`Self::import`].
     pub fn import_caddy(&self, index: usize) -> Result<()> {
-        self.import(index, "caddy/image.tar", "caddy:2.11.2", &["ENV PATH=/bin"])
+        self.import(index, "caddy/image.tar", CADDY_IMAGE, &["ENV PATH=/bin"])
     }
 
     /// Creates a Weft cluster with the command from the README.

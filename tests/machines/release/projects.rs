@@ -50,6 +50,8 @@ const FILES: &str = "
     echo settings >conf/site.conf; echo seed >uploads/seed; echo sample >app.db; echo key >key; : >acme.json
     printf 'FROM busybox\\nCOPY Dockerfile /\\n' >image/Dockerfile";
 const WRITTEN: &str = "/volume/rows /anonymous/rows /uploads/rows /app.db /acme.json";
+/// The default image of the previous release.
+const OLD_CADDY_IMAGE: &str = "caddy:2.11.2";
 const ENTRY_HOSTS: [usize; 2] = [0, 1];
 /// No certificate is renewed during the test.
 const CERTIFICATE_LIFETIME_S: u32 = 90 * 24 * 3600;
@@ -101,6 +103,7 @@ fn deploy_with(site: &Site<'_>, old: &str) -> Result<()> {
     site.ok(&format!("{old} {UP}"))?;
 
     site.import_caddy(0)?;
+    site.import(0, "caddy/image.tar", OLD_CADDY_IMAGE, &["ENV PATH=/bin"])?;
     site.ok(&format!("{old} ingress up web1 web2 --yes {}", Pebble::options()))?;
 
     site.import(0, "echo-app/image.tar", "echo", &[r#"CMD ["/app"]"#])?;

@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 
 use super::hosts::{Hosts, in_parallel};
 use super::layout::{DATABASE_HOST, ENTRY_HOSTS, Host, OVERLAY_NETWORK, Project, REPLICA_HOSTS};
+use crate::compose_hosts::CADDY_IMAGE;
 use crate::prepared;
 use crate::wait::{TIMEOUT, wait_for};
 
@@ -78,7 +79,7 @@ impl Hosts<'_> {
         in_parallel(ENTRY_HOSTS, |host| self.import(host, &postgres, "postgres", &POSTGRES_IMAGE))?;
         self.import(ENTRY_HOSTS[0], &traefik, "traefik", &[r#"ENTRYPOINT ["/traefik"]"#])?;
         let caddy = prepared::directory("caddy")?.join("image.tar");
-        in_parallel(ENTRY_HOSTS, |host| self.import(host, &caddy, "caddy:2.11.2", &["ENV PATH=/bin"]))?;
+        in_parallel(ENTRY_HOSTS, |host| self.import(host, &caddy, CADDY_IMAGE, &["ENV PATH=/bin"]))?;
 
         let destinations = Host::ALL.map(|host| self.ssh_destination(host)).join(" ");
         let options = format!("--encrypt --isolate --discovery traefik. --network {OVERLAY_NETWORK}");

@@ -27,6 +27,9 @@ const ROUTE: &str = "{http.vars.route}";
 const LOCAL_ADDRESS: &str = "127.0.0.1:444";
 /// The proxy receives the relay's requests at this address.
 const RELAY_SOCKET: &str = "unix//data/proxy.sock";
+/// The limit for a request's headers. Since 2.11.5, Caddy's own is 16 KiB, which the cookies of a single
+/// sign-on can exceed.
+const MAX_HEADER_BYTES: u32 = 64 << 10;
 
 /// Returns the subdirectory of `/config` with an authority's keys. A running proxy keeps its own during a
 /// change.
@@ -186,7 +189,13 @@ fn common(authority: &Authority) -> Value {
 
 fn server(address: &str, routes: &[Value]) -> Value {
     let routes = [routes, &[always(&respond(404))]].concat();
-    json!({"listen": [address], "protocols": ["h1"], "automatic_https": {"disable": true}, "routes": routes})
+    json!({
+        "listen": [address],
+        "protocols": ["h1"],
+        "automatic_https": {"disable": true},
+        "max_header_bytes": MAX_HEADER_BYTES,
+        "routes": routes,
+    })
 }
 
 fn respond(status: u16) -> Value {

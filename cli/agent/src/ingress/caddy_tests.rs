@@ -274,6 +274,18 @@ fn application_gets_the_address_of_the_visitor() -> Result<()> {
 
 #[test]
 #[ignore = "needs root: tests/run"]
+fn large_cookies_and_incremental_requests_are_forwarded() -> Result<()> {
+    let lab = Lab::start(json!({"shop.test": target("one", 80)}))?;
+
+    let with_cookie = |bytes| format!("--http1.1 -H Cookie:{} {SHOP}", "a".repeat(bytes));
+    lab.expect(&with_cookie(40_000), "I am one")?;
+    lab.expect(&with_cookie(80_000), "HTTP/1.1 431")?;
+
+    lab.expect(&format!("--http1.1 -H Incremental:?1 -d body {SHOP}"), "Connection: close").map(drop)
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
 fn challenge_is_answered_on_both_ports() -> Result<()> {
     let lab = Lab::start(json!({"shop.test": target("one", 80)}))?;
     fs::write(lab.path("config/thumbprint"), "account")?;

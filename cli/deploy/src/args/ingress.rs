@@ -76,7 +76,7 @@ pub struct UpArgs {
     /// The addresses or networks of a CDN or load balancer whose X-Forwarded-For counts [default: none]
     #[arg(long, value_name = "LIST", value_parser = parse_proxies)]
     pub(crate) trusted_proxies: Option<Networks>,
-    /// The image of Caddy 2.11.2 or later [default: caddy:2.11.2]
+    /// The image of Caddy 2.11.2 or later [default: caddy:2.11.9]
     #[arg(long, value_name = "IMAGE", value_parser = image)]
     pub(crate) image: Option<String>,
     /// Pull the image even if the hosts have it

@@ -125,7 +125,9 @@ fn protect_request_body(reverse_proxy: &Value) -> Value {
         let header = json!({name: {"pattern": pattern}});
         json!({"protocol": "http/1.1", "header_regexp": header})
     };
-    let is_small = has_header("Content-Length", &format!(r"^\d{{1,{BUFFERED_LENGTH_DIGITS}}}$"));
+    let mut is_small = has_header("Content-Length", &format!(r"^\d{{1,{BUFFERED_LENGTH_DIGITS}}}$"));
+    // Since 2.11.7, Caddy responds with 501 instead of buffering a request that has this header (RFC 10036).
+    is_small["not"] = json!([{"header": {"Incremental": ["*"]}}]);
     let has_body = [has_header("Content-Length", "."), has_header("Transfer-Encoding", "chunked")];
 
     let mut buffering_proxy = reverse_proxy.clone();

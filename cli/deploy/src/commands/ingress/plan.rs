@@ -23,10 +23,10 @@ use crate::{
     session::Session,
 };
 
-/// The version that `tests/tools/prepare` provides.
-const DEFAULT_IMAGE: &str = "caddy:2.11.2";
+/// The tag is exact, because even Caddy's patch releases change details on which the proxy depends.
+const DEFAULT_IMAGE: &str = "caddy:2.11.9";
 /// The defaults of earlier releases.
-const FORMER_IMAGES: [&str; 1] = ["caddy:2.11"];
+const FORMER_IMAGES: [&str; 2] = ["caddy:2.11", "caddy:2.11.2"];
 /// Let's Encrypt issues this many certificates a week for one name, and each entry host needs its own.
 const WEEKLY_CERTIFICATES: usize = 5;
 
@@ -292,16 +292,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tested_version_runs_unless_the_operator_has_chosen_another() {
-        let recipes = include_str!("../../../../../tests/tools/prepare");
-        assert!(recipes.contains(&format!("conda {}\n", DEFAULT_IMAGE.replace(':', "="))));
+    fn default_image_runs_unless_the_operator_has_chosen_another() {
+        assert_eq!(weft_tests::compose_hosts::CADDY_IMAGE, DEFAULT_IMAGE);
 
         let mut options = Options::default();
         assert_eq!(kept_image(None, &options), DEFAULT_IMAGE);
-        assert_eq!(kept_image(Some("caddy:2.11"), &options), DEFAULT_IMAGE);
         assert_eq!(kept_image(Some("mirror/caddy:2"), &options), "mirror/caddy:2");
 
-        options.image = Some("caddy:2.11".to_owned());
-        assert_eq!(kept_image(Some("caddy:2.11"), &options), "caddy:2.11");
+        for former in ["caddy:2.11", "caddy:2.11.2"] {
+            assert_eq!(kept_image(Some(former), &options), DEFAULT_IMAGE);
+            options.image = Some(former.to_owned());
+            assert_eq!(kept_image(Some(former), &options), former);
+        }
     }
 }
