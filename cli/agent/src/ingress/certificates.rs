@@ -29,6 +29,8 @@ const TRANSIENT_ERRORS: [&str; 4] =
 /// Part of Let's Encrypt's error after five failed validations, which does not say why they have failed.
 const VALIDATION_LIMIT: &str = "too many failed authorizations";
 const MAX_REASON_LEN: usize = 500;
+const DAMAGED_COPY: &str =
+    "has a missing or damaged copy of your certificate: run `cli ingress up`, which writes it again";
 
 #[derive(Deserialize)]
 struct LogLine {
@@ -53,7 +55,12 @@ impl Files {
         let mut statuses = BTreeMap::new();
         for domain in domains {
             if let Some(certificate) = settings.options.certificate_for(domain) {
-                statuses.insert(domain.clone(), own::judge(certificate, now));
+                let status = if self.lacks_own_certificate(domain, certificate) {
+                    Status::Failed(DAMAGED_COPY.to_owned())
+                } else {
+                    own::judge(certificate, now)
+                };
+                statuses.insert(domain.clone(), status);
                 continue;
             }
 

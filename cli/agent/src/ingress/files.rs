@@ -24,7 +24,9 @@ use std::{
 use anyhow::{Context as _, Result};
 use cli_protocol::projects::{
     hash,
-    ingress::{Authority, CONFIG, DATA, DIRECTORY, ISSUER_FILE, Options, Settings, relay_file},
+    ingress::{
+        Authority, CONFIG, DATA, DIRECTORY, ISSUER_FILE, Options, OwnCertificate, Settings, relay_file,
+    },
 };
 use overlay_api::domains::{Domain, Routes, domains_of};
 use serde::de::DeserializeOwned;
@@ -170,14 +172,21 @@ impl Files {
         let mut used = Vec::new();
         for domain in domains {
             let Some(certificate) = options.certificate_for(domain) else { continue };
-            let name = format!("own/{}", caddy::route_directory(domain));
-            let directory = self.config.join(&name);
+            let (name, text) = own_file(domain, certificate);
+            let directory = self.config.join("own").join(caddy::route_directory(domain));
 
             fs::create_dir_all(&directory)?;
-            self.write(&format!("{name}/pair.pem"), &format!("{}{}", certificate.chain, certificate.key.0))?;
+            self.write(&name, &text)?;
             used.push(directory);
         }
         Ok(remove_unused(&self.config.join("own"), &used.iter().map(PathBuf::as_path).collect())?)
+    }
+
+    /// Returns whether the proxy serves this domain, but its file does not hold the operator's certificate.
+    pub(super) fn lacks_own_certificate(&self, domain: &Domain, certificate: &OwnCertificate) -> bool {
+        let (name, text) = own_file(domain, certificate);
+        let is_served = self.config.join("routes").join(caddy::route_directory(domain)).exists();
+        is_served && !self.has(&name, &text)
     }
 
     /// Deletes the certificates that Caddy cannot load. The issuer orders new ones when it has restarted.
@@ -241,6 +250,12 @@ impl Files {
             .and_then(|_| File::open(path.parent().unwrap_or(&path))?.sync_all())
             .with_context(|| path.display().to_string())
     }
+}
+
+/// Returns the name and the contents of the file from which the proxy reads the operator's certificate.
+fn own_file(domain: &Domain, certificate: &OwnCertificate) -> (String, String) {
+    let name = format!("own/{}/pair.pem", caddy::route_directory(domain));
+    (name, format!("{}{}", certificate.chain, certificate.key.0))
 }
 
 /// Deletes the subdirectories that are not in `used`, in the order of their names.

@@ -316,3 +316,30 @@ fn certificate_of_the_operator_is_not_ordered_and_is_reported_before_it_expires(
     assert!(problem(336).unwrap().as_str().contains("expires on"));
     assert!(problem(366).unwrap().as_str().contains("has expired"));
 }
+
+#[test]
+fn damaged_copy_of_the_operators_certificate_is_reported_and_written_again() {
+    let now = OffsetDateTime::now_utc();
+    let (directory, files, mut settings) = entry_host(now);
+    let (chain, key) = own_pair(&["*.example.com"], now);
+    settings.options.add_certificate(own::read(&chain, &key, now).unwrap());
+    files.configure(&settings).unwrap();
+    files.set_routes(&settings, &routes(80)).unwrap();
+
+    let file = directory.path().join("config/own").join(caddy::route_directory(&domain())).join("pair.pem");
+    let problem = || files.report(now).unwrap().problems.remove(&domain());
+    for contents in [Some(""), Some(chain.as_str()), None] {
+        match contents {
+            Some(contents) => fs::write(&file, contents).unwrap(),
+            None => fs::remove_file(&file).unwrap(),
+        }
+        assert!(problem().unwrap().as_str().contains("damaged copy"));
+
+        files.set_routes(&settings, &routes(80)).unwrap();
+        assert_eq!(problem(), None);
+    }
+
+    // A domain gets its file only with its route.
+    let planned: Domain = "blog.example.com".parse().unwrap();
+    assert_eq!(files.check([&planned], None, now).unwrap()[&planned], Status::Ready);
+}
