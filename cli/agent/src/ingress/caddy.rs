@@ -113,20 +113,19 @@ fn serving(settings: &Settings, host: &str, handler: &Value) -> Value {
 
     let trusted = &settings.options.trusted_proxies;
     let serve = in_order(&[trusted_proxies::find_visitor(trusted), always(handler)]);
-    let serve_or_redirect = in_order(&[
-        route(&trusted_proxies::has_ended_tls(trusted), &serve),
-        always(&redirect_to("{http.request.host}")),
-    ]);
+    let redirect = redirect_to("{http.request.host}");
+    let on_port_80 = in_order(&[route(&trusted_proxies::has_ended_tls(trusted), &serve), always(&redirect)]);
+    let on_port_443 = in_order(&[route(&trusted_proxies::has_added_tls(trusted), &redirect), always(&serve)]);
 
     // A load balancer may pass the CA's request on with HTTPS, or redirect it there.
-    let mut https = server(&format!("{host}:443"), &[answer_challenge(), if_routed(&serve)]);
+    let mut https = server(&format!("{host}:443"), &[answer_challenge(), if_routed(&on_port_443)]);
     https["tls_connection_policies"] = json!([{}]);
     https["protocols"] = json!(["h1", "h2"]);
 
     config["apps"]["http"] = json!({
         "grace_period": "8s",
         "servers": {
-            "http": server(&format!("{host}:80"), &[answer_challenge(), if_routed(&serve_or_redirect)]),
+            "http": server(&format!("{host}:80"), &[answer_challenge(), if_routed(&on_port_80)]),
             "https": https,
             "local": server(LOCAL_ADDRESS, &[handshakes::send_certificate(authority)]),
         },

@@ -269,6 +269,15 @@ fn application_gets_the_address_of_the_visitor() -> Result<()> {
         lab.expect(&format!("--interface {cdn} {request}:http"), "Location: https://shop.test/")?;
     }
     lab.expect(&format!("--interface {ROUTER} {request}:https"), "Location: https://shop.test/")?;
+
+    // Only a trusted proxy can say that the visitor has used plain HTTP.
+    let request = format!("{SHOP} -H X-Forwarded-Proto");
+    for cdn in [CDN[0].to_owned(), format!("{} {relay}", CDN[1])] {
+        lab.expect(&format!("--interface {cdn} {request}:http"), "location: https://shop.test/")?;
+        lab.expect(&format!("--interface {cdn} {request}:https"), "I am two")?;
+        lab.expect(&format!("--interface {cdn} {request}:https,http"), "I am two")?;
+    }
+    lab.expect(&format!("--interface {ROUTER} {request}:http"), "I am two")?;
     Ok(())
 }
 

@@ -40,6 +40,13 @@ pub(super) fn has_ended_tls(trusted: &Networks) -> Value {
     from(trusted, matches("{http.request.header.X-Forwarded-Proto}", "scheme", r"(?i)(^|,)\s*https$"))
 }
 
+/// Returns a matcher for the requests that a trusted proxy has received with plain HTTP. The visitor would
+/// get the response without encryption. A list such as `https, http` does not match, because its visitor may
+/// have used HTTPS.
+pub(super) fn has_added_tls(trusted: &Networks) -> Value {
+    from(trusted, matches("{http.request.header.X-Forwarded-Proto}", "scheme", "(?i)^http$"))
+}
+
 /// Restricts a matcher to the requests whose `client_ip` is in these networks.
 fn from(networks: &Networks, mut matcher: Value) -> Value {
     matcher["client_ip"] = json!({"ranges": networks});
