@@ -24,6 +24,7 @@ mod fast_path;
 pub(crate) mod isolation;
 mod kube;
 mod member;
+mod member_hosts;
 mod nodes;
 mod outage;
 mod overlay;
@@ -160,6 +161,15 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
 
     let (roster, collected) = collect(args, &store, report::is_any_healthy(&checks)).await;
     let mut extras = evaluate(&args.store, &checks, &roster, collected);
+    if let Some(overlay) = &mut extras.overlay
+        && overlay.network.is_some()
+        && roster.is_empty()
+        && !args.as_etcdctl
+    {
+        let mut hosts = member_hosts::without_lease(&checks, &overlay.in_use);
+        member_hosts::check_this_machine(&mut hosts, &mut overlay.problems).await;
+        overlay.members_without_lease = hosts;
+    }
     let verdict = judge(&checks, &extras, &roster);
 
     if args.store.output == OutputFormat::Json {

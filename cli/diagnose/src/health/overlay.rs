@@ -25,6 +25,7 @@ use overlay_types::Subnet;
 use serde::Serialize;
 use store_client::ClientError;
 
+use super::member_hosts::MemberHost;
 use crate::{
     network_state::{NetworkState, describe_missing_lease, hosts_without_lease},
     ping_mesh::requirements::Requirements,
@@ -41,6 +42,9 @@ pub(super) struct OverlayReport {
     pub(super) encrypted: bool,
     /// The number of leases, including those that are ignored.
     leases: usize,
+    /// The hosts that may run only the store, in a cluster without a list of hosts.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) members_without_lease: Vec<MemberHost>,
     /// The problems found, each with its fix.
     pub(super) problems: Problems,
     /// The leases of the hosts to query: those that other hosts use, and those of hosts that have lost their
@@ -131,7 +135,14 @@ pub(super) fn evaluate(state: &NetworkState) -> OverlayReport {
             || lease.value.lost_address().is_some()
     };
     let in_use = leases.iter().filter(is_held).cloned().collect();
-    OverlayReport { network, encrypted: false, leases: leases.len(), problems, in_use, needs: requirements }
+    OverlayReport {
+        network,
+        leases: leases.len(),
+        problems,
+        in_use,
+        needs: requirements,
+        ..OverlayReport::default()
+    }
 }
 
 /// The prefix length of the hosts' subnets if there is no valid config.
@@ -194,10 +205,21 @@ fn add_shared_addresses(state: &NetworkState, problems: &mut Problems) {
     }
 }
 
-/// Prints a line for the network, and one for each problem.
+/// Prints a line for the network, one for each problem, and one for the members without a lease.
 pub(super) fn print_text(out: &mut dyn Write, overlay: &OverlayReport) -> io::Result<()> {
     let name = overlay.network.map_or_else(|| "overlay".to_owned(), |network| format!("overlay {network}"));
-    overlay.problems.print_section(out, &format!("{name}: {}", count(overlay.leases, "lease")))
+    overlay.problems.print_section(out, &format!("{name}: {}", count(overlay.leases, "lease")))?;
+
+    if overlay.members_without_lease.is_empty() {
+        return Ok(());
+    }
+    let hosts = overlay.members_without_lease.iter().map(|host| format!("{} ({})", host.address, host.name));
+    writeln!(
+        out,
+        "  store members without a subnet lease: {}. If containers should run there, check that overlayd \
+         has started",
+        english_list(hosts)
+    )
 }
 
 #[cfg(test)]

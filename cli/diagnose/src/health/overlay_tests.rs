@@ -196,3 +196,15 @@ fn a_listed_host_is_still_reported_after_its_lease_has_expired() {
     expected.add(Code::NoLease, ["host2"], describe_missing_lease(&roster[1]));
     assert!(report.problems == expected && expected.is_serious(), "{report:?}");
 }
+
+#[test]
+fn a_member_without_a_lease_is_named_but_is_no_problem() {
+    let master = MemberHost { name: "member etcd01".to_owned(), address: [192, 168, 31, 63].into() };
+    let report = OverlayReport { members_without_lease: vec![master], ..OverlayReport::default() };
+
+    let mut out = Vec::new();
+    print_text(&mut out, &report).unwrap();
+    let text = String::from_utf8(out).unwrap();
+    let expected = "no problems\n  store members without a subnet lease: 192.168.31.63 (member etcd01). If";
+    assert!(text.contains(expected), "{text}");
+}
