@@ -1,6 +1,7 @@
 //! Tests what `cli health` reports about certificates, clocks, URLs and hosts, and that the commands it
 //! suggests work. Also tests overlayd's repair and packet metrics.
 
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -19,6 +20,8 @@ use weft_tests::{flannel, pki, programs};
 
 const HOSTS: &str = "192.168.31.63,192.168.31.65,192.168.31.66";
 
+const WITHOUT_LEASE: &str = "  store members without a subnet lease: ";
+
 /// Runs `cli health ARGS` on the last host, with the certificates in `certs`.
 fn health(fabric: &Fabric, certs: &Path, args: &[&str]) -> Result<Output> {
     cli(fabric, certs, &[&["health"], args].concat())
@@ -33,14 +36,17 @@ fn cli(fabric: &Fabric, certs: &Path, args: &[&str]) -> Result<Output> {
 }
 
 /// Returns the lines between the members and the verdict. Omits those that a busy machine causes: slow disks,
-/// stall warnings and the warning count. Also omits the fast path, which `fast_path_by_default` tests.
+/// stall warnings and the warning count. Also omits the fast path, which `fast_path_by_default` tests, and
+/// the members without a lease.
 fn sections(out: &Output) -> Result<Vec<String>> {
     let out = out.clone().without_codes();
     let (report, _) = out.health_report()?.rsplit_once("\ncluster is ").with_context(|| out.to_string())?;
     let sections = report.lines().skip_while(|line| line.starts_with("member "));
     let lines = sections.take_while(|line| !line.starts_with("disks: "));
     let is_left_out = |line: &str| {
-        line.starts_with("logs of overlayd: ") || STALL_WARNINGS.iter().any(|warning| line.contains(warning))
+        line.starts_with("logs of overlayd: ")
+            || line.starts_with(WITHOUT_LEASE)
+            || STALL_WARNINGS.iter().any(|warning| line.contains(warning))
     };
     let is_about_fast_path = |line: &str| line.starts_with("fast path: ") || line.contains("): off: ");
     Ok(lines.filter(|line| !is_left_out(line) && !is_about_fast_path(line)).map(str::to_owned).collect())
@@ -206,6 +212,29 @@ fn certificate_and_clock_problems_of_an_overlay_host_are_reported() -> Result<()
         "{output:#?}"
     );
     ensure!(output.iter().filter(|line| line.starts_with("  ")).count() == 3, "{output:#?}");
+    Ok(())
+}
+
+#[test]
+fn member_without_a_lease_is_a_problem_only_if_its_overlayd_should_run() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let _overlay = Overlay::new(&fabric, r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#)?;
+
+    let path = tempfile::tempdir()?;
+    let health_with = |state: &str| {
+        let systemctl = path.path().join("systemctl");
+        std::fs::write(&systemctl, format!("#!/bin/sh\necho ActiveState={state}\n"))?;
+        std::fs::set_permissions(&systemctl, std::fs::Permissions::from_mode(0o755))?;
+
+        let mut cli = fabric.outside.command(programs::ours("cli")?)?;
+        cli.env("PATH", path.path()).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379"));
+        command::run(cli.arg("health"))
+    };
+
+    let out = health_with("inactive")?;
+    ensure!(out.ok()?.contains(&format!("{WITHOUT_LEASE}{ROUTER} ")), "{out}");
+    let out = health_with("failed")?;
+    ensure!(out.exits(1)?.contains(&format!("[no-lease] this host ({ROUTER}, ")), "{out}");
     Ok(())
 }
 
