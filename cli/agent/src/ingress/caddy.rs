@@ -27,6 +27,9 @@ const ROUTE: &str = "{http.vars.route}";
 const LOCAL_ADDRESS: &str = "127.0.0.1:444";
 /// The proxy receives the relay's requests at this address.
 const RELAY_SOCKET: &str = "unix//data/proxy.sock";
+/// The limit for a request's headers. Since 2.11.5, Caddy's own is 16 KiB, which the cookies of a single
+/// sign-on can exceed.
+const MAX_HEADER_BYTES: u32 = 64 << 10;
 
 /// Returns the subdirectory of `/config` with an authority's keys. A running proxy keeps its own during a
 /// change.
@@ -110,20 +113,19 @@ fn serving(settings: &Settings, host: &str, handler: &Value) -> Value {
 
     let trusted = &settings.options.trusted_proxies;
     let serve = in_order(&[trusted_proxies::find_visitor(trusted), always(handler)]);
-    let serve_or_redirect = in_order(&[
-        route(&trusted_proxies::has_ended_tls(trusted), &serve),
-        always(&redirect_to("{http.request.host}")),
-    ]);
+    let redirect = redirect_to("{http.request.host}");
+    let on_port_80 = in_order(&[route(&trusted_proxies::has_ended_tls(trusted), &serve), always(&redirect)]);
+    let on_port_443 = in_order(&[route(&trusted_proxies::has_added_tls(trusted), &redirect), always(&serve)]);
 
     // A load balancer may pass the CA's request on with HTTPS, or redirect it there.
-    let mut https = server(&format!("{host}:443"), &[answer_challenge(), if_routed(&serve)]);
+    let mut https = server(&format!("{host}:443"), &[answer_challenge(), if_routed(&on_port_443)]);
     https["tls_connection_policies"] = json!([{}]);
     https["protocols"] = json!(["h1", "h2"]);
 
     config["apps"]["http"] = json!({
         "grace_period": "8s",
         "servers": {
-            "http": server(&format!("{host}:80"), &[answer_challenge(), if_routed(&serve_or_redirect)]),
+            "http": server(&format!("{host}:80"), &[answer_challenge(), if_routed(&on_port_80)]),
             "https": https,
             "local": server(LOCAL_ADDRESS, &[handshakes::send_certificate(authority)]),
         },
@@ -186,7 +188,13 @@ fn common(authority: &Authority) -> Value {
 
 fn server(address: &str, routes: &[Value]) -> Value {
     let routes = [routes, &[always(&respond(404))]].concat();
-    json!({"listen": [address], "protocols": ["h1"], "automatic_https": {"disable": true}, "routes": routes})
+    json!({
+        "listen": [address],
+        "protocols": ["h1"],
+        "automatic_https": {"disable": true},
+        "max_header_bytes": MAX_HEADER_BYTES,
+        "routes": routes,
+    })
 }
 
 fn respond(status: u16) -> Value {

@@ -269,7 +269,28 @@ fn application_gets_the_address_of_the_visitor() -> Result<()> {
         lab.expect(&format!("--interface {cdn} {request}:http"), "Location: https://shop.test/")?;
     }
     lab.expect(&format!("--interface {ROUTER} {request}:https"), "Location: https://shop.test/")?;
+
+    // Only a trusted proxy can say that the visitor has used plain HTTP.
+    let request = format!("{SHOP} -H X-Forwarded-Proto");
+    for cdn in [CDN[0].to_owned(), format!("{} {relay}", CDN[1])] {
+        lab.expect(&format!("--interface {cdn} {request}:http"), "location: https://shop.test/")?;
+        lab.expect(&format!("--interface {cdn} {request}:https"), "I am two")?;
+        lab.expect(&format!("--interface {cdn} {request}:https,http"), "I am two")?;
+    }
+    lab.expect(&format!("--interface {ROUTER} {request}:http"), "I am two")?;
     Ok(())
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
+fn large_cookies_and_incremental_requests_are_forwarded() -> Result<()> {
+    let lab = Lab::start(json!({"shop.test": target("one", 80)}))?;
+
+    let with_cookie = |bytes| format!("--http1.1 -H Cookie:{} {SHOP}", "a".repeat(bytes));
+    lab.expect(&with_cookie(40_000), "I am one")?;
+    lab.expect(&with_cookie(80_000), "HTTP/1.1 431")?;
+
+    lab.expect(&format!("--http1.1 -H Incremental:?1 -d body {SHOP}"), "Connection: close").map(drop)
 }
 
 #[test]
