@@ -60,7 +60,7 @@ pub(super) fn nothing_is_lost(machines: &[Machine], stage: &str) -> Result<()> {
             wait_for(&what, TIMEOUT, || {
                 let arrived = arrived()?;
                 let last = *arrived.last().filter(|last| **last > sent + 10).context("no more arrive")?;
-                // A sink drops a new container's packets until its host has learned the container's name.
+                // The first pings may precede the isolation rule that admits their container.
                 let first = arrived.first().copied().unwrap_or_default();
                 let lost: Vec<usize> = (first..last).filter(|number| !arrived.contains(number)).collect();
                 ensure!(lost.is_empty(), "{} of {last} are lost: {lost:?}", lost.len());

@@ -41,6 +41,7 @@ impl DirectoryEvents {
     /// Fails if the user has too many inotify instances.
     pub(crate) fn open() -> io::Result<Self> {
         let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC)?;
+        #[expect(deprecated, reason = "the replacement is unsafe because a file could be closed too early")]
         let readable = AsyncFd::new(inotify.as_fd().try_clone_to_owned()?)?;
         Ok(Self { inotify, readable })
     }
