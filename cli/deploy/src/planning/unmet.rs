@@ -30,8 +30,8 @@ fn skipped_pull(project: &Project) -> Option<Shortfall> {
         return None;
     }
     let text = format!(
-        "the pull_policy of {} asks for a pull, but Weft never pulls an image that the project builds. Remove \
-         `build` to pull the image, or `pull_policy` to build it",
+        "the pull_policy of {} asks for a pull, but Weft never pulls an image that the project builds. \
+         Remove `build` to pull the image, or `pull_policy` to build it",
         english_list(names)
     );
     Some(Shortfall::new("skipped-pull", text))

@@ -29,6 +29,8 @@ fn manual_installation_is_adopted_and_upgraded() -> Result<()> {
     create_source_tree_with(&operator, &Path::new(&old).join("weft.deb"), Path::new(&old))?;
     let disks = disks(&operator)?;
     fs::write(disks[0].file("/etc/profile.d/weft-cli.sh"), PROFILE)?;
+    // That release's manual overwrites the package's file with the same name.
+    fs::write(disks[0].file("/etc/dpkg/dpkg.cfg.d/keep"), "force-confold\n")?;
     let site = Site { machines: boot(&fabric, &disks)?, operator };
 
     let steps = || {
