@@ -36,7 +36,7 @@ fn manual_installation_is_adopted_and_upgraded() -> Result<()> {
     let steps = || {
         installs(&site)?;
         site.machines[1].run(HELLO)?.ok()?;
-        site.on_first("cli kv put /kept value")?;
+        site.on_first(". /etc/profile.d/weft-cli.sh; cli kv put /kept value")?;
 
         adopts_without_restarting_containers(&site)?;
 
