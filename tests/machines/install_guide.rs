@@ -22,6 +22,8 @@ use weft_tests::{prepared, programs};
 use super::package::{PLUGINS, start_pod};
 
 const HELLO: &str = "docker run --detach --restart always --stop-timeout 0 --name hello busybox sleep 9999";
+/// The package in the operator's source directory.
+const PACKAGE: &str = "target/packages/weft_0_all.deb";
 const ENCRYPTED: &str = "packets were seen encrypted on 2 of 2 paths";
 
 /// The operator's workstation, and three hosts. The last two hosts run containers.
@@ -95,7 +97,7 @@ fn create_source_tree_with(operator: &Operator<'_>, deb: &Path, binaries: &Path)
     let file = |path: &str| operator.directory().join(path);
     fs::create_dir_all(file("packaging"))?;
     fs::create_dir_all(file("target/packages"))?;
-    fs::copy(deb, file("target/packages/weft_0_all.deb"))?;
+    fs::copy(deb, file(PACKAGE))?;
     symlink(binaries, file("target/packages/bin"))?;
     symlink("/bin/true", file("packaging/package"))?;
     Ok(())

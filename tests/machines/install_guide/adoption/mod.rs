@@ -76,7 +76,12 @@ fn manual_installation_is_adopted_and_restored() -> Result<()> {
         );
         site.run(as_admin)?;
 
+        let subnet = "sed -n 's|^FLANNEL_SUBNET=\\(.*\\)\\.1/|\\1.0-|p' /run/flannel/subnet.env";
+        let subnet = site.on_first(subnet)?.stdout;
         site.run(format!("{{\n{}}} </dev/null", way_back()?))?;
+
+        // The first host had no overlayd before.
+        site.on_first(format!("cli rm /coreos.com/network/subnets/{subnet}"))?;
         ensure!(sums()? == before, "the settings or certificates differ from those before the adoption");
         site.on_first("cli health")?;
         site.reaches_address("IPAddress")

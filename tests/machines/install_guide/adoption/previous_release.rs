@@ -6,10 +6,13 @@ use std::path::Path;
 use anyhow::Result;
 use weft_tests::command::expect_stdout;
 use weft_tests::fabric::Fabric;
+use weft_tests::manual::block;
 use weft_tests::operator::{Operator, boot};
+use weft_tests::prepared;
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 use super::adopts_without_restarting_containers;
-use crate::install_guide::{HELLO, Site, create_source_tree_with, disks, installs};
+use crate::install_guide::{HELLO, PACKAGE, Site, create_source_tree_with, disks, installs};
 use crate::release::old_binaries;
 
 /// The previous release's `cli` does not ask the local daemons for these settings.
@@ -39,6 +42,14 @@ fn manual_installation_is_adopted_and_upgraded() -> Result<()> {
         site.on_first(". /etc/profile.d/weft-cli.sh; cli kv put /kept value")?;
 
         adopts_without_restarting_containers(&site)?;
+
+        // The hosts have kept their package, and the first one now runs overlayd too.
+        fs::copy(prepared::package()?.deb, site.operator.directory().join(PACKAGE))?;
+        let upgrade = block("docs/install/manual.md#managing-the-cluster", 0)?;
+        site.run(upgrade.with("for host in $b $c", "for host in $a $b $c")?)?;
+        site.run("cli cluster up --yes </dev/null")?;
+        wait_for("a healthy cluster", TIMEOUT, || site.on_first("cli health --strict"))?;
+        site.reaches_address("IPAddress")?;
 
         let version = site.run("cli --version | cut -d ' ' -f 2")?.stdout;
         for machine in &site.machines {
