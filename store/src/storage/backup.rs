@@ -14,6 +14,7 @@
 //! The other buckets are empty and exist only because etcd expects them: a backup contains neither the
 //! cluster membership nor the alarms. Numbers are big-endian.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 
 use aws_lc_rs::digest::{Context, SHA256};
@@ -363,6 +364,7 @@ pub fn read(database: &Bolt, sink: &mut RecordSink<'_>) -> Result<Restored, Back
     };
     let mut restorer = KeyspaceRestorer::new(&summary, &leases);
     let mut last_revision = Keyspace::default().revision().max(compacted);
+    let mut skipped_leases = BTreeSet::new();
     database.for_each("key", &mut |key, value| {
         let damaged = || BackupError::V3("list of revisions");
         let (at, is_delete) = read_revision(key).ok_or_else(damaged)?;
@@ -372,6 +374,7 @@ pub fn read(database: &Bolt, sink: &mut RecordSink<'_>) -> Result<Restored, Back
         }
         last_revision = at.main.max(last_revision);
         if holds_container_addresses(&kv.key) {
+            skipped_leases.insert(kv.lease);
             return Ok(());
         }
         let record = KeyRecord { kv, is_delete };
@@ -401,7 +404,11 @@ pub fn read(database: &Bolt, sink: &mut RecordSink<'_>) -> Result<Restored, Back
         Ok::<_, BackupError>(())
     })?;
     let v2: Option<Machine> = if has_v2 { Some(snapshot::read(&*chunks, sink)?) } else { None };
-    Ok(Restored { tree: v2.map(|machine| machine.tree), keyspace: restorer.finish() })
+
+    // A host notices from its failed renewal that it must publish the skipped records again. Its watch notices
+    // nothing if no key has changed since the backup.
+    let keyspace = restorer.finish_without_empty(skipped_leases);
+    Ok(Restored { tree: v2.map(|machine| machine.tree), keyspace })
 }
 
 #[cfg(test)]

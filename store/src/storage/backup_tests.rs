@@ -56,11 +56,15 @@ fn round_trip(machine: &Machine) -> Restored {
 #[test]
 fn container_addresses_are_not_restored() {
     let key = |suffix: &str| format!("{NETWORK}/names/10.1.2.0-24{suffix}");
-    let lease = v3(V3Op::GrantLease(GrantLease { id: 7, ttl_s: 60 }));
-    let machine =
-        machine([lease, put(&key("/+services"), "", 0), put(&key(""), "", 7), put(&key("/1f"), "", 7)]);
+    let leases = [7, 8, 9].map(|id| v3(V3Op::GrantLease(GrantLease { id, ttl_s: 60 })));
+    let records = [put(&key("/+services"), "", 0), put(&key(""), "", 7), put(&key("/1f"), "", 8)];
+    let machine = machine(leases.into_iter().chain(records).chain([put("other", "", 8)]));
     let keyspace = round_trip(&machine).keyspace;
-    assert_eq!((keyspace.len(), keyspace.leases().get(7).unwrap().keys().count()), (1, 0));
+    assert_eq!(keyspace.len(), 2);
+
+    // The host publishes its records again when it finds that their lease is gone.
+    let kept: BTreeSet<i64> = keyspace.leases().iter().map(|(id, _)| id).collect();
+    assert_eq!(kept, BTreeSet::from([8, 9]));
     assert_eq!(keyspace.revision(), machine.keyspace.revision());
 }
 

@@ -231,6 +231,18 @@ impl KeyspaceRestorer {
         self.keyspace.revision = revision;
     }
 
+    /// Works like [`KeyspaceRestorer::finish`], but omits those of these leases that have no key.
+    pub fn finish_without_empty(self, leases: impl IntoIterator<Item = i64>) -> Keyspace {
+        let mut keyspace = self.finish();
+        for id in leases {
+            if keyspace.leases.get(id).is_some_and(|lease| lease.keys().next().is_none()) {
+                keyspace.leases.take(id);
+            }
+        }
+        keyspace.leases.take_changed();
+        keyspace
+    }
+
     /// Returns the restored keyspace. All records must have been added.
     pub fn finish(self) -> Keyspace {
         let mut keyspace = self.keyspace;
