@@ -198,7 +198,7 @@ fn a_lost_host_is_one_finding(site: &mut Site<'_>) -> Result<()> {
     ensure!(json["findings"].as_array().is_some_and(|all| all.len() >= 4), "{json}");
 
     site.expect("cli cluster remove web3 --yes", 1, "fails without --accept kept-secrets")?;
-    let reports = site.run("cli health; cli containers; cli service list")?;
+    let reports = site.run("cli health || true; cli containers || true; cli service list")?;
 
     // The host remains only as the cause of what the project has lost.
     let (advice, others): (Vec<&str>, Vec<&str>) = (reports.stdout.lines())

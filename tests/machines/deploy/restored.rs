@@ -67,18 +67,17 @@ fn releases(site: &Site<'_>) -> Result<()> {
     };
     site.ok("V=1 SCHEMA=a cli deploy shop --yes; cli volume backup shop --yes | gzip >one.tar.gz")?;
 
-    // The images are the same, so the release stays, and its job migrates the restored data.
+    // The newer job may be the reason for the restore, so it runs only on request.
+    site.ok("V=1 SCHEMA=b cli deploy shop --yes; cli volume restore shop one.tar.gz --yes")?;
+    expect_data("1 a")?;
     site.ok("V=1 SCHEMA=b cli deploy shop --yes")?;
-    site.expect("cli volume restore shop one.tar.gz --yes", 0, "run migrate on the restored data")?;
+    let keep_release = "cli volume restore shop one.tar.gz --keep-release --yes";
+    site.expect(keep_release, 0, "run migrate on the restored data")?;
     expect_data("1 b")?;
 
     // A stopped project stays stopped, and the job waits for the next deployment.
     site.ok("cli stop shop --yes")?;
-    site.expect(
-        "cli volume restore shop one.tar.gz --yes",
-        0,
-        "migrate runs again at the next `cli deploy`",
-    )?;
+    site.expect(keep_release, 0, "migrate runs again at the next `cli deploy`")?;
     site.expect("cli start shop --yes", 0, "migrate has not run on the restored data")?;
     expect_data("1 a")?;
     site.ok("V=1 SCHEMA=b cli deploy shop --yes")?;
