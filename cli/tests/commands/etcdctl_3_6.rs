@@ -97,7 +97,7 @@ fn without_etcdctl_api_authentication_protects_the_v2_keys_and_closes_the_v3_api
 }
 
 #[test]
-fn an_api_with_keys_stays_open_for_its_clients() {
+fn an_api_with_keys_is_written_only_by_the_users_of_the_other() {
     let mut fixture = Fixture::new();
     fixture.output("set /coreos.com/network/subnets/a 1");
     fixture.store.api = "3";
@@ -105,7 +105,8 @@ fn an_api_with_keys_stays_open_for_its_clients() {
     assert!(fixture.run("auth enable").strip_auth_warning("v2"));
 
     fixture.store.api = "";
-    fixture.output("set /coreos.com/network/subnets/a 2");
+    fixture.assert_fails("set /coreos.com/network/subnets/a 3", "only they may write v2 keys");
+    fixture.output("-u root:secret set /coreos.com/network/subnets/a 2");
     assert_eq!(fixture.output("get /coreos.com/network/subnets/a"), "2\n");
 }
 

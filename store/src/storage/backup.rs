@@ -405,8 +405,8 @@ pub fn read(database: &Bolt, sink: &mut RecordSink<'_>) -> Result<Restored, Back
     })?;
     let v2: Option<Machine> = if has_v2 { Some(snapshot::read(&*chunks, sink)?) } else { None };
 
-    // A host notices from its failed renewal that it must publish the skipped records again. Its watch notices
-    // nothing if no key has changed since the backup.
+    // A host notices from its failed renewal that it must publish the skipped records again. Its watch
+    // notices nothing if no key has changed since the backup.
     let keyspace = restorer.finish_without_empty(skipped_leases);
     Ok(Restored { tree: v2.map(|machine| machine.tree), keyspace })
 }
