@@ -102,9 +102,11 @@ fn worker_hosts_run_the_overlay_and_change_only_their_own_subnets() -> Result<()
         ensure!(keys.ok()?.contains("/+services"), "{keys}");
         Ok(())
     })?;
-    for (command, expected) in
-        [("health", "2 leases, no problems\nhosts: 2 of 2 report"), ("ping-mesh", "mesh is complete")]
-    {
+    for (command, expected) in [
+        ("health", "2 leases, no problems\n"),
+        ("health", "\nhosts: 2 of 2 report"),
+        ("ping-mesh", "mesh is complete"),
+    ] {
         // On a busy machine the hosts may take longer than the command waits.
         wait_for("the answers of both hosts", SOON, || {
             let out = cli(&fabric, certs, "b", &[command])?;

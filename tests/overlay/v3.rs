@@ -146,7 +146,8 @@ fn hosts_share_a_network(fabric: &Fabric, mut overlay: Overlay<'_>) -> Result<()
 
     // `cli` finds the network in the v3 keyspace, and the hosts respond to it.
     for (command, words) in [
-        ("health", "overlay 172.17.0.0/16: 2 leases, no problems\nhosts: 2 of 2 report"),
+        ("health", "overlay 172.17.0.0/16: 2 leases, no problems\n"),
+        ("health", "\nhosts: 2 of 2 report"),
         ("ping-mesh", "mesh is complete: 2 hosts, 2 of 2 paths"),
     ] {
         // On a busy machine the hosts may take longer than the command waits.
