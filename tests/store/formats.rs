@@ -74,7 +74,9 @@ fn data_directories_of_earlier_releases_open_with_all_data() -> Result<()> {
         }
 
         // The member must accept new writes, and keep all data across a restart.
-        cluster.members[0].endpoint().set("/new", "1")?;
+        let url = format!("--endpoints=http://{}", cluster.members[0].endpoint().address);
+        let mut cli = Command::new(programs::ours("cli")?);
+        command::run(cli.args([&url, "--no-sync", "-u", "root:secret", "set", "/new", "1"]))?.ok()?;
         cluster.members[0].kill9()?;
         cluster.start()?;
         let endpoint = cluster.members[0].endpoint();
