@@ -102,6 +102,12 @@ fn permission_changes_apply_on_every_member() -> Result<()> {
         let users = run_v3(host, &["user", "list", ROOT])?;
         ensure!(users.ok()? == "etcd\nroot\n", "{users}");
     }
+
+    // Only the v3 API has authentication now, so the certificate needs a v3 user to write v2 keys.
+    run_v2(&["set", "/other", "1"])?.ok()?;
+    run_v3(1, &["user", "delete", "etcd", ROOT])?.ok()?;
+    let refused = run_v2(&["set", "/other", "2"])?;
+    ensure!(refused.stderr.contains("so only they may write"), "{refused}");
     Ok(())
 }
 

@@ -160,7 +160,7 @@ impl AccessCheck<'_> {
     async fn check_v3_root(self, api: &ApiContext, user: &str) -> Result<(), GrpcStatus> {
         match self.api_version {
             Api::V3 => Ok(check_v3_users(api, user, Users::check_root).await?),
-            Api::V2 if is_v3_root(api, self.credentials).await => Ok(()),
+            Api::V2 if is_v3_user(api, self.credentials, Users::is_root).await => Ok(()),
             Api::V2 => Err(UserRefusal::Denied.into()),
         }
     }
@@ -199,18 +199,18 @@ async fn is_v2_root(api: &ApiContext, credentials: &Credentials) -> bool {
     }
 }
 
-/// Returns whether v3 authentication is enabled and the client is a v3 root user. An HTTP client may send a
-/// password instead of a token.
-async fn is_v3_root(api: &ApiContext, credentials: &Credentials) -> bool {
+/// Returns whether v3 authentication is enabled and the client is a v3 user for whom `is_wanted` holds. An
+/// HTTP client may send a password instead of a token or a certificate.
+async fn is_v3_user(
+    api: &ApiContext,
+    credentials: &Credentials,
+    is_wanted: fn(&Users, &str) -> bool,
+) -> bool {
     let shared = api.handle.shared();
-    let is_root = |name: &str| shared.machine.read().keyspace.users().is_root(name);
+    let is_wanted = |name: String| is_wanted(shared.machine.read().keyspace.users(), &name);
     shared.is_v3_auth_enabled()
-        && (api.authenticator.v3_user(api.handle.shared(), credentials).is_ok_and(|name| is_root(&name))
-            || api
-                .authenticator
-                .v3_user_by_password(api.handle.shared(), credentials)
-                .await
-                .is_some_and(|name| is_root(&name)))
+        && (api.authenticator.v3_user(shared, credentials).is_ok_and(is_wanted)
+            || api.authenticator.v3_user_by_password(shared, credentials).await.is_some_and(is_wanted))
 }
 
 /// Checks that a client may write v2 keys although only the v3 API has authentication enabled. That takes a
@@ -231,22 +231,27 @@ pub(super) async fn check_v2_writer(
         return Err(ApiError::closed(Api::V2));
     }
 
+    let exists = |users: &Users, name: &str| users.check_user(name).is_ok();
     // Boxed, so that the future stays small when authentication is disabled.
-    let is_user = Box::pin(is_v3_user(api, &Credentials::new(from, parts))).await;
+    let is_user = Box::pin(is_v3_user(api, &Credentials::new(from, parts), exists)).await;
     if is_user { Ok(()) } else { Err(ApiError::needs_other_user(Api::V2)) }
 }
 
-/// The counterpart of [`check_v2_writer`]. Call it while only the v2 API has authentication enabled.
+/// The counterpart of [`check_v2_writer`], for v3 writes while only the v2 API has authentication enabled.
 ///
 /// # Errors
 /// Fails if the v3 API is unused, or the client is no v2 user.
 pub(super) async fn check_v3_writer(api: &ApiContext, credentials: &Credentials) -> Result<(), ApiError> {
     let shared = api.handle.shared();
+    if shared.auth_required() != AuthEnabled::ONLY_V2 {
+        return Ok(());
+    }
     if shared.machine.read().keyspace.is_empty() {
         return Err(ApiError::closed(Api::V3));
     }
 
-    match api.authenticator.v2_client(shared, credentials).await {
+    // Boxed, so that the futures of writes stay small.
+    match Box::pin(api.authenticator.v2_client(shared, credentials)).await {
         V2Client::User(_) => Ok(()),
         V2Client::Guest | V2Client::InvalidCredentials => Err(ApiError::needs_other_user(Api::V3)),
     }
@@ -255,14 +260,6 @@ pub(super) async fn check_v3_writer(api: &ApiContext, credentials: &Credentials)
 fn has_no_keys(tree: &Tree) -> bool {
     let keys = tree.get(&full_path("/"), false);
     keys.is_ok_and(|keys| keys.listing().node.children().is_some_and(Children::is_empty))
-}
-
-/// Returns whether an HTTP client is a v3 user, by its certificate, its token or its password.
-async fn is_v3_user(api: &ApiContext, credentials: &Credentials) -> bool {
-    let shared = api.handle.shared();
-    let name = api.authenticator.v3_user(shared, credentials);
-    name.is_ok_and(|name| shared.machine.read().keyspace.users().check_user(&name).is_ok())
-        || api.authenticator.v3_user_by_password(shared, credentials).await.is_some()
 }
 
 /// Applies the restrictions of a worker certificate to an HTTP request, if the client has one. `key` is the

@@ -27,7 +27,7 @@ use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::api::identity::Credentials;
 use crate::api::worker_access::{WorkerHost, WorkerRefusal};
 use crate::auth::UserRefusal;
-use crate::auth::access::{AccessLevel, Api, AuthEnabled, Rpc};
+use crate::auth::access::{AccessLevel, Api, Rpc};
 use crate::consensus::replica::ProposalMemory;
 use crate::keyspace::v3::read::LoadCost;
 use crate::keyspace::v3::request::{V3Op, V3Response};
@@ -327,9 +327,8 @@ impl Caller {
         op: V3Op,
         memory: ProposalMemory,
     ) -> Result<V3Response, GrpcStatus> {
-        if self.shared().auth_required() == AuthEnabled::ONLY_V2 && !matches!(op, V3Op::Users(_)) {
-            // Boxed, so that the futures of writes stay small.
-            Box::pin(check_v3_writer(&self.api, &self.credentials)).await?;
+        if !matches!(op, V3Op::Users(_)) {
+            check_v3_writer(&self.api, &self.credentials).await?;
         }
 
         // This member may not have applied the entry that enables authentication yet.
