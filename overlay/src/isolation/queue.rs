@@ -14,6 +14,7 @@ use crate::host::kernel::nftables::INET;
 use crate::host::kernel::nftables::expression::{Expression, Rate};
 use crate::host::kernel::nftables::table::try_rule;
 use crate::host::kernel::packet_queue::QueueSocket;
+use crate::host::system::async_fd;
 
 /// The queue's number is this plus the VNI modulo [`NUMBERS`]. Other programs usually count from zero.
 const FIRST_NUMBER: u16 = 47_000;
@@ -29,12 +30,7 @@ pub(super) struct Queue {
 
 impl Queue {
     pub(super) fn open() -> io::Result<Self> {
-        #[expect(
-            deprecated,
-            reason = "the replacement is unsafe because a socket could be closed too early, but this one \
-                stays open"
-        )]
-        let socket = Arc::new(AsyncFd::with_interest(QueueSocket::open()?, Interest::READABLE)?);
+        let socket = Arc::new(async_fd::register(QueueSocket::open()?, Interest::READABLE)?);
         Ok(Self { socket, binding: None, pending: PendingPackets::default() })
     }
 

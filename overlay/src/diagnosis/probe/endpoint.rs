@@ -20,6 +20,7 @@ use overlay_api::wire::mesh::{ContainerPath, Echo, PROBE_DEVICE_PREFIX, Unprobed
 use overlay_datapath::kernel::tap::{self, TapError};
 use overlay_datapath::rate_limit::RateLimit;
 use overlay_types::{Family, Subnet};
+use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -36,6 +37,7 @@ use crate::host::claim::belongs_to_other_network;
 use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::sysctl;
+use crate::host::system::async_fd;
 use crate::host::system::mutex::lock;
 
 /// How long duplicate address detection waits for a container to claim the address.
@@ -185,12 +187,7 @@ impl ProbeEndpoint {
         // A bridge adopts the lowest MAC address of its ports, so use a very high one.
         let port_mac = [0xfe, 0xff, a, b, c, d];
         let bridge = netlink.attach(&name, port_mac, bridge).await.map_err(failed)?;
-        #[expect(
-            deprecated,
-            reason = "the replacement is unsafe because a file could be closed too early, but this one stays \
-                open"
-        )]
-        let tap = AsyncFd::new(tap).map_err(failed)?;
+        let tap = async_fd::register(tap, Interest::READABLE | Interest::WRITABLE).map_err(failed)?;
         let state = EndpointState { expires_at: Some(now() + time), ..EndpointState::default() };
         Ok(Self {
             tap,

@@ -12,8 +12,11 @@ use etherparse::{ArpEthIpv4Packet, ArpOperation, ArpPacket, EtherType, Ethernet2
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::sys::socket::{LinkAddr, bind};
 use socket2::{Domain, Protocol, Socket, Type};
+use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::timeout;
+
+use crate::host::system::async_fd;
 
 /// The number of probes to send. A switch may lose the first packets.
 const PROBES: usize = 4;
@@ -105,11 +108,7 @@ fn open(link: &LinkAddr) -> io::Result<AsyncFd<Socket>> {
     let arp = Protocol::from(i32::from(EtherType::ARP.0.to_be()));
     let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking().cloexec(), Some(arp))?;
     bind(socket.as_raw_fd(), link)?;
-    #[expect(
-        deprecated,
-        reason = "the replacement is unsafe because a file could be closed too early; this socket stays open"
-    )]
-    AsyncFd::new(socket)
+    async_fd::register(socket, Interest::READABLE | Interest::WRITABLE)
 }
 
 /// Returns the interface that has `address`, and its MAC address.

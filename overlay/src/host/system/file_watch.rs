@@ -6,7 +6,10 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+
+use super::async_fd;
 
 /// Detects that a file was written, replaced or removed. It follows symbolic links.
 pub(crate) struct FileWatch {
@@ -41,8 +44,7 @@ impl DirectoryEvents {
     /// Fails if the user has too many inotify instances.
     pub(crate) fn open() -> io::Result<Self> {
         let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC)?;
-        #[expect(deprecated, reason = "the replacement is unsafe because a file could be closed too early")]
-        let readable = AsyncFd::new(inotify.as_fd().try_clone_to_owned()?)?;
+        let readable = async_fd::register(inotify.as_fd().try_clone_to_owned()?, Interest::READABLE)?;
         Ok(Self { inotify, readable })
     }
 
@@ -61,6 +63,35 @@ impl DirectoryEvents {
         while self.inotify.read_events().is_ok() {}
         if let Ok(mut ready) = ready {
             ready.clear_ready();
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::time::Duration;
+
+    use futures_util::FutureExt as _;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn each_change_of_a_file_ends_one_wait() {
+        let directory = tempfile::tempdir().unwrap();
+        let elsewhere = tempfile::tempdir().unwrap();
+        let [file, new] = [&directory, &elsewhere].map(|directory| directory.path().join("list"));
+        let events = DirectoryEvents::open().unwrap();
+        assert!(events.watch_beside(&file));
+        fs::write(&new, "b").unwrap();
+
+        let changes: [&dyn Fn() -> io::Result<()>; 3] =
+            [&|| fs::write(&file, "a"), &|| fs::rename(&new, &file), &|| fs::remove_file(&file)];
+        for change in changes {
+            assert!(events.next().now_or_never().is_none());
+            change().unwrap();
+            timeout(Duration::from_secs(10), events.next()).await.unwrap();
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Small operating system helpers for overlayd: safe file access, locks, retries, CPU time, name lookups, an
 //! HTTP server, and systemd notifications.
 
+pub(crate) mod async_fd;
 pub(crate) mod backoff;
 pub(crate) mod binary;
 pub(crate) mod cpu_time;
