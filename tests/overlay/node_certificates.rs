@@ -103,8 +103,11 @@ fn worker_hosts_run_the_overlay_and_change_only_their_own_subnets() -> Result<()
         Ok(())
     })?;
     for (command, expected) in [
-        ("health", "2 leases, no problems\n"),
-        ("health", "\nhosts: 2 of 2 report"),
+        (
+            "health",
+            "2 leases, no problems\n  store members without a subnet lease: 192.168.31.1 (member m0). If \
+             containers should run there, check that overlayd has started\nhosts: 2 of 2 report",
+        ),
         ("ping-mesh", "mesh is complete"),
     ] {
         // On a busy machine the hosts may take longer than the command waits.

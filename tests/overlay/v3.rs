@@ -146,8 +146,12 @@ fn hosts_share_a_network(fabric: &Fabric, mut overlay: Overlay<'_>) -> Result<()
 
     // `cli` finds the network in the v3 keyspace, and the hosts respond to it.
     for (command, words) in [
-        ("health", "overlay 172.17.0.0/16: 2 leases, no problems\n"),
-        ("health", "\nhosts: 2 of 2 report"),
+        (
+            "health",
+            "overlay 172.17.0.0/16: 2 leases, no problems\n  store members without a subnet lease: \
+             192.168.31.1 (member m0). If containers should run there, check that overlayd has started\n\
+             hosts: 2 of 2 report",
+        ),
         ("ping-mesh", "mesh is complete: 2 hosts, 2 of 2 paths"),
     ] {
         // On a busy machine the hosts may take longer than the command waits.
