@@ -26,8 +26,9 @@ async fn warning(enabled: Api, store: &Client) -> Option<&'static str> {
             let is_open = answer.is_ok_and(|answer| answer["enabled"] == false);
             is_open.then_some(
                 "warning: only v3 keys are protected now: anyone who can reach the client port can still \
-                 read every v2 key. In Weft's store, only v3 users may now write them, so v2 clients such as \
-                 flanneld need a v3 user. To protect v2 keys too, first give overlayd a user \
+                 read every v2 key, and with etcd or Weft 0.7.0 also write it. Later releases let only v3 \
+                 users write v2 keys, and nobody if there are none, so a v2 client such as flanneld needs a \
+                 v3 user. To protect v2 keys too, first give overlayd a user \
                  (see the section on the v2 API in `cli help authentication`), and then run: export \
                  ETCDCTL_API=2; cli -u root user add root; cli -u root auth enable; cli -u root role revoke \
                  guest --path '/*' --readwrite",
@@ -37,8 +38,9 @@ async fn warning(enabled: Api, store: &Client) -> Option<&'static str> {
             let answer = store.auth_status(AuthStatusRequest {}).await;
             answer.is_ok_and(|answer| !answer.enabled).then_some(
                 "warning: only v2 keys are protected now: anyone who can reach the client port can still \
-                 read every v3 key. In Weft's store, only v2 users may now write them, so v3 clients such as \
-                 a Kubernetes API server need a v2 user. \
+                 read every v3 key, and with etcd or Weft 0.7.0 also write it. Later releases let only v2 \
+                 users write v3 keys, and nobody if there are none, so a v3 client such as a Kubernetes API \
+                 server needs a v2 user. \
                  To protect v3 keys too, run: export ETCDCTL_API=3; cli --user root user add root; cli \
                  --user root auth enable",
             )
