@@ -224,7 +224,7 @@ pub async fn send_http1(
     Connection::http1(stream).await?.send(request).await
 }
 
-fn host_and_port(uri: &Uri) -> (&str, u16) {
+pub(crate) fn host_and_port(uri: &Uri) -> (&str, u16) {
     let default_port = match uri.scheme_str() {
         Some("https") => 443,
         Some("socks5" | "socks5h") => 1080,

@@ -19,6 +19,7 @@
 //! | [`runtimes`] | how Docker, podman and CNI share a host's subnet |
 //! | [`wire`] | the formats of files, keys and messages |
 //! | [`http_client`] | the HTTP client for all servers other than the store |
+//! | [`proxy`] | the proxy of a request, from the environment |
 
 #![forbid(unsafe_code)]
 #![allow(clippy::missing_errors_doc, reason = "an internal crate, whose errors describe themselves")]
@@ -33,6 +34,7 @@ pub mod http_client;
 pub mod keys;
 pub mod leases;
 pub mod protection;
+pub mod proxy;
 pub mod published;
 pub mod runtimes;
 pub mod services;

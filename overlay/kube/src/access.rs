@@ -4,7 +4,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use hyper_util::client::proxy::matcher::Intercept;
 use serde_json::Value;
 use weft_common::url::{self, HostPort};
 
@@ -166,20 +166,8 @@ impl Access {
     }
 }
 
-/// Returns the proxy for `server` according to the environment. As in Go, loopback servers are never proxied
-/// and `ALL_PROXY` is ignored.
+/// Returns the proxy for `server` according to the environment. A server without TLS is never proxied.
 pub(crate) fn proxy_for(server: &Server, env: &dyn Fn(&str) -> Option<String>) -> Option<Intercept> {
-    let host = server.address.host();
-    if host == "localhost" || host.parse().is_ok_and(|address: std::net::IpAddr| address.is_loopback()) {
-        return None;
-    }
-    let variable = |name: &str| {
-        [name, &name.to_lowercase()]
-            .into_iter()
-            .filter_map(env)
-            .find(|value| !value.is_empty())
-            .unwrap_or_default()
-    };
-    let matcher = Matcher::builder().https(variable("HTTPS_PROXY")).no(variable("NO_PROXY")).build_lossy();
-    matcher.intercept(&server.url.parse().ok()?)
+    let url = Some(&server.url).filter(|url| url.starts_with("https:"))?;
+    overlay_api::proxy::for_uri(&url.parse().ok()?, env)
 }

@@ -229,11 +229,12 @@ fn first_kubeconfig_entry_wins_and_keeps_its_directory() {
 fn proxy_variables_apply_except_to_loopback_and_no_proxy() {
     let env = |name: &str| match name {
         "https_proxy" => Some("http://proxy:3128".to_owned()),
-        "NO_PROXY" => Some("10.96.0.0/12,.inside".to_owned()),
+        "NO_PROXY" => Some("10.96.0.0/12,.inside, *.lan,one:6443,[fd00::1]:6443,fd00::2:443".to_owned()),
         _ => None,
     };
     let uses_proxy = |server: &str| proxy_for(&Server::parse(server).unwrap(), &env).is_some();
-    assert!(["10.0.0.1", "api.example:6443"].into_iter().all(uses_proxy));
+    assert!(["10.0.0.1", "api.example:6443", "one", "[fd00::1]", "[fd00::2]"].into_iter().all(uses_proxy));
+    assert!(!["api.lan", "one:6443", "[fd00::1]:6443", "[fd00::2:443]"].into_iter().any(uses_proxy));
     assert!(!["10.96.0.1", "api.inside", "localhost:6443", "127.0.0.1", "[::1]"].into_iter().any(uses_proxy));
 }
 

@@ -7,8 +7,8 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
 use hyper::header::{HeaderValue, USER_AGENT};
 use hyper::{Method, Request, Uri};
-use hyper_util::client::proxy::matcher::Matcher;
 use overlay_api::http_client::{Client, Failure};
+use overlay_api::proxy;
 use tokio::time::timeout;
 use weft_common::error::innermost;
 
@@ -110,7 +110,7 @@ impl Endpoint {
     }
 
     async fn send(&self, request: Request<Full<Bytes>>) -> Result<Response, Failure> {
-        let proxy = if self.is_metadata { None } else { Matcher::from_env().intercept(request.uri()) };
+        let proxy = if self.is_metadata { None } else { proxy::for_uri(request.uri(), &env_var) };
         let response = Client { proxy, ..Client::default() }.send(request).await?;
 
         let status = response.status().as_u16();
