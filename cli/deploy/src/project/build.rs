@@ -206,11 +206,35 @@ fn read_ignore_file(context: &Path, dockerfile: Option<&Path>) -> Result<Ignore>
     };
 
     let shown = || path.display().to_string();
-    let mut ignore =
-        Ignore::parse(&weft_common::text::read_lossy(&path).with_context(shown)?).with_context(shown)?;
-    // The host's Docker needs the file too, so that it excludes the Dockerfile if the file says so.
-    if path.starts_with(context) {
-        ignore.keep(relative(context, &path));
+    let text = weft_common::text::read_lossy(&path).with_context(shown)?;
+    if !path.starts_with(context) {
+        // The host does not get this file, so its Docker would apply the one that this file overrides.
+        return Ignore::parse(&format!("{text}\n.dockerignore")).with_context(shown);
     }
+
+    // The host's Docker needs the file too, so that it excludes the Dockerfile if the file says so.
+    let mut ignore = Ignore::parse(&text).with_context(shown)?;
+    ignore.keep(relative(context, &path));
     Ok(ignore)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn overridden_ignore_file_does_not_reach_the_host() {
+        let project = tempfile::tempdir().unwrap();
+        let context = project.path().join("app");
+        fs::create_dir(&context).unwrap();
+        fs::write(context.join(".dockerignore"), "dist").unwrap();
+        fs::write(project.path().join("Dockerfile.dockerignore"), "secret.key\n!.*").unwrap();
+
+        let ignore = read_ignore_file(&context, Some(&project.path().join("Dockerfile"))).unwrap();
+        let excluded = ["dist", "secret.key", ".dockerignore"].map(|path| ignore.excludes(Path::new(path)));
+        assert_eq!(excluded, [false, true, true]);
+    }
 }
