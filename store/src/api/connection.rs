@@ -18,8 +18,10 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, Sleep, sleep_until};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 
 use super::admission::activity::Timeout;
 use super::admission::slots::{ConnectionState, Slot};
@@ -36,7 +38,7 @@ use super::stream::{ClientStream, send_and_close, tune_client};
 use crate::net::socket::Socket;
 use crate::os::clock::now;
 use crate::shared::limits::{HEADER_TIMEOUT, IDLE_TIMEOUT, MAX_HEADER_BYTES, tcp_user_timeout};
-use crate::tls::{self, Guarded, ServerTls, TlsStream};
+use crate::tls::{self, Guarded, ServerTls};
 
 /// The first byte of every TLS connection (RFC 8446 section 5.1: content type handshake).
 pub(super) const TLS_HANDSHAKE: u8 = 0x16;
@@ -113,11 +115,12 @@ impl ClientConnection {
         // Boxed, so that the handshake's memory is freed afterwards.
         let Some(stream) = Box::pin(self.tls_handshake(socket, config)).await? else { return Ok(()) };
         self.slot.state.activity.lock().end_handshake(now());
-        let presented = stream.session().peer_certificates().and_then(<[_]>::first);
-        let protocol = stream.session().alpn_protocol().unwrap_or(tls::HTTP1);
+        let (_, session) = stream.get_ref();
+        let presented = session.peer_certificates().and_then(<[_]>::first);
+        let protocol = session.alpn_protocol().unwrap_or(tls::HTTP1);
         let user_certificate =
             presented.filter(|_| server_tls.authenticates_users && !tls::is_proxied(protocol));
-        let guard = server_tls.guard(stream.session(), None)?;
+        let guard = server_tls.guard(session, None)?;
         self.certificate = guard.as_ref().map(|guard| {
             Arc::new(ClientCertificate {
                 name: user_certificate.and_then(tls::common_name),
@@ -143,9 +146,12 @@ impl ClientConnection {
             return Ok(None);
         }
         let io = ClientStream::new(socket, Arc::clone(&self.slot.state));
-        match self.supervise(&mut pin!(TlsStream::accept(config, io))).await? {
+        match self.supervise(&mut pin!(TlsAcceptor::from(config).accept(io).into_fallible())).await? {
             Ok(stream) => Ok(Some(Box::new(stream))),
-            Err(error) => {
+            Err((error, mut io)) => {
+                // The client may already be sending its request. Closing with unread data causes a reset,
+                // which can discard the alert.
+                let _ = io.shutdown().await;
                 if error.kind() != io::ErrorKind::UnexpectedEof {
                     self.api.admission.log_failed_handshake(
                         self.from,

@@ -6,7 +6,6 @@ mod guard;
 mod renewed;
 mod revoked;
 mod self_signed;
-mod stream;
 #[cfg(test)]
 mod tests;
 mod tickets;
@@ -37,7 +36,6 @@ pub(crate) use self::guard::{Guard, Guarded};
 pub use self::renewed::TlsFiles;
 pub use self::revoked::RevocationList;
 pub use self::self_signed::ensure_self_signed;
-pub(crate) use self::stream::TlsStream;
 use self::tickets::SessionTickets;
 use self::trust::{CertificateOwner, Trust};
 use crate::client::pem::{self, FileError};

@@ -13,7 +13,7 @@ use bytes::{Buf as _, BytesMut};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The maximum size of a batch, which is that of one TLS write. A larger write is not copied.
+/// The maximum size of a batch, which is as much as rustls buffers. A larger write is not copied.
 const MAX_BATCH_BYTES: usize = 64 << 10;
 
 /// A stream that ignores flushes. [`with_batched_writes`] flushes it instead.
