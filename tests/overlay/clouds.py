@@ -361,7 +361,7 @@ os.environ.update(AWS_EC2_METADATA_DISABLED="true", MOTO_EC2_LOAD_DEFAULT_AMIS="
 cloud = {"aws-vpc": Aws, "gce": Gce}[kind]()
 files = (f"{directory}/cloud.pem", f"{directory}/cloud-key.pem")
 run("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=cloud", "-out", files[0], "-keyout", files[1],
-    "-addext", f"subjectAltName=IP:{LOOPBACK}", "-addext", "basicConstraints=CA:FALSE")
+    "-addext", "subjectAltName=IP:0.0.0.0", "-addext", "basicConstraints=CA:FALSE")
 threading.Thread(target=make_server(LOOPBACK, 8443, cloud, threaded=True, ssl_context=files).serve_forever, daemon=True).start()
 for address in hosts:
     serve_host(address)

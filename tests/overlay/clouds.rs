@@ -16,6 +16,8 @@ use weft_tests::{fast_path, http, prepared, programs};
 use crate::mesh_pair::{A, B, ContainerPair};
 
 const LOOPBACK: Ipv4Addr = Ipv4Addr::LOCALHOST;
+/// An address with which a proxy reaches its own loopback interface. [`LOOPBACK`] itself is never proxied.
+const BEHIND_PROXY: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
 /// A cloud instance that does not run overlayd.
 const FOREIGN_INSTANCE: &str = "192.168.31.200";
 /// Another instance without overlayd, which a test terminates.
@@ -304,8 +306,8 @@ fn problems_are_reported_with_fixes(backend: &'static str, forbidden: [(&str, &s
         format!("AWS_SHARED_CREDENTIALS_FILE={}", file("key")),
         format!("GOOGLE_APPLICATION_CREDENTIALS={}", file("key")),
         format!("SSL_CERT_FILE={}", file("cloud.pem")),
-        format!("AWS_ENDPOINT_URL_EC2=https://{LOOPBACK}:8443"),
-        format!("CLOUDSDK_API_ENDPOINT_OVERRIDES_COMPUTE=https://{LOOPBACK}:8443/compute/v1/"),
+        format!("AWS_ENDPOINT_URL_EC2=https://{BEHIND_PROXY}:8443"),
+        format!("CLOUDSDK_API_ENDPOINT_OVERRIDES_COMPUTE=https://{BEHIND_PROXY}:8443/compute/v1/"),
         format!("HTTPS_PROXY=http://me:word@{ROUTER}:3128"),
         format!("HTTP_PROXY=http://me:word@{ROUTER}:3128"),
         "NO_PROXY=localhost".to_owned(),
@@ -327,7 +329,7 @@ fn problems_are_reported_with_fixes(backend: &'static str, forbidden: [(&str, &s
     pair.wait_health_contains(", remove hosts that no longer exist")?;
     cloud.set("limit", 50)?;
     pair.wait_complete()?;
-    proxy.wait_for_log(&format!("CONNECT {LOOPBACK}:8443"), SOON)?;
+    proxy.wait_for_log(&format!("CONNECT {BEHIND_PROXY}:8443"), SOON)?;
 
     for (fault, expected) in [("throttle", "is throttling requests"), ("odd", "(hidden)")] {
         cloud.set("fault", fault)?;
