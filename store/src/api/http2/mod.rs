@@ -32,7 +32,6 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 pub use self::requests::RequestFrames;
 use self::resets::ResetScanner;
-pub(super) use self::tasks::spawn_on_connection;
 
 /// The size of a frame header (RFC 9113 section 4.1).
 pub(super) const FRAME_HEAD: usize = 9;

@@ -68,8 +68,8 @@ impl Http2Server {
         let mut unresponsive = pin!(self.until_unresponsive(connection.ping_pong()));
         let mut draining = pin!(self.state.draining().fuse());
         let new_requests = NewRequests::default();
-        let tasks = RequestTasks::new_requests(new_requests.clone());
-        let accepting = pin!(poll_fn(|cx| {
+        let mut tasks = RequestTasks::new_requests(new_requests.clone());
+        let mut accepting = pin!(poll_fn(|cx| {
             if unresponsive.as_mut().poll(cx).is_ready() {
                 self.admission
                     .log_limit(self.from, "closed: it stopped reading and does not respond to pings");
@@ -85,7 +85,7 @@ impl Http2Server {
             }
             Poll::Ready(Ok(()))
         }));
-        tasks.run_with(accepting).await
+        poll_fn(|cx| tasks.poll_with(accepting.as_mut(), cx)).await
     }
 
     /// Records the connection's limits in its state, and returns the same limits for `h2`.

@@ -5,7 +5,6 @@
 //! together. A request must move long work to another thread, because the connection's other requests wait
 //! for it.
 
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU8;
@@ -29,21 +28,7 @@ const CONNECTION: u8 = 4;
 
 type RequestFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-tokio::task_local! {
-    /// The new requests of the HTTP/2 connection that this task serves.
-    static NEW_REQUESTS: NewRequests;
-}
-
-/// Runs `work` in the task of the HTTP/2 connection that is being served, so that the two need not wake each
-/// other through the runtime. It is cancelled when the connection ends. With HTTP/1, it gets its own task.
-pub(in crate::api) fn spawn_on_connection(work: impl Future<Output = ()> + Send + 'static) {
-    match NEW_REQUESTS.try_get() {
-        Ok(new_requests) => new_requests.spawn(work),
-        Err(_) => drop(tokio::spawn(work)),
-    }
-}
-
-/// Collects the futures that are spawned while the connection or one of its requests is polled.
+/// Collects the requests that are accepted while the connection is polled.
 #[derive(Clone, Default)]
 pub(super) struct NewRequests(Arc<Mutex<Vec<RequestFuture>>>);
 
@@ -102,12 +87,11 @@ impl RequestTasks {
     }
 
     /// Polls the requests and their connection until the connection ends.
-    pub(super) async fn run_with<C: Future>(mut self, mut connection: Pin<&mut C>) -> C::Output {
-        let new_requests = self.new_requests.clone();
-        NEW_REQUESTS.scope(new_requests, poll_fn(|cx| self.poll_with(connection.as_mut(), cx))).await
-    }
-
-    fn poll_with<C: Future>(&mut self, mut connection: Pin<&mut C>, cx: &mut Context<'_>) -> Poll<C::Output> {
+    pub(super) fn poll_with<C: Future>(
+        &mut self,
+        mut connection: Pin<&mut C>,
+        cx: &mut Context<'_>,
+    ) -> Poll<C::Output> {
         self.wakeups.task.register(cx.waker());
         let state = &self.wakeups.state;
         let take = |bit: u8| state.fetch_and(!bit, SeqCst) & bit != 0;
@@ -122,11 +106,11 @@ impl RequestTasks {
                 if polled.is_ready() {
                     return polled;
                 }
-            }
-            let new = std::mem::take(&mut *self.new_requests.0.lock());
-            if !new.is_empty() {
-                self.running.extend(new);
-                state.fetch_or(REQUESTS, SeqCst);
+                let new = std::mem::take(&mut *self.new_requests.0.lock());
+                if !new.is_empty() {
+                    self.running.extend(new);
+                    state.fetch_or(REQUESTS, SeqCst);
+                }
             }
             if state.compare_exchange(RUNNING, 0, SeqCst, SeqCst).is_ok() {
                 return Poll::Pending;
@@ -140,6 +124,7 @@ impl RequestTasks {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use std::future::poll_fn;
     use std::pin::pin;
     use std::sync::atomic::AtomicUsize;
 
@@ -174,20 +159,6 @@ mod tests {
         applied.send(7).unwrap();
         assert_eq!(wakes.0.load(SeqCst), 1);
         assert_eq!((poll(), wakes.0.load(SeqCst)), (Poll::Ready(7), 1));
-    }
-
-    /// There is no runtime here, so the work can only run in the connection's task.
-    #[test]
-    fn work_that_a_request_spawns_runs_in_the_connections_task() {
-        let new = NewRequests::default();
-        let tasks = RequestTasks::new_requests(new.clone());
-        let connection = pin!(async {
-            let (sender, receiver) = oneshot::channel();
-            new.spawn(async { spawn_on_connection(async { sender.send(7).unwrap() }) });
-            receiver.await.unwrap()
-        });
-        let polled = pin!(tasks.run_with(connection)).poll(&mut Context::from_waker(Waker::noop()));
-        assert_eq!(polled, Poll::Ready(7));
     }
 
     #[test]

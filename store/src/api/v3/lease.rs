@@ -16,7 +16,6 @@ use super::caller::Caller;
 use super::messages::{EncodedResponses, encode};
 use super::requests::{CallRequests, decode_stream_request};
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
-use crate::api::http2::spawn_on_connection;
 use crate::api::worker_access::WorkerRefusal;
 use crate::auth::permission::KeyAccess;
 use crate::consensus::replica::LeaseTtl;
@@ -81,9 +80,9 @@ pub(super) fn keep_alive(caller: &Caller, requests: CallRequests) -> Result<Enco
         };
         Some((renewal, (caller, requests, sender)))
     });
-    // Renewals run apart from the response body, each with a reserved slot for its response. They must finish
-    // and release their reservations even if the client stops reading.
-    spawn_on_connection(async move {
+    // Renewals run in their own task, each with a reserved slot for its response. They must finish and
+    // release their reservations even if the client stops reading.
+    tokio::spawn(async move {
         let _permit = permit;
         let renewing = renewals.buffered(MAX_RENEWALS_IN_FLIGHT).for_each(|(slot, answer)| {
             slot.send(answer);
