@@ -57,7 +57,7 @@ const OVERLAY: Levels = &[
 
 const OVERLAY_API: Levels = &[
     &["http_client", "protection", "text", "vpn"],
-    &["wire"],
+    &["proxy", "wire"],
     &["backups", "domains", "runtimes"],
     &["containers", "host_networks"],
     &["config", "dns", "leases"],
