@@ -574,14 +574,17 @@ fn mismatched_tunnel_ports_and_vnis_are_reported() -> Result<()> {
     let mut pair = ContainerPair::new(&fabric, &[])?;
     let config = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan", "Port": 4789}}"#;
     pair.cli(&["set", "/coreos.com/network/config", config])?.ok()?;
+    // Only before a restart is the config the only problem. Afterwards the hosts also notice the broken path.
+    wait_for("the strict exit code", SOON, || {
+        let strict = pair.cli(&["health", "--strict"])?;
+        let both = format!("({B}): \"overlayd runs with a different network config");
+        ensure!(strict.code == Some(1) && strict.stdout.contains("2 report, 1 problem"), "{strict}");
+        ensure!(strict.stdout.contains(&format!("({A}) and ")) && strict.stdout.contains(&both), "{strict}");
+        Ok(())
+    })?;
     let restart = |node: &mut Node<'_>| node.kill9().and_then(|()| node.start());
     restart(&mut pair.nodes[1])?;
     pair.wait_health_contains(&format!("({A}): \"overlayd runs with a different network config"))?;
-    wait_for("the strict exit code", SOON, || {
-        let strict = pair.cli(&["health", "--strict"])?;
-        ensure!(strict.code == Some(1) && strict.stdout.contains("2 report, 1 problem"), "{strict}");
-        Ok(())
-    })?;
     let fix = "to apply the port from the network config, run on both: systemctl restart overlayd";
     let unreachable = "unreachable: none of 3 probes answered";
     pair.wait_mesh_lines(&[
@@ -735,18 +738,16 @@ fn ipv6_only_faults_are_reported() -> Result<()> {
     })
 }
 
-/// Drops the packets that `host` sends on the fast path. A rule sets the outer IP ID of slow-path packets to
-/// 0, the fast path increments the ID from there, and the switch drops every packet with a non-zero ID.
-fn drop_fast_path_packets(fabric: &Fabric, host: &Host) -> Result<()> {
-    let stack =
-        "table ip stack { chain out { type filter hook output priority 0; udp dport 8472 ip id set 0; }; }";
-    host.ns.run("nft", stack)?.ok()?;
-    let port = &host.port;
-    let switch = format!(
-        "table netdev switch {{ chain in {{ type filter hook ingress device {port} priority 0; udp dport \
-         8472 ip id != 0 drop; }}; }}"
-    );
-    fabric.outside.run("nft", &switch)?.ok().map(drop)
+/// Drops the packets that `host` sends on the fast path. They keep the type "for another host" with which
+/// they have reached the bridge's port, whereas the kernel's tunnel resets it. A firewall rule cannot plant
+/// this fault, because overlayd would then send all outer packets through the firewall.
+fn drop_fast_path_packets(host: &Host) -> Result<()> {
+    // In classic BPF: load the packet type, and drop if it is `PACKET_OTHERHOST`, or else continue.
+    let program = "4,32 0 0 4294963204,21 0 1 3,6 0 0 2,6 0 0 4294967295";
+    host.ns.run("tc", "qdisc replace dev eth0 clsact")?.ok()?;
+    let mut add = host.ns.command(weft_tests::programs::tool("tc")?)?;
+    add.args(["filter", "add", "dev", "eth0", "egress", "bpf", "bytecode", program, "direct-action"]);
+    command::run(&mut add)?.ok().map(drop)
 }
 
 #[test]
@@ -755,7 +756,7 @@ fn loss_on_the_fast_path_only_is_reported() -> Result<()> {
     let mut pair = ContainerPair::new(&fabric, &["-datapath=rust"])?;
     pair.nodes[0].stop()?;
     pair.nodes[0].start_with(&["-datapath=kernel"])?;
-    drop_fast_path_packets(&fabric, &fabric.hosts[1])?;
+    drop_fast_path_packets(&fabric.hosts[1])?;
     let wait_for_fault = |pair: &ContainerPair<'_>, hosts: &str| {
         let broken_paths = [(A, B), (B, A)].map(|(from, to)| {
             format!(
