@@ -574,12 +574,12 @@ fn mismatched_tunnel_ports_and_vnis_are_reported() -> Result<()> {
     let mut pair = ContainerPair::new(&fabric, &[])?;
     let config = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan", "Port": 4789}}"#;
     pair.cli(&["set", "/coreos.com/network/config", config])?.ok()?;
-    // Only before a restart is the config the only problem. Afterwards the hosts also notice the broken path.
+    // Check this before the restart, which breaks the tunnel and so adds a second problem.
     wait_for("the strict exit code", SOON, || {
         let strict = pair.cli(&["health", "--strict"])?;
-        let both = format!("({B}): \"overlayd runs with a different network config");
+        let at_b = format!("({B}): \"overlayd runs with a different network config");
         ensure!(strict.code == Some(1) && strict.stdout.contains("2 report, 1 problem"), "{strict}");
-        ensure!(strict.stdout.contains(&format!("({A}) and ")) && strict.stdout.contains(&both), "{strict}");
+        ensure!(strict.stdout.contains(&format!("({A}) and ")) && strict.stdout.contains(&at_b), "{strict}");
         Ok(())
     })?;
     let restart = |node: &mut Node<'_>| node.kill9().and_then(|()| node.start());
@@ -738,16 +738,15 @@ fn ipv6_only_faults_are_reported() -> Result<()> {
     })
 }
 
-/// Drops the packets that `host` sends on the fast path. They keep the type "for another host" with which
-/// they have reached the bridge's port, whereas the kernel's tunnel resets it. A firewall rule cannot plant
-/// this fault, because overlayd would then send all outer packets through the firewall.
+/// Drops the packets that `host` sends on the fast path. They keep the packet type `PACKET_OTHERHOST` that
+/// they had on the bridge port, whereas the VXLAN device resets it. A firewall rule cannot cause this fault,
+/// because overlayd would then send all outer packets through the firewall.
 fn drop_fast_path_packets(host: &Host) -> Result<()> {
     // In classic BPF: load the packet type, and drop if it is `PACKET_OTHERHOST`, or else continue.
     let program = "4,32 0 0 4294963204,21 0 1 3,6 0 0 2,6 0 0 4294967295";
-    host.ns.run("tc", "qdisc replace dev eth0 clsact")?.ok()?;
-    let mut add = host.ns.command(weft_tests::programs::tool("tc")?)?;
-    add.args(["filter", "add", "dev", "eth0", "egress", "bpf", "bytecode", program, "direct-action"]);
-    command::run(&mut add)?.ok().map(drop)
+    host.ns.sh(&format!(
+        "tc qdisc replace dev eth0 clsact; tc filter add dev eth0 egress bpf bytecode '{program}' da"
+    ))
 }
 
 #[test]
