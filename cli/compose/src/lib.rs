@@ -5,6 +5,7 @@
 //! | [`files`] | finds the project's files | |
 //! | [`dotenv`] | reads and sets a variable in `.env` | yes |
 //! | `program` | finds Compose | |
+//! | `messages` | removes secrets from Compose's errors | yes |
 //! | [`resolve`] | lets Compose resolve the project | |
 //! | [`yaml`] | reads the files that need no Compose | yes |
 //! | `syntax` | parses all YAML that Compose reads and prints, for `cli deploy` | yes |
@@ -24,6 +25,7 @@ mod dns;
 mod dotenv;
 mod files;
 mod install;
+mod messages;
 mod program;
 mod resolve;
 mod syntax;
@@ -42,8 +44,8 @@ use clap::Args;
 use cli_common::output::print_stderr;
 
 pub use self::{
-    deployed::isolate, dotenv::get as literal_variable, files::Files, program::Program,
-    syntax::parse_documents,
+    deployed::isolate, dotenv::get as literal_variable, files::Files, messages::without_secrets,
+    program::Program, syntax::parse_documents,
 };
 
 /// The name of the file that `--write` creates.

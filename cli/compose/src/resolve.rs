@@ -12,6 +12,7 @@ use overlay_api::containers::INTERNAL;
 use serde_json::{Value, json};
 
 use super::files::{Files, Origin};
+use super::messages::without_secrets;
 use super::program::Program;
 use super::view::Project;
 use super::yaml;
@@ -154,7 +155,7 @@ impl<'a> Compose<'a> {
         }
         let output = command.args(["config", "--format", "json"]).args(options).output()?;
         if !output.status.success() {
-            let message = String::from_utf8_lossy(&output.stderr);
+            let message = without_secrets(&String::from_utf8_lossy(&output.stderr));
             let errors: Vec<_> = message.lines().filter(|line| !line.contains("level=warning")).collect();
             bail!("{} ({})", errors.join(" "), output.status);
         }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use cli_compose::Program;
+use cli_compose::{Program, without_secrets};
 use cli_protocol::projects::{Config, MIRROR, Resolved};
 use overlay_api::containers::inspect::InspectedContainer;
 use tokio::{process::Command, task::spawn_blocking};
@@ -210,5 +210,5 @@ async fn finish(command: &mut Command) -> Result<[String; 2]> {
     if output.status.success() {
         return Ok([stdout, stderr]);
     }
-    bail!(failure(&format!("{stdout}\n{stderr}"), output.status))
+    bail!(failure(&without_secrets(&format!("{stdout}\n{stderr}")), output.status))
 }

@@ -306,7 +306,9 @@ impl<C: Compose> Resolver<'_, C> {
         let size = size.with_context(|| format!("cannot read {}", local.display()))?;
         ensure!(size as u64 <= MAX_FILE, "{} is larger than {} MiB", local.display(), MAX_FILE >> 20);
 
-        // The text only shows which files and variables Compose needs. Compose gets the original bytes.
+        // Compose cannot read an environment file in UTF-16. It gets malformed bytes unchanged, and the text
+        // only shows which files and variables it needs.
+        let bytes = weft_common::text::utf8(&bytes);
         let text = weft_common::text::decode_lossy(&bytes).into_owned();
         self.inputs.files.insert(path.to_owned(), (bytes, text));
         Ok(())

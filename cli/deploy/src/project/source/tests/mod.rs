@@ -10,6 +10,7 @@ use cli_common::output::print_stderr;
 use cli_compose::Files;
 use cli_protocol::projects::{Config, Resolved};
 use serde_json::json;
+use weft_test_support::encodings;
 
 use self::comparison::{HOME, Host, Invocation, Sample};
 use crate::project::resolve::Compose;
@@ -208,6 +209,46 @@ async fn refusal_names_its_cause() -> Result<()> {
             ("{services: {a: {image: box, secrets: [b]}}, secrets: {b: {environment: MAIL}}}", "is not set"),
         ] {
             refuses(Sample::new(&[("compose.yaml", text)])?.with(""), &host, reason).await?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs root: tests/run"]
+async fn environment_files_mean_the_same_in_every_encoding() -> Result<()> {
+    let host = Host::new(NEWEST)?;
+    let sample = Sample::new(&[("compose.yaml", "services: {web: {image: 'box:$TAG', env_file: web.env}}")])?;
+
+    let variables = encodings::all("TAG=1\r\n");
+    for (variables, environment) in variables.iter().zip(encodings::all("NAME=Café\r\n")) {
+        sample.write(".env", variables)?;
+        sample.write("web.env", &environment)?;
+        let web = &sample.with("").read(&host).await?.document["services"]["web"];
+        ensure!(web["image"] == "box:1" && web["environment"]["NAME"] == "Café", "{web}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs root: tests/run"]
+async fn error_in_an_environment_file_does_not_show_its_contents() -> Result<()> {
+    for recipe in [NEWEST, OLD] {
+        let host = Host::new(recipe)?;
+        for (text, reason) in [
+            ("A=\"hunter2 in variable name x\nB=hunter2", "unterminated quoted value"),
+            ("KEY=BEGIN\nhunter2/==", "line 2: unexpected character \"/\""),
+            ("A=hunter2${", "put that value in single quotes"),
+        ] {
+            for file in [".env", "web.env"] {
+                let project = "services: {web: {image: box, env_file: web.env}}";
+                let sample = Sample::new(&[("compose.yaml", project), ("web.env", ""), (file, text)])?;
+
+                let error = sample.with("").read(&host).await.err().context("the file was accepted")?;
+                let error = format!("{error:#}");
+                ensure!(error.contains(file) && error.contains(reason), "{error}");
+                ensure!(!error.contains("hunter2"), "{error}");
+            }
         }
     }
     Ok(())
