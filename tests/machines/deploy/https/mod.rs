@@ -127,9 +127,12 @@ fn requests_arrive_as_documented(site: &Site<'_>) -> Result<()> {
     let echo = curl(&format!("{forged} https://{SHOP}/"), &format!("X-Forwarded-For: {ROUTER}\r"))?;
     ensure!(!echo.stdout.contains("forged"), "{echo}");
 
-    for host in ["example.com", "www.shop.example.com", ".shop.example.com", "*.example.com", ".."] {
+    for host in ["example.com", "www.shop.example.com", ".shop.example.com", "*.example.com"] {
         curl(&format!("-H 'Host: {host}' https://{SHOP}/"), "HTTP/2 404")?;
     }
+    // Caddy 2.11.9 rejects this name itself, and 2.11.2 finds no route for it.
+    let dots = curl(&format!("-H 'Host: ..' https://{SHOP}/"), "HTTP/2 ")?;
+    ensure!(["HTTP/2 400", "HTTP/2 404"].iter().any(|status| dots.stdout.starts_with(status)), "{dots}");
     ensure!(
         client(site)?.connect(0, "other.example.com").is_err(),
         "an unknown domain has got a certificate"
@@ -491,9 +494,11 @@ fn a_damaged_key_is_reported_and_replaced(site: &Site<'_>) -> Result<()> {
 
     // Both containers lose the key that they had loaded, as in a reboot.
     site.on(1, "docker restart $(docker ps --quiet --filter name=weft-ingress)")?;
-    wait_for("a crash of the issuer", TIMEOUT, || {
-        site.on(1, "docker ps --filter status=restarting | grep issuer")
-    })?;
+    // Caddy 2.11.2 crashes. Version 2.11.9 keeps running, but never tries that domain again.
+    let has_crashed = "docker ps --filter status=restarting | grep issuer";
+    let has_given_up = "docker logs $(docker ps --quiet --filter name=issuer) 2>&1 \
+                        | grep 'initiating certificate management.*blog1.lan'";
+    wait_for("the issuer's failure", TIMEOUT, || site.on(1, &format!("{has_crashed} || {has_given_up}")))?;
 
     site.expect("cli ingress up --yes", 0, "https://blog1.lan is served by web2 and web3")?;
     Client::new(site, "root.pem")?.connect(1, "blog1.lan")?.post("I am blog")?;
