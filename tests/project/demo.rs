@@ -87,6 +87,19 @@ fn the_demo_also_succeeds_with_encryption() -> Result<()> {
 
 #[test]
 #[ignore = "needs root: tests/run"]
+fn encrypted_demo_succeeds_without_a_firewall_tool() -> Result<()> {
+    programs::require_root()?;
+    let fixture = DemoFixture::new()?;
+    let mut demo = fixture.cli(&["demo", "--encrypt"])?;
+
+    let out = command::run_with(demo.env("PATH", "/nonexistent"), b"", TIMEOUT)?;
+    let log = out.ok()?;
+    ensure!(log.contains("skipped: the hosts' health") && log.contains("mesh is complete"), "{out}");
+    fixture.check_no_leftovers()
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
 fn demo_succeeds_and_explains_when_the_kernel_rejects_the_bpf_programs() -> Result<()> {
     programs::require_root()?;
     let fixture = DemoFixture::new()?;

@@ -25,9 +25,17 @@ const TCP_BYTES: usize = 1 << 20;
 
 impl DemoCluster {
     /// Shows `cli health` on the first host.
-    pub(super) fn health(&self) -> Result<()> {
-        let output = retry_for(TRAFFIC_TIMEOUT, || self.run_cli("health"))?;
+    pub(super) fn health(&self, has_firewall: bool) -> Result<()> {
+        // `cli health` fails for an encrypted network if no rule keeps the packets in the tunnel.
+        let is_unprotected = self.plan.encrypt && !has_firewall;
+        let command = if is_unprotected { "health --store-only" } else { "health" };
+        let output = retry_for(TRAFFIC_TIMEOUT, || self.run_cli(command))?;
         self.progress.detail(&output);
+
+        if is_unprotected {
+            self.progress
+                .detail("skipped: the hosts' health, because an encrypted network needs iptables or nft");
+        }
         Ok(())
     }
 

@@ -74,7 +74,7 @@ impl DemoCluster {
         progress.step("containers find each other by name", || {
             with_logs(self.resolve_names(&bridges), &self.overlayds)
         })?;
-        progress.step("cli health", || with_logs(self.health(), &self.stores))?;
+        progress.step("cli health", || with_logs(self.health(firewall_tool.is_ok()), &self.stores))?;
         progress.step("cli ping-mesh: every host to every other over the overlay", || {
             with_logs(self.ping_mesh(), &self.overlayds)
         })?;
