@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -33,6 +34,9 @@ pub enum Variant {
     /// timeouts are generous, so that a busy machine does not cause failures.
     Strict,
 }
+
+/// The version of the next image of an application.
+static VERSIONS: AtomicU32 = AtomicU32::new(1);
 
 /// A cluster that runs the guide's projects `edge` and `shop`.
 #[derive(Debug)]
@@ -104,7 +108,10 @@ impl<'f> Ingress<'f> {
             "wiki" => "nginxinc/nginx-unprivileged".to_owned(),
             _ => format!("my-{project}"),
         };
-        self.import(host, "web.tar", &image, &[&command])
+
+        // `cli deploy` keeps the replicas if the new image has the same layers and the same configuration.
+        let version = format!("LABEL version={}", VERSIONS.fetch_add(1, Ordering::Relaxed));
+        self.import(host, "web.tar", &image, &[&command, &version])
     }
 
     /// Writes a file in the operator's directory.
