@@ -117,6 +117,7 @@ struct Shared {
     sweep: Notify,
     /// Whether packets wait in the queue.
     packets_wait: watch::Sender<bool>,
+    queue: QueueState,
     vni: watch::Sender<Option<Vni>>,
     /// The status as of the last check.
     summary: watch::Sender<Option<IsolationStatus>>,
@@ -149,6 +150,7 @@ impl Isolation {
             Ownership::new(config.owns_isolation_tables),
             Queue::open().inspect_err(|error| debug!("cannot open a packet queue: {error}")).ok(),
         );
+        let queue = enforcer.queue.as_ref().map_or_default(|queue| QueueState(Arc::downgrade(&queue.socket)));
         let enforcer = Arc::new(Mutex::new(enforcer));
         let summary = watch::Sender::new(None);
         let this = Self(Arc::new(Shared {
@@ -157,6 +159,7 @@ impl Isolation {
             wake: Notify::new(),
             sweep: Notify::new(),
             packets_wait: watch::Sender::new(false),
+            queue,
             vni: watch::Sender::new(None),
             summary,
         }));
@@ -269,14 +272,8 @@ impl Isolation {
         self.0.enforcer.lock().await.datapath = datapath;
     }
 
-    /// Like [`QueueState::drain`], but also waits for the packets that have arrived since the last review.
-    pub(crate) async fn drain_queue(&self) {
-        self.with_enforcer(|_| ()).await;
-        self.queue_state().drain().await;
-    }
-
     pub(crate) fn queue_state(&self) -> QueueState {
-        QueueState(self.0.packets_wait.clone())
+        self.0.queue.clone()
     }
 
     pub(crate) async fn answer(&self, query: ReachQuery) -> Reply {

@@ -271,9 +271,8 @@ impl Prober {
             probe_endpoint: endpoint,
         };
 
-        let isolation = self.isolation.clone();
-        let may_remove = async move { isolation.drain_queue().await };
-        self.tracer.trace(scope, probes, may_remove).await
+        let queue = self.isolation.queue_state();
+        self.tracer.trace(scope, probes, move |waited| queue.may_delete_chains(waited)).await
     }
 
     /// Sends all three kinds of probes, to at most `max_containers` local containers, and returns which were

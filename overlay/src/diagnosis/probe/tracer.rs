@@ -5,11 +5,14 @@
 //! happens in the background, because a diagnosis has a deadline.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::Mutex;
 use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{Instant, sleep};
 use tracing::debug;
 
+use crate::host::kernel::packet_queue::DRAIN_INTERVAL;
 use crate::host::kernel::trace::{TraceScope, Tracing};
 use crate::host::kernel::traced::TraceEvent;
 use crate::host::system::mutex::lock;
@@ -27,12 +30,12 @@ pub(super) struct Tracer {
 
 impl Tracer {
     /// Runs `probes` with tracing on, and returns their result with the trace's events. The tables are
-    /// deleted when `may_remove` has completed.
+    /// deleted as soon as `may_remove` is true for the time since the trace has ended.
     pub(super) async fn trace<T>(
         &self,
         scope: TraceScope,
         probes: impl Future<Output = T> + Unpin,
-        may_remove: impl Future<Output = ()> + Send + 'static,
+        may_remove: impl Fn(Duration) -> bool + Clone + Send + 'static,
     ) -> (T, Vec<TraceEvent>) {
         let previous = self.finished.lock().await.take();
         let start = move || match previous {
@@ -51,20 +54,24 @@ impl Tracer {
         let traced = tracing.during(probes).await;
 
         *self.finished.lock().await = Some(tracing);
-        self.remove_after(may_remove);
+        self.remove_when(may_remove);
         traced
     }
 
-    fn remove_after(&self, may_remove: impl Future<Output = ()> + Send + 'static) {
+    fn remove_when(&self, may_remove: impl Fn(Duration) -> bool + Clone + Send + 'static) {
         let finished = Arc::clone(&self.finished);
+        let ended = Instant::now();
         let remove = async move {
-            may_remove.await;
+            loop {
+                let mut tracing = Arc::clone(&finished).lock_owned().await;
+                let may_remove = may_remove.clone();
 
-            // There is nothing to delete if a running trace has taken over the tables. It starts a task of
-            // its own.
-            let mut finished = finished.lock().await;
-            let tracing = finished.take();
-            let _ = spawn_blocking(move || drop(tracing)).await;
+                // The thread that deletes the tables asks itself, so that the answer is still true. There is
+                // nothing to delete if a running trace has taken over the tables. It starts its own task.
+                let attempt = spawn_blocking(move || may_remove(ended.elapsed()).then(|| *tracing = None));
+                let Ok(None) = attempt.await else { return };
+                sleep(DRAIN_INTERVAL).await;
+            }
         };
 
         let mut removals = lock(&self.removals);
@@ -76,20 +83,19 @@ impl Tracer {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use std::future::pending;
     use std::net::UdpSocket;
     use std::pin::pin;
-    use std::time::Duration;
 
     use overlay_api::wire::mesh::PORT;
     use overlay_types::{Encapsulation, Family, Vni};
-    use tokio::sync::oneshot;
-    use tokio::time::{sleep, timeout};
-    use weft_test_support::wait::TIMEOUT;
+    use tokio::io::Interest;
+    use tokio::time::timeout;
+    use weft_test_support::wait::{SILENCE, TIMEOUT};
 
     use super::*;
-    use crate::host::kernel::packet_queue::QueueSocket;
+    use crate::host::kernel::packet_queue::{QueueSocket, QueueState, Verdict};
     use crate::host::kernel::test_namespace::{in_namespace, run};
+    use crate::host::system::async_fd;
 
     fn send_to(port: u16) {
         UdpSocket::bind("127.0.0.1:0").unwrap().send_to(b"x", ("127.0.0.1", port)).unwrap();
@@ -102,7 +108,7 @@ mod tests {
     }
 
     /// Traces one probe, and returns the number of events.
-    async fn trace(tracer: &Tracer, may_remove: impl Future<Output = ()> + Send + 'static) -> usize {
+    async fn trace(tracer: &Tracer, may_remove: impl Fn(Duration) -> bool + Clone + Send + 'static) -> usize {
         let scope = TraceScope {
             vni: Vni::DEFAULT,
             family: Family::V4,
@@ -115,7 +121,10 @@ mod tests {
 
     async fn check_traces() {
         let _server = UdpSocket::bind(("127.0.0.1", PORT)).unwrap();
-        let queue = QueueSocket::open().unwrap();
+        let socket = Arc::new(async_fd::register(QueueSocket::open().unwrap(), Interest::READABLE).unwrap());
+        let state = QueueState(Arc::downgrade(&socket));
+        let is_empty = move |_| state.may_delete_chains(Duration::ZERO);
+        let queue = socket.get_ref();
         queue.bind(1).unwrap();
         run(
             "iptables-nft",
@@ -125,25 +134,26 @@ mod tests {
         send_to(9);
 
         let tracer = Tracer::default();
-        let first_events = trace(&tracer, pending()).await;
+        let first_events = trace(&tracer, is_empty.clone()).await;
         let first_rules = run("nft", &["--stateless", "list", "ruleset"]);
         assert!(first_events > 0);
-        assert_eq!(queued_packets(), 1);
+        sleep(SILENCE).await;
+        assert_eq!(queued_packets(), 1, "a packet that has not been read yet is lost");
 
-        let (drained, is_drained) = oneshot::channel();
-        let may_remove = async { is_drained.await.unwrap() };
-        assert_eq!(trace(&tracer, may_remove).await, first_events);
+        let id = queue.receive()[0].id;
+        assert_eq!(trace(&tracer, is_empty).await, first_events);
+        sleep(SILENCE).await;
         assert_eq!(run("nft", &["--stateless", "list", "ruleset"]), first_rules);
         assert_eq!(queued_packets(), 1);
 
-        drained.send(()).unwrap();
+        queue.set_verdict(1, id, Verdict::Drop).unwrap();
         let removed = async {
             while run("nft", &["list", "tables"]) != tables_before {
                 sleep(Duration::from_millis(10)).await;
             }
         };
         timeout(TIMEOUT, removed).await.unwrap();
-        assert_eq!(trace(&tracer, pending()).await, first_events);
+        assert_eq!(trace(&tracer, |_| false).await, first_events);
     }
 
     #[test]
@@ -158,14 +168,14 @@ mod tests {
         in_namespace(async {
             let _server = UdpSocket::bind(("127.0.0.1", PORT)).unwrap();
             let tracer = Tracer::default();
-            let first_events = trace(&tracer, pending()).await;
+            let first_events = trace(&tracer, |_| false).await;
             assert!(first_events > 0);
 
             // The rules of the finished trace still mark these packets.
             for _ in 0..100 {
                 send_to(PORT);
             }
-            assert_eq!(trace(&tracer, pending()).await, first_events);
+            assert_eq!(trace(&tracer, |_| false).await, first_events);
         });
     }
 }

@@ -5,17 +5,19 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
+use std::sync::{Mutex, Weak};
 use std::time::Duration;
 
 use netlink_sys::{Socket, SocketAddr};
 use nix::libc::MSG_PEEK;
-use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::io::unix::AsyncFd;
+use tokio::time::{Instant, sleep};
 
 use super::bulk::{enlarge_receive_buffer, request};
 use super::nftables::PROTOCOL;
 use super::nftables::batch::{attribute, number};
 use super::responses::{self, ERROR, messages};
+use crate::host::system::mutex::lock;
 
 /// `NFNL_SUBSYS_QUEUE` with `NFQNL_MSG_PACKET`, `NFQNL_MSG_VERDICT` and `NFQNL_MSG_CONFIG`.
 const PACKET: u16 = 0x300;
@@ -28,6 +30,8 @@ pub(crate) const MAX_WAIT: Duration = Duration::from_secs(5);
 /// How long to wait for an empty queue. A client that keeps sending to an unused address never lets it run
 /// empty.
 const DRAIN_TIMEOUT: Duration = MAX_WAIT.saturating_mul(2);
+/// How often to check whether the queue has run empty.
+pub(crate) const DRAIN_INTERVAL: Duration = Duration::from_millis(50);
 /// The maximum number of packets in the queue.
 const CAPACITY: u32 = 2048;
 /// The size of a receive buffer that holds the messages of a full queue.
@@ -53,11 +57,15 @@ pub(crate) enum Verdict {
 }
 
 /// A non-blocking socket for a queue. Dropping it drops the queued packets.
-pub(crate) struct QueueSocket(Socket);
+pub(crate) struct QueueSocket {
+    socket: Socket,
+    /// The number of packets that have been read, and have no verdict yet.
+    undecided: Mutex<usize>,
+}
 
 impl AsRawFd for QueueSocket {
     fn as_raw_fd(&self) -> RawFd {
-        self.0.as_raw_fd()
+        self.socket.as_raw_fd()
     }
 }
 
@@ -68,7 +76,7 @@ impl QueueSocket {
         socket.set_nonblocking(true)?;
         socket.set_no_enobufs(true)?;
         enlarge_receive_buffer(&socket, BUFFER_BYTES)?;
-        Ok(Self(socket))
+        Ok(Self { socket, undecided: Mutex::new(0) })
     }
 
     /// Becomes the reader of a queue.
@@ -92,6 +100,8 @@ impl QueueSocket {
 
     /// Returns the packets that have arrived since the last call.
     pub(crate) fn receive(&self) -> Vec<QueuedPacket> {
+        // Without the lock, `is_empty` would miss a packet that is read but not counted yet.
+        let mut undecided = lock(&self.undecided);
         let mut packets = Vec::new();
         while let Some(datagram) = self.next_datagram(0) {
             // The other messages reject verdicts on packets that the kernel has dropped with their device.
@@ -101,16 +111,25 @@ impl QueueSocket {
                     .filter_map(|message| parse(message.body)),
             );
         }
+        *undecided += packets.len();
         packets
     }
 
     pub(crate) fn set_verdict(&self, queue: u16, id: u32, verdict: Verdict) -> io::Result<()> {
+        let mut undecided = lock(&self.undecided);
+        *undecided = undecided.saturating_sub(1);
         self.send(VERDICT, queue, &attribute(2, &[verdict as u32, id].map(u32::to_be_bytes).concat()))
+    }
+
+    /// Returns whether no packet waits, read or unread. The kernel's own count is readable only by root.
+    fn is_empty(&self) -> bool {
+        let undecided = lock(&self.undecided);
+        *undecided == 0 && self.next_datagram(MSG_PEEK).is_none()
     }
 
     fn next_datagram(&self, flags: i32) -> Option<Vec<u8>> {
         let mut datagram = [0; 2048];
-        let length = self.0.recv(&mut datagram, flags).ok()?;
+        let length = self.socket.recv(&mut datagram, flags).ok()?;
         Some(datagram[..length].to_vec())
     }
 
@@ -118,7 +137,7 @@ impl QueueSocket {
         // The flag is `NLM_F_REQUEST`, and the queue is the resource ID in `struct nfgenmsg`.
         let mut message = request([kind, 1], 0, attributes);
         message[18..20].copy_from_slice(&queue.to_be_bytes());
-        self.0.send_to(&message, &SocketAddr::new(0, 0), 0).map(drop)
+        self.socket.send_to(&message, &SocketAddr::new(0, 0), 0).map(drop)
     }
 }
 
@@ -135,13 +154,24 @@ fn parse(body: &[u8]) -> Option<QueuedPacket> {
 
 /// Tells whether packets of new containers wait in the queue. The default value stands for an empty queue.
 #[derive(Clone, Default)]
-pub(crate) struct QueueState(pub(crate) watch::Sender<bool>);
+pub(crate) struct QueueState(pub(crate) Weak<AsyncFd<QueueSocket>>);
 
 impl QueueState {
-    /// Waits until no packet is queued, but at most for [`DRAIN_TIMEOUT`]. Call this before deleting a base
-    /// chain, because the kernel then drops all queued packets.
+    /// Returns whether no packet is queued, or the caller has `waited` long enough for that.
+    ///
+    /// The kernel drops all queued packets when a base chain is deleted, and cannot make the deletion
+    /// conditional. Delete the chain right after this call, on the same thread: on a busy host, new packets
+    /// would arrive before another task runs.
+    pub(crate) fn may_delete_chains(&self, waited: Duration) -> bool {
+        waited >= DRAIN_TIMEOUT || self.0.upgrade().is_none_or(|socket| socket.get_ref().is_empty())
+    }
+
+    /// Returns as soon as [`Self::may_delete_chains`] is true, without yielding after that check.
     pub(crate) async fn drain(&self) {
-        drop(timeout(DRAIN_TIMEOUT, self.0.subscribe().wait_for(|packets_wait| !packets_wait)).await);
+        let start = Instant::now();
+        while !self.may_delete_chains(start.elapsed()) {
+            sleep(DRAIN_INTERVAL).await;
+        }
     }
 }
 

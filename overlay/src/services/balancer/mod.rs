@@ -26,8 +26,8 @@ mod translations;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
-use futures_util::{FutureExt as _, TryFutureExt as _};
 use overlay_api::config::Config;
 use overlay_types::{Family, Vni};
 use tokio::sync::watch;
@@ -111,15 +111,15 @@ async fn run_family(
         }
         receipts.send_modify(|all| drop(all.remove(&family)));
         installer.with(Installer::withdraw).await;
+        let Some(table) = prepare_removal(family, vni).await else { continue };
 
         // A new service must not wait for the queue. It takes the table over.
         let is_needed = async { plans.wait_for(|plan| demand(plan) == current).await.is_ok() };
         tokio::select! {
             biased;
-            () = queue.drain() => {}
-            true = is_needed => continue,
+            () = queue.drain() => remove_table(family, &table),
+            true = is_needed => {}
         }
-        remove(family, vni).await;
     }
 }
 
@@ -130,20 +130,32 @@ pub(crate) fn exists(vni: Vni) -> bool {
 
 /// Removes the load balancer of one address family, if there is one. Logs a failure.
 pub(crate) fn remove(family: Family, vni: Vni) -> BoxFuture<'static, ()> {
-    let name = table::name(vni);
     let removal = async move {
-        if is_missing(family, &name) {
-            return anyhow::Ok(());
+        if let Some(table) = prepare_removal(family, vni).await {
+            remove_table(family, &table);
         }
-        // The table goes last, so that the next start completes an interrupted removal.
+    };
+    removal.boxed()
+}
+
+/// Removes everything except the load balancer's table, and returns that if it is ready to be deleted. The
+/// table goes last, so that the next start completes an interrupted removal. Logs a failure.
+async fn prepare_removal(family: Family, vni: Vni) -> Option<NetlinkTable> {
+    let name = table::name(vni);
+    if is_missing(family, &name) {
+        return None;
+    }
+    let removal = async {
         let table = NetlinkTable::open(family, name)?;
         docker_rules::remove(family, vni).await;
         if let Some(network) = table.rules()?.iter().find_map(|rule| table::network_in(&rule.comment)) {
             Netlink::open()?.reconcile_service_routes(network, &BTreeSet::new()).await?;
         }
-        Ok(table.remove()?)
+        anyhow::Ok(table)
     };
-    removal
-        .unwrap_or_else(move |error| warn!("cannot remove the load balancer for {family}: {error}"))
-        .boxed()
+    removal.await.inspect_err(|error| warn!("cannot remove the load balancer for {family}: {error}")).ok()
+}
+
+fn remove_table(family: Family, table: &NetlinkTable) {
+    table.remove().unwrap_or_else(|error| warn!("cannot remove the load balancer for {family}: {error}"));
 }
