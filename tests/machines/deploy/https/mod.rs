@@ -47,6 +47,11 @@ fn start(fabric: &Fabric) -> Result<(Site<'_>, Pebble)> {
     Ok((site, pebble))
 }
 
+/// Returns whether the proxies run Caddy 2.11.2, and not the default version from `WEFT_CADDY`.
+fn runs_oldest_caddy() -> bool {
+    std::env::var_os("WEFT_CADDY").is_none_or(|program| program.is_empty())
+}
+
 fn client<'f>(site: &Site<'f>) -> Result<Client<'f>> {
     Client::new(site, "pebble-root.pem")
 }
@@ -131,8 +136,8 @@ fn requests_arrive_as_documented(site: &Site<'_>) -> Result<()> {
         curl(&format!("-H 'Host: {host}' https://{SHOP}/"), "HTTP/2 404")?;
     }
     // Caddy 2.11.9 rejects this name itself, and 2.11.2 finds no route for it.
-    let dots = curl(&format!("-H 'Host: ..' https://{SHOP}/"), "HTTP/2 ")?;
-    ensure!(["HTTP/2 400", "HTTP/2 404"].iter().any(|status| dots.stdout.starts_with(status)), "{dots}");
+    let status = if runs_oldest_caddy() { "HTTP/2 404" } else { "HTTP/2 400" };
+    curl(&format!("-H 'Host: ..' https://{SHOP}/"), status)?;
     ensure!(
         client(site)?.connect(0, "other.example.com").is_err(),
         "an unknown domain has got a certificate"
@@ -498,7 +503,8 @@ fn a_damaged_key_is_reported_and_replaced(site: &Site<'_>) -> Result<()> {
     let has_crashed = "docker ps --filter status=restarting | grep issuer";
     let has_given_up = "docker logs $(docker ps --quiet --filter name=issuer) 2>&1 \
                         | grep 'initiating certificate management.*blog1.lan'";
-    wait_for("the issuer's failure", TIMEOUT, || site.on(1, &format!("{has_crashed} || {has_given_up}")))?;
+    let has_failed = if runs_oldest_caddy() { has_crashed } else { has_given_up };
+    wait_for("the issuer's failure", TIMEOUT, || site.on(1, has_failed))?;
 
     site.expect("cli ingress up --yes", 0, "https://blog1.lan is served by web2 and web3")?;
     Client::new(site, "root.pem")?.connect(1, "blog1.lan")?.post("I am blog")?;
