@@ -105,6 +105,8 @@ pub(crate) fn run(args: &FailoverArgs) -> Result<BenchReport> {
 fn measure(program: &Path, incident: Incident, certs: &Path) -> Result<Measurement> {
     let fabric = Fabric::tutorial()?;
     let mut cluster = Cluster::on_fabric(&fabric, ANY_SERVER, certs)?;
+    // etcd lacks this flag, and the clients use the port without TLS.
+    cluster.members.iter_mut().for_each(|member| member.remove_flag("--allow-clients-without-cert"));
     let leader = any_store::start(&mut cluster, program)?;
     let followers = [1, 2].map(|offset| (leader + offset) % 3);
     let endpoints = followers.map(|n| cluster.members[n].endpoint());

@@ -363,6 +363,11 @@ impl<'f> Member<'f> {
         self.args.push(flag.to_owned());
     }
 
+    /// Removes a flag that has no value.
+    pub fn remove_flag(&mut self, flag: &str) {
+        self.args.retain(|arg| arg != flag);
+    }
+
     /// Returns the value of a flag, if it is set.
     pub fn flag(&self, name: &str) -> Option<&str> {
         self.args.iter().find_map(|arg| arg.strip_prefix("--")?.strip_prefix(name)?.strip_prefix('='))
