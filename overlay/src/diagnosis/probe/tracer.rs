@@ -88,24 +88,12 @@ mod tests {
 
     use overlay_api::wire::mesh::PORT;
     use overlay_types::{Encapsulation, Family, Vni};
-    use tokio::io::Interest;
     use tokio::time::timeout;
     use weft_test_support::wait::{SILENCE, TIMEOUT};
 
     use super::*;
-    use crate::host::kernel::packet_queue::{QueueSocket, QueueState, Verdict};
     use crate::host::kernel::test_namespace::{in_namespace, run};
-    use crate::host::system::async_fd;
-
-    fn send_to(port: u16) {
-        UdpSocket::bind("127.0.0.1:0").unwrap().send_to(b"x", ("127.0.0.1", port)).unwrap();
-    }
-
-    /// Asks the kernel how many packets wait in the only queue.
-    fn queued_packets() -> usize {
-        let status = std::fs::read_to_string("/proc/thread-self/net/netfilter/nfnetlink_queue").unwrap();
-        status.split_whitespace().nth(2).unwrap().parse().unwrap()
-    }
+    use crate::host::kernel::test_queue::{QUEUED_PORT, TestQueue, queued_packets, send_to};
 
     /// Traces one probe, and returns the number of events.
     async fn trace(tracer: &Tracer, may_remove: impl Fn(Duration) -> bool + Clone + Send + 'static) -> usize {
@@ -121,17 +109,11 @@ mod tests {
 
     async fn check_traces() {
         let _server = UdpSocket::bind(("127.0.0.1", PORT)).unwrap();
-        let socket = Arc::new(async_fd::register(QueueSocket::open().unwrap(), Interest::READABLE).unwrap());
-        let state = QueueState(Arc::downgrade(&socket));
+        let queue = TestQueue::open();
+        let state = queue.state();
         let is_empty = move |_| state.may_delete_chains(Duration::ZERO);
-        let queue = socket.get_ref();
-        queue.bind(1).unwrap();
-        run(
-            "iptables-nft",
-            &["-A", "INPUT", "-p", "udp", "--dport", "9", "-j", "NFQUEUE", "--queue-num", "1"],
-        );
         let tables_before = run("nft", &["list", "tables"]);
-        send_to(9);
+        send_to(QUEUED_PORT);
 
         let tracer = Tracer::default();
         let first_events = trace(&tracer, is_empty.clone()).await;
@@ -140,13 +122,13 @@ mod tests {
         sleep(SILENCE).await;
         assert_eq!(queued_packets(), 1, "a packet that has not been read yet is lost");
 
-        let id = queue.receive()[0].id;
+        let id = queue.socket().receive()[0].id;
         assert_eq!(trace(&tracer, is_empty).await, first_events);
         sleep(SILENCE).await;
         assert_eq!(run("nft", &["--stateless", "list", "ruleset"]), first_rules);
         assert_eq!(queued_packets(), 1);
 
-        queue.set_verdict(1, id, Verdict::Drop).unwrap();
+        queue.drop_packet(id);
         let removed = async {
             while run("nft", &["list", "tables"]) != tables_before {
                 sleep(Duration::from_millis(10)).await;

@@ -51,6 +51,9 @@ pub(crate) mod tcp_sockets;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 pub(crate) mod test_namespace;
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+pub(crate) mod test_queue;
 pub(crate) mod topology;
 pub(crate) mod trace;
 mod trace_events;

@@ -17,6 +17,9 @@ mod flows;
 mod installer;
 mod plan;
 mod ports;
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod removal_tests;
 mod table;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
@@ -84,17 +87,18 @@ async fn run_family(
     receipts: watch::Sender<Receipts>,
     queue: QueueState,
 ) {
-    // The VNI, and whether the family needs a load balancer.
-    let demand = |plan: &Option<Plan>| plan.as_ref().map(|plan| (plan.vni, plan.uses(family)));
     loop {
-        let current = demand(&plans.borrow());
+        let current = demand(plans.borrow().as_ref(), family);
+        if let Some((vni, false)) = current
+            && remove_after_queue(family, vni, &mut plans, &queue).await == Removal::Cancelled
+        {
+            continue;
+        }
+
         let updates = plans.clone();
-        let has_changed = |plan: &Option<Plan>| plan.is_some() && demand(plan) != current;
+        let has_changed = |plan: &Option<Plan>| plan.is_some() && demand(plan.as_ref(), family) != current;
         let change = async { plans.wait_for(has_changed).await.is_ok() };
         let Some((vni, true)) = current else {
-            if let Some((vni, _)) = current {
-                remove(family, vni).await;
-            }
             if change.await {
                 continue;
             }
@@ -111,16 +115,41 @@ async fn run_family(
         }
         receipts.send_modify(|all| drop(all.remove(&family)));
         installer.with(Installer::withdraw).await;
-        let Some(table) = prepare_removal(family, vni).await else { continue };
-
-        // A new service must not wait for the queue. It takes the table over.
-        let is_needed = async { plans.wait_for(|plan| demand(plan) == current).await.is_ok() };
-        tokio::select! {
-            biased;
-            () = queue.drain() => remove_table(family, &table),
-            true = is_needed => {}
-        }
+        remove_after_queue(family, vni, &mut plans, &queue).await;
     }
+}
+
+/// Returns the plan's VNI, and whether the address family needs a load balancer.
+fn demand(plan: Option<&Plan>, family: Family) -> Option<(Vni, bool)> {
+    plan.map(|plan| (plan.vni, plan.uses(family)))
+}
+
+#[derive(PartialEq, Eq)]
+enum Removal {
+    /// The table is gone, or a failure has been logged.
+    Finished,
+    /// A new service needs the table.
+    Cancelled,
+}
+
+/// Like [`remove`], but keeps the table while packets are queued, because its deletion would drop them.
+async fn remove_after_queue(
+    family: Family,
+    vni: Vni,
+    plans: &mut watch::Receiver<Option<Plan>>,
+    queue: &QueueState,
+) -> Removal {
+    let Some(table) = prepare_removal(family, vni).await else { return Removal::Finished };
+
+    // A new service must not wait for the queue. It takes the table over.
+    let is_needed =
+        async { plans.wait_for(|plan| demand(plan.as_ref(), family) == Some((vni, true))).await.is_ok() };
+    tokio::select! {
+        biased;
+        () = queue.drain() => remove_table(family, &table),
+        true = is_needed => return Removal::Cancelled,
+    }
+    Removal::Finished
 }
 
 /// Returns whether the kernel may have a load balancer for any address family.
