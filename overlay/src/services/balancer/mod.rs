@@ -89,34 +89,48 @@ async fn run_family(
 ) {
     loop {
         let current = demand(plans.borrow().as_ref(), family);
-        if let Some((vni, false)) = current
-            && remove_after_queue(family, vni, &mut plans, &queue).await == Removal::Cancelled
-        {
-            continue;
-        }
-
-        let updates = plans.clone();
-        let has_changed = |plan: &Option<Plan>| plan.is_some() && demand(plan.as_ref(), family) != current;
-        let change = async { plans.wait_for(has_changed).await.is_ok() };
         let Some((vni, true)) = current else {
-            if change.await {
+            if let Some((vni, _)) = current
+                && remove_after_queue(family, vni, &mut plans, &queue).await == Removal::Cancelled
+            {
+                continue;
+            }
+            if wait_for_change(&mut plans, family, current).await {
                 continue;
             }
             return;
         };
+
+        // The installer outlasts a cancelled removal. A new one would replace the whole table, and the kernel
+        // would then drop the queued packets.
         let installer = SharedInstaller::new(family, vni);
-        let (access, access_rx) = watch::channel(None);
-        let checks =
-            Checks::new(family, updates, receipts.clone(), installer.clone(), access, settings.interval);
-        tokio::select! {
-            has_sender = change => if !has_sender { return },
-            () = reconciler::run_loop(checks, settings.interval) => {}
-            () = docker_rules::maintain(vni, access_rx, settings.interval), if settings.docker_rules => {}
+        loop {
+            let (access, access_rx) = watch::channel(None);
+            let interval = settings.interval;
+            let checks =
+                Checks::new(family, plans.clone(), receipts.clone(), installer.clone(), access, interval);
+            tokio::select! {
+                has_sender = wait_for_change(&mut plans, family, current) => if !has_sender { return },
+                () = reconciler::run_loop(checks, interval) => {}
+                () = docker_rules::maintain(vni, access_rx, interval), if settings.docker_rules => {}
+            }
+
+            receipts.send_modify(|all| drop(all.remove(&family)));
+            installer.with(Installer::withdraw).await;
+            if remove_after_queue(family, vni, &mut plans, &queue).await == Removal::Finished {
+                break;
+            }
         }
-        receipts.send_modify(|all| drop(all.remove(&family)));
-        installer.with(Installer::withdraw).await;
-        remove_after_queue(family, vni, &mut plans, &queue).await;
     }
+}
+
+/// Waits for a plan whose [`demand`] differs from `current`. Returns false if the sender is dropped first.
+async fn wait_for_change(
+    plans: &mut watch::Receiver<Option<Plan>>,
+    family: Family,
+    current: Option<(Vni, bool)>,
+) -> bool {
+    plans.wait_for(|plan| plan.is_some() && demand(plan.as_ref(), family) != current).await.is_ok()
 }
 
 /// Returns the plan's VNI, and whether the address family needs a load balancer.

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use overlay_types::{Family, Vni};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use weft_test_support::wait::{SILENCE, TIMEOUT};
 
 use super::{Plan, Proxy, Range, Receipts, Service, Settings, exists, run_with_receipts};
-use crate::host::kernel::test_namespace::in_namespace;
+use crate::host::kernel::test_namespace::{in_namespace, run};
 use crate::host::kernel::test_queue::{QUEUED_PORT, TestQueue, queued_packets, send_to};
 
 const SETTINGS: Settings = Settings { interval: Duration::from_secs(1), docker_rules: false };
@@ -26,57 +27,80 @@ fn plan_with_service() -> Plan {
     }
 }
 
-async fn wait_until_installed(receipts: &watch::Sender<Receipts>) {
-    let mut receipts = receipts.subscribe();
-    timeout(TIMEOUT, receipts.wait_for(|all| all.contains_key(&Family::V4))).await.unwrap().unwrap();
-    assert!(exists(Vni::DEFAULT));
+/// A load balancer with one service, beside a queue in which one packet waits.
+struct Balancer {
+    queue: TestQueue,
+    plans: watch::Sender<Option<Plan>>,
+    receipts: watch::Sender<Receipts>,
+    tasks: JoinSet<()>,
 }
 
-/// With `is_restarted`, the table is one that an earlier run has left behind.
-async fn check_removal(is_restarted: bool) {
-    let queue = TestQueue::open();
-    let plans = watch::Sender::new(Some(plan_with_service()));
-    let receipts = watch::Sender::default();
-    let start =
-        || tokio::spawn(run_with_receipts(SETTINGS, plans.subscribe(), receipts.clone(), queue.state()));
-    let remove_service = async || {
-        plans.send_replace(Some(Plan { services: BTreeMap::new(), ..plan_with_service() }));
-        sleep(SILENCE).await;
-        assert_eq!(queued_packets(), 1);
-    };
-    let first_run = start();
-    wait_until_installed(&receipts).await;
-    send_to(QUEUED_PORT);
-
-    if is_restarted {
-        first_run.abort();
-        receipts.send_replace(Receipts::new());
-        start();
+impl Balancer {
+    async fn start() -> Self {
+        let mut balancer = Self {
+            queue: TestQueue::open(),
+            plans: watch::Sender::default(),
+            receipts: watch::Sender::default(),
+            tasks: JoinSet::new(),
+        };
+        balancer.restart();
+        balancer.add_service().await;
+        send_to(QUEUED_PORT);
+        balancer
     }
-    remove_service().await;
 
-    // A new service takes the table over while the packet still waits.
-    plans.send_replace(Some(plan_with_service()));
-    wait_until_installed(&receipts).await;
-    remove_service().await;
+    fn restart(&mut self) {
+        self.tasks.abort_all();
+        let plans = self.plans.subscribe();
+        self.tasks.spawn(run_with_receipts(SETTINGS, plans, self.receipts.clone(), self.queue.state()));
+    }
 
-    queue.drop_packet(queue.socket().receive()[0].id);
-    let removed = async {
-        while exists(Vni::DEFAULT) {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(TIMEOUT, removed).await.unwrap();
+    async fn add_service(&self) {
+        self.plans.send_replace(Some(plan_with_service()));
+        let mut receipts = self.receipts.subscribe();
+        timeout(TIMEOUT, receipts.wait_for(|all| all.contains_key(&Family::V4))).await.unwrap().unwrap();
+        assert!(run("nft", &["list", "ruleset"]).contains("web.shop"));
+    }
+
+    async fn remove_service(&self) {
+        self.plans.send_replace(Some(Plan { services: BTreeMap::new(), ..plan_with_service() }));
+        sleep(SILENCE).await;
+        assert_eq!(queued_packets(), 1, "the removal has dropped the packet");
+    }
+
+    async fn check_that_the_table_goes_with_the_packet(&self) {
+        self.queue.drop_packet(self.queue.socket().receive()[0].id);
+        let removed = async {
+            while exists(Vni::DEFAULT) {
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+        timeout(TIMEOUT, removed).await.unwrap();
+    }
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn table_outlasts_the_last_service_while_a_packet_waits() {
-    in_namespace(check_removal(false));
+fn waiting_packet_survives_the_last_service_and_the_next() {
+    in_namespace(async {
+        let balancer = Balancer::start().await;
+        balancer.remove_service().await;
+
+        balancer.add_service().await;
+        assert_eq!(queued_packets(), 1, "the new service has dropped the packet");
+
+        balancer.remove_service().await;
+        balancer.check_that_the_table_goes_with_the_packet().await;
+    });
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn leftover_table_stays_while_a_packet_waits() {
-    in_namespace(check_removal(true));
+fn table_of_an_earlier_run_stays_while_a_packet_waits() {
+    in_namespace(async {
+        let mut balancer = Balancer::start().await;
+        balancer.restart();
+        balancer.remove_service().await;
+        balancer.check_that_the_table_goes_with_the_packet().await;
+    });
 }
