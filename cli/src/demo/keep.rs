@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use weft_common::file::remove_if_exists;
 
 use super::cluster::command_lines::{shell_line, store_options};
-use super::leftovers;
+use super::leftovers::{self, OpenNamespaces};
 use super::network::namespace::NamespaceRef;
 use super::plan::{DemoPlan, Paths};
 use super::privilege::Privilege;
@@ -214,6 +214,8 @@ pub(super) fn instructions(kept: &KeptDemo) -> String {
 pub(super) fn down() -> Result<ExitCode> {
     let progress = DemoProgress::new(false);
     let kept = read(&record_path())?;
+    let inodes: BTreeSet<u64> = kept.networks.iter().map(|network| network.inode).collect();
+    let networks = OpenNamespaces::open(&inodes, kept.pid, &kept.names);
     if is_alive(&kept) {
         terminate(&kept)?;
     } else {
@@ -228,8 +230,7 @@ pub(super) fn down() -> Result<ExitCode> {
     if let Err(err) = remove_record(&kept) {
         problems.push(format!("{err:#}"));
     }
-    let networks: BTreeSet<u64> = kept.networks.iter().map(|network| network.inode).collect();
-    problems.extend(leftovers::find(&networks, &kept.work_dir));
+    problems.extend(leftovers::find(&networks.inodes(), &kept.work_dir));
     ensure!(problems.is_empty(), "the demo has left behind:\n{}", problems.join("\n"));
     progress.line(&format!(
         "Down in {:.1} s. Nothing is left: no process, namespace, device or file.",

@@ -1,9 +1,28 @@
 //! Checks that the demo has left nothing behind: no process in its namespaces, and no directory.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+/// Keeps namespaces open. The kernel gives the inode number of a freed namespace to the next new one, whose
+/// processes would then count as leftovers.
+#[derive(Debug, Default)]
+pub(super) struct OpenNamespaces(Vec<File>);
+
+impl OpenNamespaces {
+    /// Opens those namespaces of `inodes` that the process `pid` holds open, or that are mounted at `mounts`.
+    pub(super) fn open(inodes: &BTreeSet<u64>, pid: u32, mounts: &[PathBuf]) -> Self {
+        let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+        let paths = descriptors.map(|entry| entry.path()).chain(mounts.iter().cloned());
+        let is_wanted = |path: &PathBuf| fs::metadata(path).is_ok_and(|file| inodes.contains(&file.ino()));
+        Self(paths.filter(is_wanted).filter_map(|path| File::open(path).ok()).collect())
+    }
+
+    pub(super) fn inodes(&self) -> BTreeSet<u64> {
+        self.0.iter().filter_map(|file| Some(file.metadata().ok()?.ino())).collect()
+    }
+}
 
 /// Lists, as `pid (name)`, the processes in any of `namespaces`, which are inode numbers of network or PID
 /// namespaces. Processes that cannot be inspected belong to other users, and are skipped.
@@ -49,6 +68,17 @@ mod tests {
         let pid = std::process::id().to_string();
         assert!(processes_in(&own).iter().any(|process| process.starts_with(&format!("{pid} ("))));
         assert!(processes_in(&BTreeSet::from([1])).is_empty());
+    }
+
+    #[test]
+    fn only_a_namespace_that_can_be_kept_open_is_checked() {
+        let held = File::open("/proc/self/ns/net").unwrap();
+        let held_inode = held.metadata().unwrap().ino();
+        let other_inode = fs::metadata("/proc/self/ns/pid").unwrap().ino();
+
+        let open = OpenNamespaces::open(&[held_inode, other_inode].into(), std::process::id(), &[]);
+        drop(held);
+        assert_eq!(open.inodes(), [held_inode].into());
     }
 
     #[test]

@@ -25,7 +25,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::timeout;
 
 use super::keep::{self, KeptDemo};
-use super::leftovers;
+use super::leftovers::{self, OpenNamespaces};
 use super::messages::{FromInner, ToInner, decode, encode};
 use super::network::namespace::NamespaceRef;
 use super::plan::{Datapath, DemoPlan, PLAN_FILE, Paths};
@@ -98,8 +98,14 @@ pub(super) fn run(
     };
     let plan_file = work_dir.path().join(PLAN_FILE);
     fs::write(&plan_file, serde_json::to_vec(&plan)?).with_context(|| format!("{}", plan_file.display()))?;
-    let mut inner =
-        InnerProcess { privilege, record, networks: Vec::new(), pid_namespace: None, measured: None };
+    let mut inner = InnerProcess {
+        privilege,
+        record,
+        networks: Vec::new(),
+        open_networks: OpenNamespaces::default(),
+        pid_namespace: None,
+        measured: None,
+    };
     let end = runtime.block_on(inner.supervise(&plan, &plan_file, signals, &progress));
     let code = finish(end, &inner, work_dir, &progress, keep)?;
     if let Some(line) = inner.measured.filter(|_| code == ExitCode::SUCCESS) {
@@ -138,6 +144,7 @@ struct InnerProcess {
     /// The file in which to record a demo that stays up.
     record: Option<PathBuf>,
     networks: Vec<NamespaceRef>,
+    open_networks: OpenNamespaces,
     pid_namespace: Option<u64>,
     /// The benchmark result, which is printed last.
     measured: Option<String>,
@@ -172,6 +179,8 @@ impl InnerProcess {
                 }
                 message = next(&mut lines) => match message? {
                     Some(FromInner::Namespaces { networks, pid_namespace }) => {
+                        let inodes = networks.iter().map(|network| network.inode).collect();
+                        self.open_networks = OpenNamespaces::open(&inodes, pid, &[]);
                         self.networks = networks;
                         self.pid_namespace = Some(pid_namespace);
                     }
@@ -209,7 +218,7 @@ impl InnerProcess {
 
     /// Returns the inode numbers of the namespaces that must be empty after the demo.
     fn namespaces(&self) -> BTreeSet<u64> {
-        self.networks.iter().map(|network| network.inode).chain(self.pid_namespace).collect()
+        self.open_networks.inodes().into_iter().chain(self.pid_namespace).collect()
     }
 }
 
