@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use weft_common::file::remove_if_exists;
 
 use super::cluster::command_lines::{shell_line, store_options};
-use super::leftovers::{self, OpenNamespaces};
+use super::leftovers;
 use super::network::namespace::NamespaceRef;
 use super::plan::{DemoPlan, Paths};
 use super::privilege::Privilege;
@@ -166,7 +166,7 @@ fn mount_namespaces(kept: &KeptDemo) -> Result<()> {
             bail!("{why}");
         }
         File::create_new(name).with_context(|| format!("{}", name.display()))?;
-        let source = PathBuf::from(format!("/proc/{}/fd/{}", kept.pid, network.fd));
+        let source = network.path_in(kept.pid);
         mount(Some(&source), name, None::<&str>, MsFlags::MS_BIND, None::<&str>)
             .with_context(|| format!("{}: cannot mount the namespace", name.display()))?;
     }
@@ -214,8 +214,7 @@ pub(super) fn instructions(kept: &KeptDemo) -> String {
 pub(super) fn down() -> Result<ExitCode> {
     let progress = DemoProgress::new(false);
     let kept = read(&record_path())?;
-    let inodes: BTreeSet<u64> = kept.networks.iter().map(|network| network.inode).collect();
-    let networks = OpenNamespaces::open(&inodes, kept.pid, &kept.names);
+    let _open_networks = leftovers::hold_open(&kept.networks, kept.pid, &kept.names);
     if is_alive(&kept) {
         terminate(&kept)?;
     } else {
@@ -230,7 +229,8 @@ pub(super) fn down() -> Result<ExitCode> {
     if let Err(err) = remove_record(&kept) {
         problems.push(format!("{err:#}"));
     }
-    problems.extend(leftovers::find(&networks.inodes(), &kept.work_dir));
+    let networks: BTreeSet<u64> = kept.networks.iter().map(|network| network.inode).collect();
+    problems.extend(leftovers::find(&networks, &kept.work_dir));
     ensure!(problems.is_empty(), "the demo has left behind:\n{}", problems.join("\n"));
     progress.line(&format!(
         "Down in {:.1} s. Nothing is left: no process, namespace, device or file.",

@@ -5,23 +5,18 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Keeps namespaces open. The kernel gives the inode number of a freed namespace to the next new one, whose
-/// processes would then count as leftovers.
-#[derive(Debug, Default)]
-pub(super) struct OpenNamespaces(Vec<File>);
+use super::network::namespace::NamespaceRef;
 
-impl OpenNamespaces {
-    /// Opens those namespaces of `inodes` that the process `pid` holds open, or that are mounted at `mounts`.
-    pub(super) fn open(inodes: &BTreeSet<u64>, pid: u32, mounts: &[PathBuf]) -> Self {
-        let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-        let paths = descriptors.map(|entry| entry.path()).chain(mounts.iter().cloned());
-        let is_wanted = |path: &PathBuf| fs::metadata(path).is_ok_and(|file| inodes.contains(&file.ino()));
-        Self(paths.filter(is_wanted).filter_map(|path| File::open(path).ok()).collect())
-    }
-
-    pub(super) fn inodes(&self) -> BTreeSet<u64> {
-        self.0.iter().filter_map(|file| Some(file.metadata().ok()?.ino())).collect()
-    }
+/// Opens those of `networks` that the process `pid` still holds, or that are mounted at `mounts`. Keep the
+/// files until [`find`] has run: the kernel gives the inode number of a freed namespace to the next new one,
+/// whose processes would then count as leftovers.
+pub(super) fn hold_open(networks: &[NamespaceRef], pid: u32, mounts: &[PathBuf]) -> Vec<File> {
+    // If the process has exited, its ID may belong to another program.
+    let is_ours = |path: &PathBuf| {
+        fs::metadata(path).is_ok_and(|file| networks.iter().any(|network| network.inode == file.ino()))
+    };
+    let paths = networks.iter().map(|network| network.path_in(pid)).chain(mounts.iter().cloned());
+    paths.filter(is_ours).filter_map(|path| File::open(path).ok()).collect()
 }
 
 /// Lists, as `pid (name)`, the processes in any of `namespaces`, which are inode numbers of network or PID
@@ -60,6 +55,8 @@ pub(super) fn find(namespaces: &BTreeSet<u64>, work_dir: &Path) -> Vec<String> {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+    use std::os::fd::AsRawFd as _;
+
     use super::*;
 
     #[test]
@@ -71,14 +68,19 @@ mod tests {
     }
 
     #[test]
-    fn only_a_namespace_that_can_be_kept_open_is_checked() {
+    fn namespace_is_held_open_only_if_the_descriptor_still_refers_to_it() {
         let held = File::open("/proc/self/ns/net").unwrap();
         let held_inode = held.metadata().unwrap().ino();
         let other_inode = fs::metadata("/proc/self/ns/pid").unwrap().ino();
 
-        let open = OpenNamespaces::open(&[held_inode, other_inode].into(), std::process::id(), &[]);
+        let [open, other] = [held_inode, other_inode].map(|inode| {
+            let network = NamespaceRef { name: "host1".to_owned(), fd: held.as_raw_fd(), inode };
+            hold_open(&[network], std::process::id(), &[])
+        });
         drop(held);
-        assert_eq!(open.inodes(), [held_inode].into());
+        let inodes: Vec<u64> = open.iter().map(|file| file.metadata().unwrap().ino()).collect();
+        assert_eq!(inodes, [held_inode]);
+        assert!(other.is_empty());
     }
 
     #[test]

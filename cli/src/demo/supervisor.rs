@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::env;
-use std::fs;
+use std::fs::{self, File};
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt as _;
@@ -25,7 +25,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::timeout;
 
 use super::keep::{self, KeptDemo};
-use super::leftovers::{self, OpenNamespaces};
+use super::leftovers;
 use super::messages::{FromInner, ToInner, decode, encode};
 use super::network::namespace::NamespaceRef;
 use super::plan::{Datapath, DemoPlan, PLAN_FILE, Paths};
@@ -102,7 +102,7 @@ pub(super) fn run(
         privilege,
         record,
         networks: Vec::new(),
-        open_networks: OpenNamespaces::default(),
+        open_networks: Vec::new(),
         pid_namespace: None,
         measured: None,
     };
@@ -144,7 +144,8 @@ struct InnerProcess {
     /// The file in which to record a demo that stays up.
     record: Option<PathBuf>,
     networks: Vec<NamespaceRef>,
-    open_networks: OpenNamespaces,
+    /// Keeps the inode numbers of `networks` from being reused before the check for leftovers.
+    open_networks: Vec<File>,
     pid_namespace: Option<u64>,
     /// The benchmark result, which is printed last.
     measured: Option<String>,
@@ -179,8 +180,7 @@ impl InnerProcess {
                 }
                 message = next(&mut lines) => match message? {
                     Some(FromInner::Namespaces { networks, pid_namespace }) => {
-                        let inodes = networks.iter().map(|network| network.inode).collect();
-                        self.open_networks = OpenNamespaces::open(&inodes, pid, &[]);
+                        self.open_networks = leftovers::hold_open(&networks, pid, &[]);
                         self.networks = networks;
                         self.pid_namespace = Some(pid_namespace);
                     }
@@ -218,7 +218,7 @@ impl InnerProcess {
 
     /// Returns the inode numbers of the namespaces that must be empty after the demo.
     fn namespaces(&self) -> BTreeSet<u64> {
-        self.open_networks.inodes().into_iter().chain(self.pid_namespace).collect()
+        self.networks.iter().map(|network| network.inode).chain(self.pid_namespace).collect()
     }
 }
 

@@ -12,6 +12,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::fs::MetadataExt;
 use std::panic;
+use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::thread;
 
@@ -38,6 +39,13 @@ pub(crate) struct NamespaceRef {
     pub(crate) fd: i32,
     /// The namespace's inode number, as `readlink /proc/PID/ns/net` shows it.
     pub(crate) inode: u64,
+}
+
+impl NamespaceRef {
+    /// Returns the path of the namespace while the process `owner` keeps it open.
+    pub(crate) fn path_in(&self, owner: u32) -> PathBuf {
+        format!("/proc/{owner}/fd/{}", self.fd).into()
+    }
 }
 
 impl DemoNamespace {
