@@ -181,28 +181,24 @@ mod tests {
     use std::net::UdpSocket;
 
     use super::*;
-    use crate::host::kernel::test_namespace::{in_namespace, run};
+    use crate::host::kernel::test_namespace::in_namespace;
+    use crate::host::kernel::test_queue::{QUEUED_PORT, TestQueue};
 
     #[test]
     #[ignore = "needs root: tests/run"]
     fn full_queue_drops_packets_and_accepts_none() {
         in_namespace(async {
-            let queue = QueueSocket::open().unwrap();
-            queue.bind(1).unwrap();
-            run(
-                "iptables-nft",
-                &["-A", "INPUT", "-p", "udp", "--dport", "9", "-j", "NFQUEUE", "--queue-num", "1"],
-            );
-            let server = UdpSocket::bind("127.0.0.1:9").unwrap();
+            let queue = TestQueue::open();
+            let server = UdpSocket::bind(("127.0.0.1", QUEUED_PORT)).unwrap();
             server.set_nonblocking(true).unwrap();
 
             let client = UdpSocket::bind("127.0.0.1:0").unwrap();
             client.set_nonblocking(true).unwrap();
             for _ in 0..CAPACITY + 100 {
-                client.send_to(&[0; 1000], "127.0.0.1:9").unwrap();
+                client.send_to(&[0; 1000], ("127.0.0.1", QUEUED_PORT)).unwrap();
             }
 
-            assert_eq!(queue.receive().len(), usize::try_from(CAPACITY).unwrap());
+            assert_eq!(queue.socket().receive().len(), usize::try_from(CAPACITY).unwrap());
             assert_eq!(server.recv(&mut [0]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
         });
     }
