@@ -31,25 +31,38 @@ const SIZES: [usize; 5] = [300, 1, 64, 701, 1350];
 
 #[test]
 fn fast_path_matches_the_kernel_with_vxlan() -> Result<()> {
-    compare(0, VXLAN, RUST)
+    compare(0, VXLAN, RUST, Ipv6::InOverlay)
 }
 
 #[test]
 fn fast_path_matches_the_kernel_with_vxlan_and_external_traffic() -> Result<()> {
-    compare(1, VXLAN, RUST_OUTSIDE)
+    compare(1, VXLAN, RUST_OUTSIDE, Ipv6::InOverlay)
 }
 
 #[test]
 fn fast_path_matches_the_kernel_with_host_gw_and_external_traffic() -> Result<()> {
-    compare(2, HOST_GW, RUST_OUTSIDE)
+    compare(2, HOST_GW, RUST_OUTSIDE, Ipv6::InOverlay)
 }
 
-fn compare(test: u64, backend: &str, flags: &[&str]) -> Result<()> {
+#[test]
+fn fast_path_matches_the_kernel_with_ipv6_outside_the_overlay() -> Result<()> {
+    compare(3, VXLAN, RUST_OUTSIDE, Ipv6::Outside)
+}
+
+/// Where the containers get their IPv6 addresses from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ipv6 {
+    InOverlay,
+    Outside,
+}
+
+fn compare(test: u64, backend: &str, flags: &[&str], ipv6: Ipv6) -> Result<()> {
     let seed: u64 = std::env::var("WEFT_FAULT_SEED").map_or(Ok(1), |text| text.parse())?;
     let fabrics = [Fabric::new(&HOSTS[..2])?, Fabric::new(&HOSTS[..2])?];
     // The source ports of masqueraded flows are compared too.
     let [kernel, fast] = [KERNEL, flags].map(|flags| [flags, &["-ip-masq-fully-random-disable"]].concat());
-    let networks = [Trips::new(&fabrics[0], backend, &kernel)?, Trips::new(&fabrics[1], backend, &fast)?];
+    let new = if ipv6 == Ipv6::InOverlay { Trips::new } else { Trips::with_ipv6_outside_the_overlay };
+    let networks = [new(&fabrics[0], backend, &kernel)?, new(&fabrics[1], backend, &fast)?];
     // Namespaces that receive mirrored packets must not forward them.
     networks.iter().flat_map(ends).try_for_each(|ns| ns.sysctl("net/ipv4/ip_forward", "0"))?;
     // Add spare containers to both networks, so that the bridges are alike.
@@ -61,7 +74,8 @@ fn compare(test: u64, backend: &str, flags: &[&str]) -> Result<()> {
     let mut fast_path_counts = Vec::new();
     for count in MIXTURES {
         let mixture_seed = rng.below(u64::MAX);
-        let changes = networks.each_ref().map(|trips| mixture(trips, backend, Rng::new(mixture_seed), count));
+        let changes =
+            networks.each_ref().map(|trips| mixture(trips, backend, ipv6, Rng::new(mixture_seed), count));
         let scripts: Vec<_> =
             changes[1].iter().map(|(ns, [add, _])| format!("{}: {add}", ns.name())).collect();
         let count = try_mixture(&networks, &spares[1], &changes.concat(), &mut rng);
@@ -197,15 +211,32 @@ fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
     choices[rng.index(choices.len())]
 }
 
-fn mixture<'t>(trips: &'t Trips<'_>, backend: &str, mut rng: Rng, count: usize) -> Vec<Change<'t>> {
+fn mixture<'t>(
+    trips: &'t Trips<'_>,
+    backend: &str,
+    ipv6: Ipv6,
+    mut rng: Rng,
+    count: usize,
+) -> Vec<Change<'t>> {
+    let mut devices = vec!["docker0", "eth0", "eth0"];
+    if backend == VXLAN {
+        devices.extend(["flannel.1", "flannel.1"]);
+        if ipv6 == Ipv6::InOverlay {
+            devices.push("flannel-v6.1");
+        }
+    }
+
     let mut changes = Vec::new();
+    if ipv6 == Ipv6::Outside && count > 0 {
+        changes.push((trips.host(), ipv6_payload_rule()));
+    }
     for _ in 0..count {
         let at = pick(&mut rng, &[A, A, B]);
         let scripts = match rng.below(8) {
             0..3 => rule(&mut rng),
             3 => tee_rule(trips, at, &mut rng),
             4 => low_mtu_route(trips, &mut rng),
-            _ => device_change(&trips.testbed.containers[at].port(), backend, &mut rng),
+            _ => device_change(&trips.testbed.containers[at].port(), &devices, &mut rng),
         };
         changes.push((&trips.fabric.hosts[at].ns, scripts));
     }
@@ -245,6 +276,17 @@ fn rule(rng: &mut Rng) -> [String; 2] {
     ]
 }
 
+/// Returns the scripts for a rule that needs every IPv6 packet.
+fn ipv6_payload_rule() -> [String; 2] {
+    [
+        format!(
+            "nft 'table ip6 sieve {{ chain forward {{ type filter hook forward priority 0; {} drop; }}; }}'",
+            payload_filter::NFT_MATCH
+        ),
+        "nft delete table ip6 sieve".to_owned(),
+    ]
+}
+
 /// Returns the scripts for a random TEE rule, which mirrors packets to another address.
 fn tee_rule(trips: &Trips<'_>, at: usize, rng: &mut Rng) -> [String; 2] {
     let local = if at == A { &trips.neighbour } else { &trips.testbed.containers[B] };
@@ -275,10 +317,9 @@ fn low_mtu_route(trips: &Trips<'_>, rng: &mut Rng) -> [String; 2] {
     ]
 }
 
-/// Returns the scripts for a random filter, qdisc or offload change on a random device.
-fn device_change(port: &str, backend: &str, rng: &mut Rng) -> [String; 2] {
-    let devices = [port, "docker0", "eth0", "eth0", "flannel.1", "flannel.1", "flannel-v6.1"];
-    let device = pick(rng, if backend == VXLAN { &devices } else { &devices[..4] });
+/// Returns the scripts for a random filter, qdisc or offload change on the port or one of the `devices`.
+fn device_change(port: &str, devices: &[&str], rng: &mut Rng) -> [String; 2] {
+    let device = pick(rng, &[&[port], devices].concat());
     let side = pick(rng, &["ingress", "egress"]);
     match rng.below(4) {
         0 => payload_filter::tc_filter(device, side),

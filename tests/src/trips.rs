@@ -103,7 +103,31 @@ impl<'f> Trips<'f> {
     /// # Errors
     /// See [`Testbed::new`].
     pub fn new(fabric: &'f Fabric, backend: &str, flags: &[&str]) -> Result<Self> {
-        let testbed = Testbed::with_docker(fabric, backend, &[flags, flags])?;
+        Self::on(fabric, Testbed::with_docker(fabric, backend, &[flags, flags])?)
+    }
+
+    /// Like [`Self::new`], but the overlay has only IPv4. The containers get IPv6 from Docker's own networks,
+    /// between which the hosts have static routes.
+    ///
+    /// # Errors
+    /// See [`Testbed::new`].
+    pub fn with_ipv6_outside_the_overlay(fabric: &'f Fabric, backend: &str, flags: &[&str]) -> Result<Self> {
+        fabric.add_ipv6()?;
+        let mut testbed = Testbed::ipv4_with_docker(fabric, backend, &[flags, flags])?;
+        for (own, other) in [(A, B), (B, A)] {
+            let host = &fabric.hosts[own];
+            let [own_number, other_number] = [own, other].map(|host| HOSTS[host].octets()[3]);
+            host.add_ipv6(&mut testbed.containers[own], &format!("fd00:d:{own_number}::1/64"))?;
+            host.ns.sh(&format!(
+                "ip route add fd00:d:{other_number}::/64 via fd99::{other_number}
+                 ip6tables -A DOCKER -j ACCEPT
+                 ip6tables -t nat -A POSTROUTING -s fd00:d::/32 ! -d fd00:d::/32 -j MASQUERADE"
+            ))?;
+        }
+        Self::on(fabric, testbed)
+    }
+
+    fn on(fabric: &'f Fabric, testbed: Testbed<'f>) -> Result<Self> {
         let host = &fabric.hosts[A];
         let neighbour = host.add_neighbour(&testbed.containers[A])?;
         host.ns.sh(&format!("bridge link set dev {} hairpin on", testbed.containers[A].port()))?;

@@ -411,6 +411,45 @@ fn flow_that_a_container_only_routes_is_not_cached() {
     assert!(!is_cacheable("10.8.0.2"));
 }
 
+/// Tries every pair of addresses, translation, ingress and egress, with the most permissive settings.
+#[test]
+fn only_flows_with_an_end_in_the_hosts_subnet_are_cached() {
+    let permissive = Settings { external_flows: Protocols::ALL, transit_flows: Protocols::ALL, ..settings() };
+    // The first address of each family is in the host's subnet.
+    let ipv4 = ["172.21.1.130", "172.22.2.2", "10.88.0.2", "0.0.0.0", "255.255.255.255"];
+    let ipv6 = ["fd00:17:0:1::2", "fd00:17:0:2::2", "fd00:d::2", "::", "fe80::2"];
+    let only_ipv4 = Settings { ipv6: Prefixes::default(), ..permissive };
+    let only_ipv6 = Settings { ipv4: Prefixes::default(), ..permissive };
+
+    for (addresses, with_family, without_family) in
+        [(ipv4, only_ipv4, only_ipv6), (ipv6, only_ipv6, only_ipv4)]
+    {
+        let pairs = || addresses.into_iter().flat_map(|from| addresses.map(|to| [from, to]));
+        let mut cached = 0;
+        for (before, after) in pairs().flat_map(|before| pairs().map(move |after| (before, after))) {
+            let [sent, translated] =
+                [before, after].map(|[from, to]| ip_packet(from, to, Some(ack_header()), 10));
+            assert!(with_family.allows_packet(&parse(&sent)));
+            assert!(!without_family.allows_packet(&parse(&sent)), "{before:?}");
+
+            let mut sampled = sample(&sent, NOW);
+            let packet = parse(&forwarded(&translated));
+            for ingress in [Ingress::Port, Ingress::Network, Ingress::Tunnel] {
+                sampled.key.origin.ingress = ingress;
+                for to_port in [true, false] {
+                    let case = format!("{before:?} from {ingress:?} as {after:?}, to a port: {to_port}");
+                    assert!(!sampled.is_cacheable(&packet, to_port, &without_family), "{case}");
+                    if sampled.is_cacheable(&packet, to_port, &with_family) {
+                        assert!([before, after].as_flattened().contains(&addresses[0]), "{case}");
+                        cached += 1;
+                    }
+                }
+            }
+        }
+        assert!(cached > 0);
+    }
+}
+
 #[test]
 fn entry_ends_with_its_connection_and_is_relearned_for_the_next() {
     let [data, fin, syn] = [

@@ -15,11 +15,12 @@ pub const SAMPLES_PER_CPU: u32 = 128;
 /// The maximum number of CPUs that can use the fast path. The sample IDs of all CPUs must fit into 16 bits.
 pub const MAX_CPUS: u32 = 511;
 
-/// An IPv4 or IPv6 prefix.
+/// An IPv4 or IPv6 prefix. The default value contains no address.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Prefix {
-    base: Address,
+    /// The base address with all bits inverted, so that a prefix of all zeros matches nothing.
+    inverted_base: Address,
     mask: Address,
 }
 
@@ -34,18 +35,18 @@ impl Prefix {
         let words = |number: u128| {
             [0, 4, 8, 12].map(|offset| u32::from_ne_bytes(read_at(&number.to_be_bytes(), offset)))
         };
-        Self { base: words(base & mask), mask: words(mask) }
+        Self { inverted_base: words(!(base & mask)), mask: words(mask) }
     }
 
     /// Compares the first `WORDS` words of the address, which is 1 for IPv4 and 4 for IPv6.
     fn contains<const WORDS: usize>(&self, address: &Address) -> bool {
-        (0..WORDS)
-            .all(|word| value_barrier(((address[word] & self.mask[word]) ^ self.base[word]).into()) == 0)
+        let difference = |word: usize| (address[word] & self.mask[word]) ^ !self.inverted_base[word];
+        (0..WORDS).all(|word| value_barrier(difference(word).into()) == 0)
     }
 }
 
-/// The overlay's prefixes in one address family. With the default value, every address is local and none is
-/// remote.
+/// The overlay's prefixes in one address family. The default value stands for a family that the overlay
+/// lacks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Prefixes {
@@ -56,6 +57,11 @@ pub struct Prefixes {
 }
 
 impl Prefixes {
+    /// Returns whether the overlay has this family. The mask of a host's subnet is never empty.
+    fn is_configured(&self) -> bool {
+        self.local.mask[0] != 0
+    }
+
     /// Returns whether the address is in the overlay, but outside this host's subnet.
     fn is_remote<const WORDS: usize>(&self, address: &Address) -> bool {
         self.network.contains::<WORDS>(address) && !self.local.contains::<WORDS>(address)
@@ -233,9 +239,16 @@ impl Settings {
         }
     }
 
-    /// Returns whether the packet is eligible for the fast path, and its protocol is enabled.
+    /// Returns whether the overlay has this IP version. overlayd reads no firewall rules of another one.
+    fn has_family(&self, version: u8) -> bool {
+        if version == 4 { self.ipv4.is_configured() } else { self.ipv6.is_configured() }
+    }
+
+    /// Returns whether the packet is eligible for the fast path, and its protocol and IP version are enabled.
     pub fn allows_packet(&self, packet: &Packet) -> bool {
-        packet.is_eligible && self.protocols.includes(packet.flow.protocol)
+        packet.is_eligible
+            && self.protocols.includes(packet.flow.protocol)
+            && self.has_family(packet.flow.version)
     }
 }
 

@@ -122,16 +122,18 @@ impl Sample {
         // Routing decrements the TTL by 1. Bridging between two local containers leaves it unchanged.
         let ttl_decrement = before.ttl.wrapping_sub(after.ttl);
         packet.is_eligible
-            // overlayd relies on conntrack having seen all packets of the flows that a container only routes.
+            // Conntrack must see all packets of a flow that a container only routes, or for which it has an
+            // address outside the host's subnet. Such a flow has the host's short timeouts.
             && (!from_port || settings.is_local(&before.source, before.version))
             && before.class == after.class
             && (ttl_decrement == 1 || (ttl_decrement == 0 && from_port && to_port))
-            && (to_port
-                || if from_port {
-                    settings.allows_outbound(after)
-                } else {
-                    settings.allows_transit(before, after)
-                })
+            && if to_port {
+                settings.is_local(&after.destination, after.version)
+            } else if from_port {
+                settings.allows_outbound(after)
+            } else {
+                settings.allows_transit(before, after)
+            }
             && !settings.helper_ports.matches_either(before, after)
     }
 }

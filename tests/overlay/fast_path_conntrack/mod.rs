@@ -5,6 +5,7 @@
 
 mod dead;
 mod faults;
+mod foreign_addresses;
 mod full;
 mod life;
 mod outside;
