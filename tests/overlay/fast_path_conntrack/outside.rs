@@ -188,6 +188,34 @@ fn connection_loses_the_hosts_timeouts_before_it_can_take_the_fast_path() -> Res
     Ok(())
 }
 
+/// Weft 0.8.0 gave the policy to some connections on the fast path.
+#[test]
+fn open_connections_lose_the_policy_of_0_8_0_once() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut fixture = Fixture::new(&fabric)?;
+    let host = fixture.host();
+
+    fixture.testbed.nodes[A].stop()?;
+    let listing = host.run("nft", &format!("list table {TABLE}"))?;
+    let old_table = listing.ok()?.replace(r#"comment "slow path only""#, "");
+    host.nft(&format!("delete table {TABLE}\n{old_table}"))?;
+    let Stalled(Connection { mut client, server: _server }, address, port) =
+        fixture.check_own_timeout(Route::FromHost)?;
+
+    fixture.testbed.nodes[A].start()?;
+    wait_entry_lasts_days(host, address, port)?;
+    client.write_all(b"still nobody?")?;
+    wait_entry_lasts_days(host, address, port).context("after more data")?;
+
+    let Stalled(_connection, address, port) = fixture.check_own_timeout(Route::FromHost)?;
+    fixture.restart(RUST)?;
+    fixture.wait_for_fast_path()?;
+    fixture.check_all_routes()?;
+    let (state, seconds) = conntrack_entry(host, address, port)?;
+    ensure!(seconds <= OWN_SECONDS, "after another restart: {state} for {seconds} s");
+    Ok(())
+}
+
 #[test]
 fn policy_of_another_program_wins() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;

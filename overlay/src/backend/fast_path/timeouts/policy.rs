@@ -5,6 +5,9 @@
 //! exemptions. These count only while a set has an element that the fast paths renew, so a host that returns
 //! to flanneld gets its own timeouts back for all new connections.
 //!
+//! The sysctls apply to both address families, so a family that the overlay lacks needs the table too. It has
+//! no exemptions, because none of its connections takes the fast path.
+//!
 //! When the policy is deleted, its connections fall back to the raised sysctls. A firewall reload is thus
 //! safe, and so is a new exemption, because each write replaces the policy.
 
@@ -30,6 +33,9 @@ use crate::problem::{log_info, log_warn};
 
 const POLICY: &str = "host";
 const CHAIN: &str = "new_connections";
+/// The comment of the rule that assigns the policy. Weft 0.8.0 wrote none, and also gave the policy to some
+/// connections on the fast path: those of containers with an address outside the overlay.
+const POLICY_COMMENT: &str = "slow path only";
 /// The base chains. They see a packet after DNAT and IPVS have chosen its server, and before SNAT. They
 /// translate nothing, but a chain of type `nat` costs only a connection's first packet any time.
 const HOOKS: [(&str, Hook, i32); 2] =
@@ -61,6 +67,24 @@ struct Inputs {
     sysctls: TcpTimeouts,
     subnets: Vec<Subnet>,
     generation: Option<u32>,
+}
+
+/// What an update has done to a table.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Unchanged,
+    /// The table was written or deleted, so connections may have lost their policy.
+    Replaced,
+    /// The replaced table lacked [`POLICY_COMMENT`]. Any of its connections may have used the fast path,
+    /// after which conntrack can take its data for unacknowledged for as long as it lasts.
+    Upgraded,
+}
+
+/// The connections whose short timeouts are extended.
+enum Selection {
+    /// Those with an end in these subnets.
+    Subnets(Vec<Subnet>),
+    Family(Family),
 }
 
 impl TimeoutPolicy {
@@ -97,25 +121,30 @@ impl TimeoutPolicy {
         let mut may_have_short_entries = !changed.is_empty();
         if self.updated.as_ref().is_none_or(|(last, due)| *last != inputs || *due <= Instant::now()) {
             for family in Family::ALL {
-                may_have_short_entries |= self.update_table(family, &inputs, rules).with_context(|| {
+                let outcome = self.update_table(family, &inputs, rules).with_context(|| {
                     format!("the nftables table {TIMEOUTS} can be neither written nor deleted")
                 })?;
+                may_have_short_entries |= outcome != Outcome::Unchanged;
+                if outcome == Outcome::Upgraded {
+                    self.extend_short_entries(Selection::Family(family));
+                }
             }
             self.updated = Some((inputs, Instant::now() + RENEWAL_CHECK_INTERVAL));
         }
 
-        if may_have_short_entries
-            && !subnets.is_empty()
-            && let Some(own) = self.own.clone()
-        {
-            let subnets = subnets.to_vec();
-            spawn_blocking(move || {
-                if let Err(error) = extend_short_entries(&subnets, &own) {
-                    log_warn(&format!("cannot extend the timeouts of conntrack's existing entries: {error}"));
-                }
-            });
+        if may_have_short_entries && !subnets.is_empty() {
+            self.extend_short_entries(Selection::Subnets(subnets.to_vec()));
         }
         Ok(())
+    }
+
+    fn extend_short_entries(&self, selection: Selection) {
+        let Some(own) = self.own.clone() else { return };
+        spawn_blocking(move || {
+            if let Err(error) = extend_short_entries(&selection, &own) {
+                log_warn(&format!("cannot extend the timeouts of conntrack's existing entries: {error}"));
+            }
+        });
     }
 
     /// Maintains the tables on a host without the fast path, for as long as the timeouts are raised.
@@ -140,20 +169,22 @@ impl TimeoutPolicy {
         }
     }
 
-    /// Writes or deletes a table. Returns whether connections may have lost a policy.
-    fn update_table(&mut self, family: Family, inputs: &Inputs, rules: &RuleEffects) -> io::Result<bool> {
+    /// Writes or deletes a table.
+    fn update_table(&mut self, family: Family, inputs: &Inputs, rules: &RuleEffects) -> io::Result<Outcome> {
         let table = match self.tables.entry(family) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => match NetlinkTable::open(family, TIMEOUTS.to_owned()) {
-                Err(error) if means_no_nftables(&error) => return Ok(false),
+                Err(error) if means_no_nftables(&error) => return Ok(Outcome::Unchanged),
                 table => entry.insert(table?),
             },
         };
 
         // Our rules would override another program's policy, and would turn conntrack on where it is off.
         if !self.is_unsupported && rules.timeout_policy().is_none() && rules.is_tracked(family) {
-            match write_table(table, family, inputs, &mut self.own) {
-                Ok(is_written) => return Ok(is_written),
+            // An old overlayd of another network may keep writing its table, so it is upgraded only once.
+            let may_upgrade = self.updated.is_none();
+            match write_table(table, family, inputs, may_upgrade, &mut self.own) {
+                Ok(outcome) => return Ok(outcome),
                 Err(error) => {
                     self.is_unsupported = matches!(error.raw_os_error(), Some(ENOENT | EOPNOTSUPP));
                     log_info(&format!(
@@ -163,18 +194,19 @@ impl TimeoutPolicy {
                 }
             }
         }
-        let exists = table.may_exist();
-        table.remove().map(|()| exists)
+        let outcome = if table.may_exist() { Outcome::Replaced } else { Outcome::Unchanged };
+        table.remove().map(|()| outcome)
     }
 }
 
-/// Writes a table unless it is up to date, and returns whether it has. Updates the `remembered` timeouts.
+/// Writes a table unless it is up to date. Updates the `remembered` timeouts.
 fn write_table(
     table: &NetlinkTable,
     family: Family,
     inputs: &Inputs,
+    may_upgrade: bool,
     remembered: &mut Option<TcpTimeouts>,
-) -> io::Result<bool> {
+) -> io::Result<Outcome> {
     let listed_policy = table.timeout_policy()?;
     let own = own_timeouts(&inputs.sysctls, listed_policy.as_ref(), remembered.as_ref());
     let own = &*remembered.insert(own);
@@ -183,15 +215,20 @@ fn write_table(
     let listed_rules = table.rules()?;
     let mut exempt: BTreeSet<Subnet> =
         listed_rules.iter().filter_map(|rule| rule.comment.parse().ok()).collect();
-    exempt.extend(inputs.subnets.iter().filter(|subnet| subnet.family() == family));
+    let subnets: Vec<_> = inputs.subnets.iter().filter(|subnet| subnet.family() == family).collect();
+    exempt.extend(subnets.iter().copied());
 
+    let needs_upgrade = may_upgrade
+        && !listed_rules.is_empty()
+        && listed_rules.iter().all(|rule| rule.comment != POLICY_COMMENT);
     let is_current =
         listed_rules.len() == HOOKS.len() + 2 * exempt.len() + 1 && listed_policy.as_ref() == Some(own);
-    if is_current && (inputs.subnets.is_empty() || renew(table).unwrap_or(false)) {
-        return Ok(false);
+    if is_current && !needs_upgrade && (subnets.is_empty() || renew(table).unwrap_or(false)) {
+        return Ok(Outcome::Unchanged);
     }
     let comments: Vec<_> = exempt.into_iter().map(|subnet| (subnet, subnet.to_string())).collect();
-    table.change(&replacement(own, &comments)).map(|()| true)
+    table.change(&replacement(own, &comments))?;
+    Ok(if needs_upgrade { Outcome::Upgraded } else { Outcome::Replaced })
 }
 
 /// Renews the exemptions if that is due. Returns false if they have expired.
@@ -223,8 +260,10 @@ fn replacement<'a>(own: &'a TcpTimeouts, exempt: &'a [(Subnet, String)]) -> Vec<
         TableChange::TimeoutPolicy(POLICY, own),
         TableChange::Set { name: ACTIVE, key: vec![Field::Protocol], kind: SetKind::WithTimeouts },
         TableChange::FlushSet(ACTIVE),
-        TableChange::Add(ACTIVE, vec![element()]),
     ];
+    if !exempt.is_empty() {
+        changes.push(TableChange::Add(ACTIVE, vec![element()]));
+    }
     for (subnet, comment) in exempt {
         for field in [Field::Source(subnet.family()), Field::Destination(subnet.family())] {
             let expressions = vec![
@@ -238,7 +277,7 @@ fn replacement<'a>(own: &'a TcpTimeouts, exempt: &'a [(Subnet, String)]) -> Vec<
     changes.push(TableChange::Rule {
         chain: CHAIN,
         expressions: vec![Expression::SetTimeouts(POLICY)],
-        comment: "",
+        comment: POLICY_COMMENT,
     });
 
     for (name, hook, priority) in HOOKS {
@@ -276,15 +315,21 @@ fn own_timeouts(
     own
 }
 
-/// Gives the full timeout to the entries in `subnets` that may have got one of the host's `own` short ones.
+/// Gives the full timeout to the selected entries that may have got one of the host's `own` short ones.
 /// Their connections may have used the fast path while the sysctls were low, or while a policy applied.
-fn extend_short_entries(subnets: &[Subnet], own: &TcpTimeouts) -> io::Result<()> {
+fn extend_short_entries(selection: &Selection, own: &TcpTimeouts) -> io::Result<()> {
     let longest = own[&Timeout::Unacknowledged].max(own[&Timeout::MaxRetrans]);
     let mut keys = Vec::new();
     tcp::for_each_established(|connection| {
-        // A shorter timeout follows a RST.
-        let is_short = (CLOSED_SECONDS + 1..=longest).contains(&connection.seconds_left);
-        if is_short && connection.is_answered && connection.key.has_end_in(subnets) {
+        let is_selected = match selection {
+            // A shorter timeout follows a RST.
+            Selection::Subnets(subnets) => {
+                connection.seconds_left > CLOSED_SECONDS && connection.key.has_end_in(subnets)
+            }
+            // These short timeouts may have been running for long, so their last seconds count too.
+            Selection::Family(family) => Family::of(connection.key.ends[0][0].ip()) == *family,
+        };
+        if is_selected && connection.is_answered && connection.seconds_left <= longest {
             keys.push(connection.key);
         }
     })?;
