@@ -1,5 +1,5 @@
-//! Forwards DNS queries to the upstream servers (the host's name servers), and returns their replies
-//! unchanged. Nothing is cached.
+//! Forwards DNS queries to the upstream servers (the host's name servers), and returns their replies. Both
+//! lose the EDNS options that belong to one hop. Nothing is cached.
 //!
 //! Each query uses its own socket and a random ID, so replies are hard to spoof. Identical queries that
 //! arrive while one is in flight share its reply. This also breaks forwarding loops: a query that an upstream
@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use overlay_api::dns::edns::for_next_hop;
 use overlay_api::dns::message::{Query, Transport, code};
 use overlay_types::Family;
 use simple_dns::RCODE;
@@ -64,7 +65,7 @@ impl Unanswered {
     }
 }
 
-/// A query's transport and its bytes without the ID. Identical queries have the same key.
+/// A query's transport and its relayed bytes without the ID. Identical queries have the same key.
 type QueryKey = (Transport, Vec<u8>);
 
 #[derive(Debug, Default)]
@@ -112,7 +113,8 @@ impl Drop for PendingGuard<'_> {
 impl Forwarder {
     /// Forwards the query, and returns the first reply that is not a server failure.
     pub(super) async fn forward(&self, query: &Query, servers: &[SocketAddr]) -> Option<Vec<u8>> {
-        let (id, rest) = query.bytes().split_at(ID_BYTES);
+        let relayed = for_next_hop(query.bytes());
+        let (id, rest) = relayed.split_at(ID_BYTES);
         let key = (query.transport, rest.to_vec());
         let (sender, receiver) = watch::channel(None);
         let mut shared = self.state().pending.entry(key.clone()).or_insert_with(|| receiver.clone()).clone();
@@ -199,7 +201,8 @@ fn is_failure(reply: &[u8]) -> bool {
 /// Queries one server over the client's transport, so that a truncated reply makes the client retry over TCP.
 pub(super) async fn query_upstream(server: SocketAddr, query: &Query) -> io::Result<Vec<u8>> {
     let id: u16 = rand::random();
-    let message = [&id.to_be_bytes()[..], &query.bytes()[ID_BYTES..]].concat();
+    let mut message = for_next_hop(query.bytes());
+    message[..ID_BYTES].copy_from_slice(&id.to_be_bytes());
 
     if query.transport == Transport::Tcp {
         let mut stream = TcpStream::connect(server).await?;
@@ -208,7 +211,7 @@ pub(super) async fn query_upstream(server: SocketAddr, query: &Query) -> io::Res
         if !query.is_answered_by(&reply, id) {
             return Err(io::Error::other("the reply does not match the query"));
         }
-        return Ok(reply);
+        return Ok(for_next_hop(&reply));
     }
 
     let socket = UdpSocket::bind((Family::of(server.ip()).unspecified(), 0)).await?;
@@ -219,7 +222,7 @@ pub(super) async fn query_upstream(server: SocketAddr, query: &Query) -> io::Res
     loop {
         let length = socket.recv(&mut reply).await?;
         if query.is_answered_by(&reply[..length], id) {
-            return Ok(reply[..length].to_vec());
+            return Ok(for_next_hop(&reply[..length]));
         }
     }
 }

@@ -14,6 +14,9 @@ mod admission;
 pub(crate) mod answer;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
+mod edns_tests;
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
 mod format_tests;
 mod forward;
 #[cfg(test)]

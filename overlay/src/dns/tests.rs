@@ -661,7 +661,7 @@ fn a_later_version_of_edns_gets_badvers() {
     bytes[flags - 1] = 1;
     let reply = Query::parse(&bytes, Transport::Udp).unwrap_err().unwrap();
     assert_eq!(code(&reply), RCODE::NoError);
-    assert!(reply.ends_with(&[0, 0, 41, 4, 208, 1, 0, 0, 0, 0, 0]), "{reply:?}");
+    assert!(reply.ends_with(&[0, 0, 41, 4, 208, 1, 0, 0x80, 0, 0, 0]), "{reply:?}");
 }
 
 #[test]

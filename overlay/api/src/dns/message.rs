@@ -3,14 +3,14 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use simple_dns::rdata::{OPT, PTR, RData, SOA};
+use simple_dns::rdata::{PTR, RData, SOA};
 use simple_dns::{
     CLASS, Name, OPCODE, Packet, PacketFlag, Question, RCODE, ResourceRecord, TYPE, header_buffer,
 };
 
+use super::edns::{Edns, HEADER_BYTES};
 use super::{ZONE, strip_domain};
 
-const HEADER_BYTES: usize = 12;
 /// A question ends with its type and class.
 const TYPE_AND_CLASS_BYTES: usize = 4;
 /// Type A, class IN.
@@ -21,6 +21,8 @@ const PLAIN_UDP_BYTES: u16 = 512;
 const EDNS_UDP_BYTES: u16 = 1232;
 /// The size of an OPT record without options.
 const OPT_BYTES: usize = 11;
+/// The upper bits of the response code BADVERS, which an OPT record holds. Its lower bits are 0.
+const BADVERS_UPPER_BITS: u8 = 1;
 /// The size of a record without its data, if its name is a compression pointer to the question.
 const RECORD_BYTES: usize = 12;
 /// How long clients may cache an answer, in seconds.
@@ -44,8 +46,7 @@ pub struct Query {
     /// The name in lower case, without a trailing dot. Unprintable bytes and dots inside a label become `?`.
     pub name: String,
     pub transport: Transport,
-    /// The client's maximum UDP payload, if it uses EDNS.
-    edns_bytes: Option<u16>,
+    edns: Option<Edns>,
 }
 
 impl Query {
@@ -70,10 +71,12 @@ impl Query {
             return Err(error_reply(RCODE::NotImplemented));
         }
         let question_end = question_end(bytes).ok_or_else(|| error_reply(RCODE::FormatError))?;
+        let edns = Edns::parse(bytes).map_err(|_| error_reply(RCODE::FormatError))?;
+
         // `simple-dns` rejects types that it does not know, such as SSHFP, but they must be forwarded too. So
-        // parse a copy whose type is A.
-        let mut as_type_a = bytes.to_vec();
-        as_type_a[question_end - TYPE_AND_CLASS_BYTES..question_end].copy_from_slice(&A_IN);
+        // parse a copy whose type is A, and whose three counts of records (bytes 6 to 11) are 0.
+        let mut as_type_a = [&bytes[..question_end - TYPE_AND_CLASS_BYTES], &A_IN].concat();
+        as_type_a[6..HEADER_BYTES].fill(0);
         let packet = Packet::parse(&as_type_a).map_err(|_| error_reply(RCODE::FormatError))?;
         let qname = &packet.questions.first().ok_or_else(|| error_reply(RCODE::FormatError))?.qname;
         let normalize = |byte: &u8| {
@@ -90,23 +93,21 @@ impl Query {
             original_name: qname.clone().into_owned(),
             name,
             transport,
-            edns_bytes: packet.opt().map(|opt| opt.udp_packet_size),
+            edns,
         };
-        query.reply_to_unknown_edns().map_or(Ok(query), |reply| Err(Some(reply)))
+        if edns.is_some_and(|edns| edns.version > 0) {
+            return Err(Some(query.reply_to_unknown_edns()));
+        }
+        Ok(query)
     }
 
-    /// Returns a BADVERS reply if the query's EDNS version is above 0 (RFC 6891). This works on raw bytes,
-    /// because `simple-dns` uses different offsets for the version and the extended response code.
-    fn reply_to_unknown_edns(&self) -> Option<Vec<u8>> {
-        let after_question = self.edns_bytes.map(|_| &self.bytes[self.question_end..])?;
-        // The fields are the root name, the type OPT, the payload size, the extended response code and the
-        // version.
-        let [0, 0, 41, _, _, _, 1..=u8::MAX, ..] = after_question else { return None };
-        // BADVERS is split: the header holds the lower bits, which are 0, and the OPT record holds the upper
-        // bits.
+    /// Builds the BADVERS reply to a query whose EDNS version is above 0 (RFC 6891 section 6.1.3).
+    fn reply_to_unknown_edns(&self) -> Vec<u8> {
+        // A refusal has only the question and the OPT record. Replace its code in both places.
         let mut reply = self.reply_with_code(RCODE::Refused);
-        (reply[3], reply[self.question_end + 5]) = (reply[3] & 0xf0, 1);
-        Some(reply)
+        reply[3] &= 0xf0;
+        reply[self.question_end + 5] = BADVERS_UPPER_BITS;
+        reply
     }
 
     /// Returns the raw message.
@@ -190,9 +191,8 @@ impl Query {
         let first = usize::from(self.id()).checked_rem(wanted.len()).unwrap_or(0);
         wanted.rotate_left(first);
         wanted.splice(..0, leading.iter().filter(is_wanted).copied());
-        let mut free_bytes = self
-            .max_reply_size()
-            .saturating_sub(self.question_end + self.edns_bytes.map_or(0, |_| OPT_BYTES));
+        let mut free_bytes =
+            self.max_reply_size().saturating_sub(self.question_end + self.edns.map_or(0, |_| OPT_BYTES));
         let fitting = wanted.iter().map_while(|address| {
             let (data, bytes) = match *address {
                 IpAddr::V4(address) => (RData::A(address.into()), 4),
@@ -216,27 +216,23 @@ impl Query {
     /// Returns the size of the largest reply that the client accepts.
     pub fn max_reply_size(&self) -> usize {
         usize::from(match self.transport {
-            Transport::Udp => self.edns_bytes.unwrap_or(0).clamp(PLAIN_UDP_BYTES, EDNS_UDP_BYTES),
+            Transport::Udp => {
+                self.edns.map_or(0, |edns| edns.udp_bytes).clamp(PLAIN_UDP_BYTES, EDNS_UDP_BYTES)
+            }
             Transport::Tcp => u16::MAX,
         })
     }
 
     fn reply(&self, code: RCODE, records: Vec<RData<'_>>, is_truncated: bool) -> Vec<u8> {
         let mut packet = Packet::new_reply(self.id());
-        let is_recursion_desired =
-            header_buffer::has_flags_unchecked(&self.bytes, PacketFlag::RECURSION_DESIRED);
         let mut flags = PacketFlag::RECURSION_AVAILABLE;
-        flags.set(PacketFlag::RECURSION_DESIRED, is_recursion_desired);
+        for repeated in [PacketFlag::RECURSION_DESIRED, PacketFlag::CHECKING_DISABLED] {
+            flags.set(repeated, header_buffer::has_flags_unchecked(&self.bytes, repeated));
+        }
         flags.set(PacketFlag::AUTHORITATIVE_ANSWER, matches!(code, RCODE::NoError | RCODE::NameError));
         flags.set(PacketFlag::TRUNCATION, is_truncated);
         packet.set_flags(flags);
         *packet.rcode_mut() = code;
-        *packet.opt_mut() = self.edns_bytes.map(|_| OPT {
-            opt_codes: Vec::new(),
-            udp_packet_size: EDNS_UDP_BYTES,
-            version: 0,
-            flags: 0,
-        });
         packet.questions.push(Question::new(
             self.original_name.clone(),
             TYPE::A.into(),
@@ -254,6 +250,9 @@ impl Query {
         let mut reply = packet.build_bytes_vec_compressed().expect("writing to a Vec cannot fail");
         reply[self.question_end - TYPE_AND_CLASS_BYTES..self.question_end]
             .copy_from_slice(self.type_and_class());
+        if let Some(edns) = self.edns {
+            edns.append_reply(&mut reply, EDNS_UDP_BYTES);
+        }
         reply
     }
 }

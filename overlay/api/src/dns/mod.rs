@@ -9,12 +9,14 @@
 //! | [`resolvers`] | the host's DNS servers and search domains | yes |
 //! | `store` | lists and writes keys in the store | no |
 //! | [`message`] | parses queries and encodes replies | yes |
+//! | [`edns`] | reads OPT records, and removes the options that must not be relayed | yes |
 //! | [`client`] | queries a DNS server | no |
 //! | [`counts`] | a reference-counted set of names | yes |
 
 pub mod client;
 pub mod counts;
 pub mod drain;
+pub mod edns;
 pub mod known;
 pub mod message;
 pub mod records;
