@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use overlay_types::Subnet;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
@@ -63,38 +64,58 @@ impl LocalNetworks {
 pub(super) struct Quota {
     total: usize,
     per_client: usize,
-    used: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
+    usage: Arc<Usage>,
+}
+
+#[derive(Debug, Default)]
+struct Usage {
+    by_client: Mutex<BTreeMap<IpAddr, usize>>,
+    released: Notify,
 }
 
 /// One unit of a [`Quota`]. Dropping it releases the unit.
 #[derive(Debug)]
 pub(super) struct Permit {
     client: IpAddr,
-    used: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
+    usage: Arc<Usage>,
 }
 
 impl Quota {
     pub(super) fn new(total: usize, per_client: usize) -> Self {
-        Self { total, per_client, used: Arc::default() }
+        Self { total, per_client, usage: Arc::default() }
+    }
+
+    /// Waits until the client may have another unit.
+    pub(super) async fn acquire(&self, client: IpAddr) -> Permit {
+        loop {
+            // Subscribe first, so that a release during the attempt is not missed.
+            let released = self.usage.released.notified();
+            if let Some(permit) = self.try_acquire(client) {
+                return permit;
+            }
+            released.await;
+        }
     }
 
     pub(super) fn try_acquire(&self, client: IpAddr) -> Option<Permit> {
-        let mut used = lock(&self.used);
+        let mut used = lock(&self.usage.by_client);
         if used.values().sum::<usize>() >= self.total
             || used.get(&client).is_some_and(|n| *n >= self.per_client)
         {
             return None;
         }
         *used.entry(client).or_default() += 1;
-        Some(Permit { client, used: Arc::clone(&self.used) })
+        Some(Permit { client, usage: Arc::clone(&self.usage) })
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut used = lock(&self.used);
+        let mut used = lock(&self.usage.by_client);
         if let Some(count @ 2..) = used.remove(&self.client) {
             used.insert(self.client, count - 1);
         }
+        // Wake all, because the first in line may be at its own client's limit.
+        self.usage.released.notify_waiters();
     }
 }

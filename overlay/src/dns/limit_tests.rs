@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
-use overlay_api::dns::message::Query;
+use futures_util::future::{BoxFuture, join_all};
+use overlay_api::dns::message::{Query, Transport};
 use simple_dns::TYPE;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -18,7 +18,7 @@ use weft_test_support::wait::TIMEOUT;
 use super::answer::{Decision, decide};
 use super::forward::{read_message, write_message};
 use super::searches::{MAX_ENTRIES, SearchTracker};
-use super::server::{CONNECTION_LIMITS, FORWARDING_LIMITS, Server, WAITING_LIMITS};
+use super::server::{CONNECTION_LIMITS, FORWARDING_LIMITS, IN_FLIGHT_LIMITS, Server, WAITING_LIMITS};
 use super::tests::{container, format_reply, ip, lease, query, replica, services_of, table};
 use crate::catalog::table::{Origin, Table};
 
@@ -95,6 +95,34 @@ async fn upstream_outage_does_not_keep_a_new_container_from_waiting_for_its_entr
     let listed = [replica("shop", "api", 1, UNLISTED), replica("shop", "db", 1, "10.1.1.3")];
     table.send_modify(|table| table.set_local(&[lease(1).subnet], &listed));
     assert_eq!(first_query.await, "10.1.1.3");
+}
+
+#[tokio::test]
+async fn burst_of_external_queries_waits_for_its_turn() {
+    let table = watch::Sender::new(two_projects());
+    let server = Server::with_table(table.subscribe(), Arc::default(), None);
+    let upstream = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    server.resolvers.send_modify(|resolvers| resolvers.servers = vec![upstream.local_addr().unwrap()]);
+
+    // The queries are identical, so the upstream server gets one for each turn.
+    let mut burst: Vec<_> =
+        (0..3 * IN_FLIGHT_LIMITS.1).map(|_| ask(&server, ip(CLIENT), "example.org")).collect();
+    for query in &mut burst {
+        assert_eq!(query.now_or_never(), None);
+    }
+
+    let respond = async {
+        let mut bytes = [0; 512];
+        while let Ok((length, from)) = upstream.recv_from(&mut bytes).await {
+            let query = Query::parse(&bytes[..length], Transport::Udp).unwrap();
+            upstream.send_to(&query.reply_with_addresses(&[ip("192.0.2.7")]), from).await.unwrap();
+        }
+    };
+    let answers = tokio::select! {
+        () = respond => panic!("the upstream server has stopped"),
+        answers = timeout(TIMEOUT, join_all(burst)) => answers.unwrap(),
+    };
+    assert_eq!(answers, vec!["192.0.2.7"; answers.len()]);
 }
 
 #[tokio::test]

@@ -44,7 +44,11 @@ use crate::problem::log_warn;
 pub(super) const WAITING_LIMITS: (usize, usize) = (256, 128);
 /// The limits (total, per client) on queries that wait for an upstream server. They have a separate quota, so
 /// that an outage of those servers does not affect the names of containers.
-pub(super) const FORWARDING_LIMITS: (usize, usize) = (256, 128);
+pub(super) const FORWARDING_LIMITS: (usize, usize) = (2048, 1024);
+/// The limits (total, per client) on those of them that are in flight, and so have sockets.
+pub(super) const IN_FLIGHT_LIMITS: (usize, usize) = (256, 128);
+/// How long a query of a burst waits for its turn to be in flight.
+const TURN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The limits (total, per client) on TCP connections.
 pub(super) const CONNECTION_LIMITS: (usize, usize) = (128, 32);
 /// The limits (total, per client) on requests from addresses that are not known to be local. They have a
@@ -85,6 +89,7 @@ pub(super) struct Server {
     own_forwarders: OwnForwarders,
     waiting: Quota,
     forwarding: Quota,
+    in_flight: Quota,
     connections: Quota,
     unknown_clients: Quota,
     /// The file that the first lookup of a service's replicas creates.
@@ -101,8 +106,8 @@ impl Server {
         checker: Arc<LivenessChecker>,
         lookups_file: Option<PathBuf>,
     ) -> Self {
-        let [waiting, forwarding, connections, unknown_clients] =
-            [WAITING_LIMITS, FORWARDING_LIMITS, CONNECTION_LIMITS, UNKNOWN_CLIENT_LIMITS]
+        let [waiting, forwarding, in_flight, connections, unknown_clients] =
+            [WAITING_LIMITS, FORWARDING_LIMITS, IN_FLIGHT_LIMITS, CONNECTION_LIMITS, UNKNOWN_CLIENT_LIMITS]
                 .map(|(total, per_client)| Quota::new(total, per_client));
         Self {
             table,
@@ -116,6 +121,7 @@ impl Server {
             own_forwarders: OwnForwarders::default(),
             waiting,
             forwarding,
+            in_flight,
             connections,
             unknown_clients,
             lookups_file: Mutex::new(lookups_file),
@@ -301,13 +307,7 @@ impl Server {
             Decision::Reply(reply) => return reply,
             Decision::Forward(fallback) => fallback,
         };
-        let Some(_permit) = self.forwarding.try_acquire(client) else {
-            log_warn(
-                "DNS queries of containers fail, because too many are waiting for the host's name servers: \
-                 check that those servers respond",
-            );
-            return query.reply_with_code(RCODE::ServerFailure);
-        };
+        let Some(_permit) = self.forwarding.try_acquire(client) else { return refuse_to_forward(query) };
 
         self.wait_until(LIST_TIMEOUT, |table| !table.is_upstream_unknown(client)).await;
         let upstream = self.table.borrow().upstream(client);
@@ -320,7 +320,14 @@ impl Server {
                 (Some(self.own_forwarders.get(&servers)), Resolvers { servers, ..Resolvers::default() })
             }
         };
-        forward(query, fallback, forwarder.as_deref().unwrap_or(&self.forwarder), &resolvers).await
+        let forwarder = forwarder.as_deref().unwrap_or(&self.forwarder);
+
+        // During an outage, waiting would only delay the failure.
+        let time_limit = if forwarder.is_outage() { Duration::ZERO } else { TURN_TIMEOUT };
+        let Ok(_turn) = timeout(time_limit, self.in_flight.acquire(client)).await else {
+            return refuse_to_forward(query);
+        };
+        forward(query, fallback, forwarder, &resolvers).await
     }
 
     /// Returns SERVFAIL for a query that may not wait, unless the table can answer it reliably now.
@@ -344,6 +351,14 @@ impl Server {
         let mut table = self.table.clone();
         let _ = timeout(time_limit, async { table.wait_for(condition).await.is_ok() }).await;
     }
+}
+
+fn refuse_to_forward(query: &Query) -> Vec<u8> {
+    log_warn(
+        "DNS queries of containers fail, because too many are waiting for the host's name servers: check \
+         that those servers respond",
+    );
+    query.reply_with_code(RCODE::ServerFailure)
 }
 
 async fn forward(query: &Query, fallback: Fallback, forwarder: &Forwarder, resolvers: &Resolvers) -> Vec<u8> {
