@@ -526,7 +526,8 @@ fn empty_flags_and_a_minimal_config_use_defaults() {
     let args = ["-iface=", "-public-ip=", "-kube-subnet-mgr=false", "-kubeconfig-file=", "-etcd-cafile="];
     let (first, _) = hosts.ready(0, &args);
     let expected = "the backend is vxlan, because /coreos.com/network/config does not specify one; if a host \
-                of this network runs flanneld, which defaults to udp, add \"Backend\": {\"Type\": \"vxlan\"}";
+                of this network runs flanneld before 0.29, which defaults to udp, add \"Backend\": \
+                {\"Type\": \"vxlan\"}";
     assert!(first.log().contains(expected), "{}", first.log());
     assert!(hosts.ip(0, &["-d", "link", "show", "flannel.1"]).contains("vxlan id 1"));
 }

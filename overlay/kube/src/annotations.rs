@@ -104,15 +104,21 @@ impl Families {
     }
 }
 
+/// Returns the `BackendType` of a Node's lease, or `None` if no daemon has announced one.
+pub(crate) fn backend_type<'a>(node: &'a Node, prefix: &Prefix) -> Option<&'a str> {
+    if annotation(prefix, node, MANAGED) != Some("true") {
+        return None;
+    }
+    Some(annotation(prefix, node, BACKEND_TYPE).unwrap_or_default())
+}
+
 /// Returns the lease of a Node, or `None` if no daemon has announced one. The Node's creation time serves as
 /// the lease's creation index, so the older Node wins a conflict.
 ///
 /// # Errors
 /// Fails if the annotations and pod CIDRs do not form a valid lease.
 pub fn lease(node: &Node, prefix: &Prefix, families: Families) -> Result<Option<Lease>, AnnotationError> {
-    if annotation(prefix, node, MANAGED) != Some("true") {
-        return Ok(None);
-    }
+    let Some(backend_type) = backend_type(node, prefix) else { return Ok(None) };
     let family = if families.ipv4 { Family::V4 } else { Family::V6 };
     let subnet = node.subnet(family).ok_or(AnnotationError::NoPodCidr(family))?;
     let name = names(family).public_ip;
@@ -127,7 +133,7 @@ pub fn lease(node: &Node, prefix: &Prefix, families: Families) -> Result<Option<
         ))
     });
     let (ipv6_subnet, ipv6) = ipv6_part.unzip();
-    let backend_type = annotation(prefix, node, BACKEND_TYPE).unwrap_or_default().to_owned();
+    let backend_type = backend_type.to_owned();
     let value =
         LeaseValue { public_ip, backend_type, backend_data: annotated_data(prefix, node, family)?, ipv6 };
     let LeaseName { subnet, rest } = LeaseName::new(subnet, ipv6_subnet);

@@ -40,7 +40,7 @@ pub use self::annotations::Families;
 pub use self::changes::{Change, Changes};
 pub use self::client::{ApiError, Client, escape};
 pub use self::kubeconfig::self_contained;
-pub use self::network::network_config;
+pub use self::network::{RunningBackends, network_config, running_network_config};
 pub use self::node::{Node, WatchEvent, WatchLine, Watched};
 
 #[cfg(test)]

@@ -280,8 +280,35 @@ fn a_pod_logs_in_with_its_service_account() {
 fn subnet_allocation_keys_are_ignored() {
     let (config, text) =
         network_config(r#"{"Network":"10.244.0.0/24","subnetlen":24,"SubnetMin":"1.2.3.4"}"#).unwrap();
-    assert_eq!((config.backend.lease_type(), Families::from_config(&config)), ("", IPV4));
-    assert_eq!(text, r#"{"Backend":{"Type":"udp"},"Network":"10.244.0.0/24"}"#);
+    assert_eq!((config.backend.lease_type(), Families::from_config(&config)), ("vxlan", IPV4));
+    assert_eq!(text, r#"{"Network":"10.244.0.0/24"}"#);
+}
+
+#[test]
+fn missing_backend_is_the_one_that_most_nodes_use() {
+    let with_type = |backend: &str| {
+        announce(node("a", &["10.244.0.0/24"]), &LeaseValue { backend_type: backend.to_owned(), ..vxlan() })
+    };
+    let (udp, vxlan, other, new) = (with_type(""), with_type("vxlan"), with_type("host-gw"), node("b", &[]));
+
+    for (nodes, expected) in [
+        (vec![&new, &other], "vxlan"),
+        (vec![&udp, &new, &new], "udp"),
+        (vec![&udp, &vxlan], "vxlan"),
+        (vec![&udp, &vxlan, &udp], "udp"),
+    ] {
+        let mut running = RunningBackends::default();
+        for node in &nodes {
+            running.count(node, &Prefix::default());
+        }
+
+        let (config, text) = running_network_config(r#"{"Network":"10.244.0.0/16"}"#, running).unwrap();
+        assert_eq!(config.backend.name(), expected, "{nodes:?}");
+        assert_eq!(network_config(&text).unwrap().0, config);
+
+        let named = r#"{"Network":"10.244.0.0/16","Backend":{"Type":"host-gw"}}"#;
+        assert_eq!(running_network_config(named, running).unwrap().0.backend.name(), "host-gw");
+    }
 }
 
 #[test]

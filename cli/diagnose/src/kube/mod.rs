@@ -22,6 +22,7 @@ use cli_common::{
     output::quoted,
 };
 use overlay_api::config::Prefix;
+use overlay_kube::{RunningBackends, running_network_config};
 use serde_json::Value;
 
 use self::nodes::{ListedNode, Membership};
@@ -104,11 +105,16 @@ impl Cluster {
                 .map_err(|source| KubeError::File { path: path.clone(), source })?,
             None => network_config(&api).await?,
         };
-        let (config, config_text) = overlay_kube::network_config(&raw_config)
-            .map_err(|error| KubeError::Config(quoted(&error.to_string())))?;
         let nodes = api.list("/api/v1/nodes", &[], ListedNode::read).await?;
-        let members =
-            Membership::from_nodes(&nodes, &config, &args.kube_annotation_prefix.clone().unwrap_or_default());
+        let prefix = args.kube_annotation_prefix.clone().unwrap_or_default();
+        let mut running = RunningBackends::default();
+        for listed in &nodes {
+            running.count(&listed.node, &prefix);
+        }
+
+        let (config, config_text) = running_network_config(&raw_config, running)
+            .map_err(|error| KubeError::Config(quoted(&error.to_string())))?;
+        let members = Membership::from_nodes(&nodes, &config, &prefix);
         Ok(Self {
             api,
             network_state: NetworkState::from_kubernetes(config, config_text, &members),

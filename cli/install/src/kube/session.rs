@@ -15,7 +15,7 @@ use overlay_api::{
     config::{Config, network::NetworkConfig},
     protection::{Protection, Protections},
 };
-use overlay_kube::network_config;
+use overlay_kube::{Node, RunningBackends, running_network_config};
 use serde_json::{Value, json};
 
 use super::{
@@ -116,7 +116,15 @@ impl Session<'_> {
         let config_map = config_map.with_context(|| {
             format!("its ConfigMap {map} is missing, so no new pod of the DaemonSet would start")
         })?;
-        let (network, _) = network_config(text(&config_map["data"][key]))
+
+        let prefix = settings.kube.as_ref().map_or_default(|kube| kube.prefix.clone());
+        let read = |node: &Value| serde_json::from_value::<Node>(node.clone()).ok();
+        let mut running = RunningBackends::default();
+        for node in self.api.list("/api/v1/nodes", &[], read).await? {
+            running.count(&node, &prefix);
+        }
+
+        let (network, _) = running_network_config(text(&config_map["data"][key]), running)
             .map_err(|error| anyhow!("overlayd does not accept {key} of the ConfigMap {map}: {error}"))?;
         let ranges: Vec<String> = network.networks().map(|range| range.to_string()).collect();
         self.print(&format!("  network {} over {}", ranges.join(" and "), network.backend.name()));

@@ -111,7 +111,7 @@ impl Registry {
         if config.is_backend_missing {
             info!(
                 "the backend is vxlan, because {key} does not specify one; if a host of this network runs \
-                 flanneld, which defaults to udp, add \"Backend\": {{\"Type\": \"vxlan\"}}"
+                 flanneld before 0.29, which defaults to udp, add \"Backend\": {{\"Type\": \"vxlan\"}}"
             );
         }
         Ok((config, text))

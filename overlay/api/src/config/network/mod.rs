@@ -3,7 +3,7 @@
 //!
 //! Differences from flannel: `Network` is required, and must be a range that containers can use (given `{}`,
 //! flannel v0.10 leases from 0.0.1.0 upwards; newer flannels require it too). An option that overlayd does
-//! not support is refused by name. The default backend is `vxlan`, where flannel's is `udp`.
+//! not support is refused by name. The default backend is `vxlan`, as in flannel since 0.29.
 
 mod backend;
 mod options;

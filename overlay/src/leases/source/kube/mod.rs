@@ -31,7 +31,10 @@ use overlay_api::wire::config_keys::unknown_keys;
 use overlay_api::wire::lease::{Lease, LeaseName, VXLAN};
 use overlay_api::wire::problem::Code;
 use overlay_kube::own_node::{Announced, NodeAction, OwnNode, foreign_address};
-use overlay_kube::{Access, AccessError, ApiError, Client, Families, Node, Search, annotations};
+use overlay_kube::{
+    Access, AccessError, ApiError, Client, Families, Node, RunningBackends, Search, annotations,
+    running_network_config,
+};
 use overlay_types::{Family, HostId, IPV6_EXTRA_HEADER_BYTES, Mtu, Routing, Subnet, VtepMac};
 use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::time::timeout;
@@ -69,8 +72,8 @@ pub(crate) fn api_client(options: &ApiOptions) -> Result<Client, AccessError> {
 pub(super) struct Kubernetes {
     client: Client,
     options: KubeOptions,
+    /// The mounted network config and its text. If it names no backend, the Nodes decide on that later.
     network: NetworkConfig,
-    /// The text of the network config, as it is saved for the next start.
     network_text: String,
     name: OnceCell<String>,
     /// Whether the underlay address is auto-detected, because no flag selects an interface or an address.
@@ -114,6 +117,22 @@ impl Kubernetes {
         let prefix = self.options.prefix.clone();
         let guesses_address = self.guesses_address;
         Ok((OwnNode { name, prefix, network, ipv6, guesses_address }, node))
+    }
+
+    /// Counts the Nodes' backends, if the network config names none.
+    async fn running_backends(&self) -> RunningBackends {
+        if !self.network.is_backend_missing {
+            return RunningBackends::default();
+        }
+
+        let mut retry = Retry::default();
+        loop {
+            let mut running = RunningBackends::default();
+            match self.client.list(|node: Node| running.count(&node, &self.options.prefix)).await {
+                Ok(_) => return running,
+                Err(error) => retry.after_error("the Nodes cannot be listed", &error).await,
+            }
+        }
     }
 
     /// Waits until the API server responds and the Node has no `node-public-ip` at which this host would be
@@ -194,8 +213,17 @@ impl LeaseSource for Kubernetes {
                 host::check_no_flanneld_serves_docker(config, &netlink).await?;
             }
             warn_of_unfiltered_bridges(self.network.network.family());
-            saved_state::save_network(config, &self.network_text);
-            if self.network.backend.is_encrypted() {
+
+            let running = self.running_backends().await;
+            let (network, network_text) =
+                running_network_config(&self.network_text, running).map_err(|error| {
+                    SourceError::NetConf { path: self.options.net_config.clone(), why: error.to_string() }
+                })?;
+            if self.network.is_backend_missing {
+                info!("the network config names no backend, so this Node uses {}", network.backend.name());
+            }
+            saved_state::save_network(config, &network_text);
+            if network.backend.is_encrypted() {
                 saved_state::restore_key(config);
             }
             let mac = |family| annotations::former_mac(node.as_ref()?, &own.prefix, family);
@@ -215,13 +243,14 @@ impl LeaseSource for Kubernetes {
             };
             let nodes = Nodes {
                 cluster: Arc::new(cluster),
-                network: self.network.clone(),
+                network: network.clone(),
+                running,
                 public_ips: *lock(&self.public_ips),
                 former_macs,
                 listed: Mutex::default(),
                 announced: Mutex::default(),
             };
-            Ok((Box::new(nodes) as Box<dyn Leases>, self.network.clone()))
+            Ok((Box::new(nodes) as Box<dyn Leases>, network))
         })
     }
 }
@@ -277,6 +306,8 @@ struct Cluster {
 struct Nodes {
     cluster: Arc<Cluster>,
     network: NetworkConfig,
+    /// The Nodes' backends at start-up.
+    running: RunningBackends,
     /// The addresses from the annotations, which override the flags in this run.
     public_ips: PublicIps,
     /// The VTEP MAC addresses for IPv4 and IPv6 that the Node's annotations had at start-up.
@@ -443,7 +474,7 @@ impl Leases for Nodes {
     fn confirm_config<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, bool> {
         Box::pin(async move {
             let text = config.kube.as_ref().and_then(|kube| weft_common::text::read(&kube.net_config).ok());
-            let mounted = text.and_then(|text| overlay_kube::network_config(&text).ok());
+            let mounted = text.and_then(|text| running_network_config(&text, self.running).ok());
             mounted.is_some_and(|(network, _)| network == self.network)
                 && self.cluster.client.node(&self.cluster.own.name).await.is_ok()
         })
