@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, ensure};
-use weft_tests::fabric::{Fabric, HOSTS, ROUTER, try_tcp_exchange};
+use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping, try_tcp_exchange};
 use weft_tests::nodes::Overlay;
 use weft_tests::wait::{TIMEOUT, wait_for};
 
@@ -29,11 +29,13 @@ fn check_exception(uses_nftables: bool) -> Result<()> {
     let mut node = overlay.node(0, &["FLANNELD_MONITOR_PATHS=false"])?;
     let container = node.container("a")?;
     let host = &fabric.hosts[0].ns;
+    // Docker forwards packets to a published port, even if it is published only on 127.0.0.1.
     if uses_nftables {
-        host.nft(&dockerd_29(container.address, ""))?;
+        host.nft(&dockerd_29(container.address, "meta l4proto tcp accept"))?;
     } else {
         host.sh("iptables -N DOCKER-USER")?;
         host.run_with_input("iptables-restore", &["--noflush"], &dockerd_28(container.address))?;
+        host.sh("iptables -I DOCKER -p tcp -j ACCEPT")?;
     }
     fabric.outside.ip(&format!("route add {}/24 via {}", node.env.base, HOSTS[0]))?;
 
@@ -54,6 +56,10 @@ fn check_exception(uses_nftables: bool) -> Result<()> {
     set(r#"["192.168.31.0/24","10.0.0.0/8","fd00::/8"]"#)?;
     wait_seen_as(container.address.into())?;
 
+    wait_for("the router's reply to a ping", TIMEOUT, || ping(&container.ns, ROUTER, 56))?;
+    let connect_directly = || try_tcp_exchange(&fabric.outside, &container.ns, container.address);
+    ensure!(connect_directly().is_err(), "the router has reached a port that Docker protects");
+
     let _other = overlay.node(1, &["FLANNELD_MONITOR_PATHS=false"])?;
     wait_for("the masquerading to the other host", TIMEOUT, || {
         let seen = try_tcp_exchange(&container.ns, &fabric.hosts[1].ns, HOSTS[1])?;
@@ -66,6 +72,14 @@ fn check_exception(uses_nftables: bool) -> Result<()> {
     node.stop()?;
     node.start()?;
     wait_seen_as(container.address.into()).context("after a restart")?;
+
+    // Before Docker 28, nothing keeps the router from connecting.
+    if uses_nftables {
+        host.nft("flush chain ip docker-bridges raw-PREROUTING")?;
+    } else {
+        host.sh(&format!("iptables -t raw -D PREROUTING -d {} ! -i docker0 -j DROP", container.address))?;
+    }
+    wait_for("a direct connection", TIMEOUT, connect_directly)?;
 
     set(r#"["10.0.0.0/8"]"#)?;
     wait_seen_as(HOSTS[0].into())?;

@@ -19,6 +19,8 @@ enum Condition {
     Input(String),
     Output(String),
     Port(&'static str, u16),
+    NotTcp,
+    TcpAfterSyn,
     MarkBits(u32),
     Mark(u32),
     TranslatedFrom(Subnet),
@@ -123,6 +125,15 @@ impl Rule {
         self.with(Condition::Port(protocol, port), true)
     }
 
+    pub(crate) fn not_tcp(self) -> Self {
+        self.with(Condition::NotTcp, true)
+    }
+
+    /// Matches all TCP packets except the SYN that opens a connection.
+    pub(crate) fn tcp_after_syn(self) -> Self {
+        self.with(Condition::TcpAfterSyn, true)
+    }
+
     /// Matches packets whose mark has all of these bits.
     pub(crate) fn mark_bits(self, bits: u32) -> Self {
         self.with(Condition::MarkBits(bits), true)
@@ -162,6 +173,8 @@ impl Rule {
                 Condition::Input(name) => format!("{not}-i {}", pattern(name)),
                 Condition::Output(name) => format!("{not}-o {}", pattern(name)),
                 Condition::Port(protocol, port) => format!("-p {protocol} -m {protocol} --dport {port}"),
+                Condition::NotTcp => "! -p tcp".to_owned(),
+                Condition::TcpAfterSyn => "-p tcp -m tcp ! --tcp-flags SYN,ACK SYN".to_owned(),
                 Condition::MarkBits(bits) => format!("-m mark --mark {bits:#x}/{bits:#x}"),
                 Condition::Mark(mark) => format!("-m mark --mark {mark:#x}"),
                 Condition::TranslatedFrom(addresses) => {
@@ -196,6 +209,8 @@ impl Rule {
                 Condition::Input(name) => format!("iifname {not}\"{name}\""),
                 Condition::Output(name) => format!("oifname {not}\"{name}\""),
                 Condition::Port(protocol, port) => format!("{protocol} dport {port}"),
+                Condition::NotTcp => "meta l4proto != tcp".to_owned(),
+                Condition::TcpAfterSyn => "tcp flags & (syn | ack) != syn".to_owned(),
                 Condition::MarkBits(bits) => format!("meta mark & {bits:#010x} == {bits:#010x}"),
                 Condition::Mark(mark) => format!("meta mark {mark:#010x}"),
                 Condition::TranslatedFrom(addresses) => {

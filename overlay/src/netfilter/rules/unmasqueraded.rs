@@ -2,7 +2,8 @@
 //!
 //! Each destination gets a rule that returns before any masquerading. Its replies are then addressed to the
 //! container itself, so they must also get past the `raw` rules with which dockerd 28 and later drop such
-//! packets. Those rules precede conntrack, and cannot tell a reply from a new connection.
+//! packets. Those rules also keep other machines from a port that is published only on 127.0.0.1, so a TCP
+//! SYN stays subject to them. They precede conntrack, so in other protocols any packet may be a reply.
 //!
 //! The other hosts stay masqueraded. They would drop a container's address that arrives outside the tunnel.
 
@@ -55,14 +56,25 @@ impl Unmasqueraded {
         })
     }
 
+    /// Returns the conditions that match the destinations' possible replies, each with a description.
+    fn replies(&self) -> impl Iterator<Item = (Rule, String)> {
+        self.destinations.iter().flat_map(|source| {
+            let from = Rule::new().source(*source);
+            [
+                (from.clone().tcp_after_syn(), format!("TCP replies from {source}")),
+                (from.not_tcp(), format!("other protocols from {source}")),
+            ]
+        })
+    }
+
     pub(crate) fn add_to_iptables(&self, wanted: &FirewallConfig, chains: &mut [ChainRules]) {
         let render = |rule: Rule| rule.comment(owner_comment(wanted.network)).for_iptables();
-        let replies_from = |source: &Subnet| Rule::new().source(*source).destination(wanted.subnet).accept();
+        let accept = |(replies, _): (Rule, String)| replies.destination(wanted.subnet).accept();
         for chain in chains {
             match chain.table {
                 "nat" => drop(chain.rules.splice(..0, self.exceptions(wanted).map(render))),
                 "raw" if wanted.docker => {
-                    chain.rules.extend(self.destinations.iter().map(replies_from).map(render));
+                    chain.rules.extend(self.replies().map(accept).map(render));
                 }
                 _ => {}
             }
@@ -79,11 +91,9 @@ impl Unmasqueraded {
     /// Adds the replies to [the table that bypasses dockerd's](docker_table::table).
     pub(crate) fn add_to_docker_table(&self, wanted: &FirewallConfig, table: &mut Table) {
         for (name, _, rewrite) in docker_table::raw_chains(wanted.subnet) {
-            let replies_from = |source: &Subnet| {
-                Rule::new().source(*source).nft_only(rewrite.clone()).comment(format!("from {source}"))
-            };
+            let bypass = |(replies, text): (Rule, String)| replies.nft_only(rewrite.clone()).comment(text);
             for chain in table.chains.iter_mut().filter(|chain| chain.name == name) {
-                chain.rules.extend(self.destinations.iter().map(replies_from));
+                chain.rules.extend(self.replies().map(bypass));
             }
         }
     }

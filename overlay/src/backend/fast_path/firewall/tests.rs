@@ -53,6 +53,7 @@ fn iptables_rules_are_unsafe_only_if_established_connections_reach_them() {
         ),
         ("-A FORWARD -p tcp --syn -m connlimit --connlimit-above 9 -j REJECT", "safe"),
         ("-A FORWARD -p tcp ! --syn -m limit -j ACCEPT", "`limit`"),
+        ("-A FORWARD -p tcp ! --tcp-flags SYN,ACK SYN -j ACCEPT", "safe"),
         ("-A FORWARD -p tcp --tcp-flags PSH PSH -j DROP", "inspects"),
         ("-A FORWARD -p tcp --tcp-flags SYN,RST SYN -j TCPMSS --clamp-mss-to-pmtu", "safe"),
         ("-A FORWARD -p udp -m limit -j ACCEPT; -A FORWARD -p icmp -j LOG; -A FORWARD -f -j LOG", "safe"),
