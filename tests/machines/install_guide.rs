@@ -290,12 +290,11 @@ fn migration_commands_switch_from_etcd_and_roll_back() -> Result<()> {
     let operator = Operator::new(&fabric)?;
     let disks = disks(&operator)?;
     tutorial::make_certificates(&operator.directory())?;
-    let package = prepared::package()?;
+    create_source_tree(&operator)?;
     for (number, (host, disk)) in (1..).zip(fabric.hosts.iter().zip(&disks)) {
         Installation::new(host, &disk.file("/"), number, &operator.directory(), Server::Debian)?;
         fs::write(disk.file("/etc/systemd/system/etcd.service"), tutorial::ETCD_UNIT)?;
         fs::write(disk.file("/etc/systemd/system/flanneld.service"), tutorial::FLANNELD_UNIT)?;
-        fs::copy(&package.deb, disk.file("/root/weft.deb"))?;
     }
     let site = Site { machines: boot(&fabric, &disks)?, operator };
     site.with_journals(starts_etcd_and_flanneld(&site).and_then(|()| migrates_and_rolls_back(&site)))
@@ -306,7 +305,7 @@ const ETCDCTL: &str = "ETCDCTL_API=2 /opt/etcd/bin/etcdctl --no-sync";
 
 fn starts_etcd_and_flanneld(site: &Site<'_>) -> Result<()> {
     // Since 3.4, etcd refuses a setting that comes both as a flag and as a variable.
-    let etcd = r#"cp /root/weft.deb /tmp; cd /opt/etcd/bin; mv etcd real
+    let etcd = r#"cd /opt/etcd/bin; mv etcd real
         printf '#!/bin/sh\nexec env -i NOTIFY_SOCKET=$NOTIFY_SOCKET /opt/etcd/bin/real --enable-v2 "$@"\n' >etcd; chmod +x etcd
         systemctl start --no-block etcd"#;
     site.machines.iter().try_for_each(|machine| machine.run(etcd)?.ok().map(drop))?;
@@ -323,31 +322,93 @@ fn starts_etcd_and_flanneld(site: &Site<'_>) -> Result<()> {
     site.reaches_address("IPAddress")
 }
 
+/// Returns the migration guide's first line, which lists the hosts, followed by `block`.
+fn with_hosts(block: &Block) -> Result<String> {
+    let [hosts, ..] = installs_for_migration()?.commands::<5>()?;
+    Ok(format!("{hosts}\n{block}"))
+}
+
+fn installs_for_migration() -> Result<Block> {
+    block("docs/install/migration.md#1-install-the-package", 0)
+}
+
+fn replaces_etcd() -> Result<String> {
+    with_hosts(&block("docs/install/migration.md#2-replace-etcd", 0)?)
+}
+
+fn unit_runs_binary(unit: &str, program: &str) -> String {
+    format!("test /proc/$(systemctl show --value --property=MainPID {unit})/exe -ef {program}")
+}
+
+/// Sets a key of each API to `value` on the second host.
+fn write_keys(site: &Site<'_>, value: &str) -> Result<()> {
+    let write = format!("{ETCDCTL} set /last {value}; /opt/etcd/bin/etcdctl put last {value}");
+    wait_for("a write", TIMEOUT, || site.machines[1].run(&write)?.ok().map(drop))
+}
+
+/// Waits until `program` serves the subnet leases, and the keys that [`write_keys`] has set to `value`.
+fn wait_keys(machines: &[Machine], program: &str, value: &str) -> Result<()> {
+    let check = format!(
+        "{}
+        {ETCDCTL} ls --quorum /coreos.com/network/subnets | wc -l | grep -x 2
+        {ETCDCTL} get --quorum /last | grep -x {value}
+        /opt/etcd/bin/etcdctl get last | grep -x {value}",
+        unit_runs_binary("etcd", program)
+    );
+    wait_for(program, TIMEOUT, || machines.iter().try_for_each(|machine| machine.run(&check)?.ok().map(drop)))
+}
+
+/// Every step is run twice, which must change nothing.
 fn migrates_and_rolls_back(site: &Site<'_>) -> Result<()> {
-    let on_all =
-        |lines: &str| site.machines.iter().try_for_each(|machine| machine.run(lines)?.ok().map(drop));
-    let unit_runs_binary = |unit: &str, program: &str| {
-        format!("test /proc/$(systemctl show --value --property=MainPID {unit})/exe -ef {program}")
-    };
-    let has_the_keys = |program: &str| {
-        let leases = format!("{ETCDCTL} ls --quorum /coreos.com/network/subnets | wc -l | grep -x 2");
-        wait_for(program, TIMEOUT, || on_all(&format!("{}; {leases}", unit_runs_binary("etcd", program))))
-    };
-    site.run(block("docs/install/migration.md#1-stop-etcd-and-copy-its-data", 0)?)?;
-    on_all(&block("docs/install/migration.md#2-switch-to-weft", 0)?.to_string())?;
-    has_the_keys("/usr/bin/store")?;
+    site.run(installs_for_migration()?)?;
+    site.machines[0].run("systemctl stop etcd")?.ok()?;
+    write_keys(site, "missed-by-the-first-host")?;
+    site.run(replaces_etcd()?)?;
+    wait_keys(&site.machines, "/usr/bin/store", "missed-by-the-first-host")?;
+    write_keys(site, "only-in-the-store")?;
+    site.run(replaces_etcd()?)?;
+    wait_keys(&site.machines, "/usr/bin/store", "only-in-the-store")?;
     wait_for("a healthy store", TIMEOUT, || {
         expect_stdout(&site.machines[0].run("cli health")?, "cluster is healthy")
     })?;
-    site.on_container_hosts(block("docs/install/migration.md#2-switch-to-weft", 1)?)?;
+
+    let flanneld = block("docs/install/migration.md#3-replace-flanneld", 0)?;
+    site.on_container_hosts(flanneld.to_string().repeat(2))?;
     site.on_container_hosts(unit_runs_binary("flanneld", "/usr/bin/overlayd"))?;
     site.reaches_address("IPAddress")?;
     wait_for("encryption", TIMEOUT, || expect_stdout(&site.machines[0].run("cli ping-mesh")?, ENCRYPTED))?;
 
-    let [etcd @ .., flanneld] = block("docs/install/migration.md#rolling-back", 0)?.commands::<5>()?;
-    on_all(&etcd.join("\n"))?;
-    has_the_keys("/opt/etcd/bin/real")?;
-    site.on_container_hosts(flanneld)?;
+    site.run(with_hosts(&block("docs/install/migration.md#rolling-back", 0)?)?.repeat(2))?;
+    wait_keys(&site.machines, "/opt/etcd/bin/real", "missed-by-the-first-host")?;
+    site.on_container_hosts(block("docs/install/migration.md#rolling-back", 1)?.to_string().repeat(2))?;
     site.on_container_hosts(format!("! {}", unit_runs_binary("flanneld", "/usr/bin/overlayd")))?;
-    site.reaches_address("IPAddress")
+    site.reaches_address("IPAddress")?;
+
+    migrates_again_with_unreachable_hosts(site).context("the second migration")
+}
+
+/// The hosts become reachable one at a time. The store must start only once a majority is.
+fn migrates_again_with_unreachable_hosts(site: &Site<'_>) -> Result<()> {
+    let ssh =
+        |host: usize, verb: &str| site.machines[host].run(&format!("systemctl {verb} ssh"))?.ok().map(drop);
+    let paste = || site.operator.run(&replaces_etcd()?, LONG);
+    site.machines[0].run("systemctl stop etcd")?.ok()?;
+    write_keys(site, "after-the-rollback")?;
+    ssh(1, "stop")?;
+    ssh(2, "stop")?;
+
+    let refused = paste()?;
+    refused.exits(1)?;
+    ensure!(refused.stderr.contains("only 1 of the 3 voting members"), "{refused}");
+    site.machines[0].run("! systemctl is-active etcd")?.ok()?;
+
+    ssh(1, "start")?;
+    let partial = paste()?;
+    ensure!(partial.exits(1)?.ends_with(&format!("{} is NOT switched\n", HOSTS[2])), "{partial}");
+    wait_keys(&site.machines[..2], "/usr/bin/store", "after-the-rollback")?;
+
+    write_keys(site, "before-the-last-host")?;
+    ssh(2, "start")?;
+    paste()?.ok()?;
+    wait_keys(&site.machines, "/usr/bin/store", "before-the-last-host")
 }

@@ -285,6 +285,15 @@ fn the_first_command_builds_only_the_binaries() -> Result<()> {
     Ok(())
 }
 
+/// A machine test installs the rpm with the lines of the manual installation.
+#[test]
+fn both_guides_install_the_rpm_alike() -> Result<()> {
+    let migration = manual::block("docs/install/migration.md#1-install-the-package", 1)?;
+    let tested = manual::block("docs/install/manual.md#using-the-rpm", 0)?;
+    ensure!(migration.to_string() == tested.to_string(), "the guides differ");
+    Ok(())
+}
+
 /// A machine test runs the recipe for sites, so the general recipe must not differ from it.
 #[test]
 fn nginx_recipes_reuse_their_connections() -> Result<()> {

@@ -20,7 +20,7 @@ use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::wait::{TIMEOUT, wait_for};
 
-use crate::tools::{cli, dump_v3, etcdctl, etcdctl_command};
+use crate::tools::{cli, dump_v3, etcdctl, etcdctl_command, run_cli};
 
 const KEYS: usize = 60;
 /// The UID and GID of the `nobody` user.
@@ -283,6 +283,56 @@ fn etcd_data_directory_is_restored_completely() -> Result<()> {
     weft.start()?;
     let found = dump_v3(&weft.members[0])?;
     ensure!(found == last, "{found:?}\nbefore: {last:?}");
+    Ok(())
+}
+
+fn newest(members: &[&Member<'_>]) -> Result<Output> {
+    let mut status = Command::new(programs::ours("cli")?);
+    status.args(["backup", "status", "--newest"]).args(members.iter().map(|member| &member.data_dir));
+    command::run(&mut status)
+}
+
+#[test]
+#[ignore = "needs etcd: tests/run"]
+fn every_majority_of_etcd_directories_yields_all_acknowledged_writes() -> Result<()> {
+    let mut etcd = Cluster::on_loopback(Server::Debian, 3)?;
+    etcd.members.iter_mut().for_each(|member| member.push_flag("--snapshot-count=50"));
+    etcd.start()?;
+    let refused = |members: &[&Member<'_>], why: &str| -> Result<()> {
+        let output = newest(members)?;
+        ensure!(output.exits(1)?.is_empty(), "{output}");
+        ensure!(output.stderr.contains(why), "{output}");
+        Ok(())
+    };
+    refused(&[&etcd.members[0], &etcd.members[1]], "etcd is running")?;
+
+    // A follower stops early, and misses the writes.
+    let behind = (etcd.wait_leader(&[0, 1, 2])? + 1) % 3;
+    etcd.members.swap(0, behind);
+    etcd.members[0].kill9()?;
+    fill_v3(&etcd.members[1])?;
+    let acknowledged = dump_v3(&etcd.members[1])?;
+    etcd.members[1].endpoint().set("/last", "acknowledged")?;
+    etcd.members[1].kill9()?;
+    etcd.members[2].kill9()?;
+
+    let [behind, second, third] = [0, 1, 2].map(|member| &etcd.members[member]);
+    for majority in [&[behind, second][..], &[third, behind], &[behind, second, third]] {
+        let chosen = newest(majority)?;
+        let mut weft = Cluster::on_loopback(Server::Weft, 1)?;
+        restore(Path::new(chosen.ok()?.trim_end()), &weft.members[0])?;
+        weft.start()?;
+        ensure!(dump_v3(&weft.members[0])? == acknowledged, "the v3 keys differ: {chosen}");
+        ensure!(weft.members[0].endpoint().value("/last", false)? == "acknowledged");
+    }
+
+    refused(&[second], "only 1 of the 3 voting members")?;
+    refused(&[second, second], "only 1 of the 3 voting members")?;
+    let mut other = Cluster::on_loopback(Server::Debian, 1)?;
+    other.start()?;
+    other.members[0].kill9()?;
+    refused(&[second, third, &other.members[0]], "different clusters")?;
+    run_cli(&["backup", "status", "--newest"])?.exits(2)?;
     Ok(())
 }
 

@@ -19,6 +19,7 @@ use super::mark::Marker;
 use super::source::{self, RestoreSource};
 use crate::config::Config;
 use crate::data_dir;
+use crate::etcd_files::etcd_dir::newest::LogSummary;
 use crate::etcd_files::etcd_dir::{self, RestoredMember};
 use crate::keyspace::v2::Tree;
 use crate::keyspace::v2::checkpoint::TreeRestorer;
@@ -231,6 +232,14 @@ pub fn status(file: &Path, verify: bool, keys: &[&str]) -> anyhow::Result<Backup
         })
     };
     inspect().with_context(|| file.display().to_string())
+}
+
+/// Summarizes the log in the data directory of a stopped etcd.
+///
+/// # Errors
+/// Fails if etcd is running with the directory, or if its log cannot be read.
+pub fn etcd_log(dir: &Path) -> anyhow::Result<LogSummary> {
+    source::etcd_log(dir).with_context(|| dir.display().to_string())
 }
 
 /// Computes the figures that `etcdctl snapshot status` prints. Verifies the checksum if the file has one. A

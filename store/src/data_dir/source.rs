@@ -14,6 +14,7 @@ use nix::fcntl::Flock;
 
 use super::offline;
 use crate::etcd_files::bolt::Bolt;
+use crate::etcd_files::etcd_dir::newest::LogSummary;
 use crate::etcd_files::etcd_dir::{self, Contents, EtcdV3Request, Replay};
 use crate::keyspace::v2::Tree;
 use crate::keyspace::v3::Keyspace;
@@ -55,18 +56,8 @@ impl RestoreSource {
         if offline::has_store_data(path) {
             return backup_of_store_dir(path, verify).map(RestoreSource::from);
         }
-        let mut locks = Vec::new();
-        for file in etcd_dir::locked_files(path)? {
-            match dirs::lock_for_reading(&file) {
-                Err(Errno::EAGAIN) => bail!(
-                    "etcd is running with this directory: stop etcd first, or save its v3 keys with `cli \
-                     backup save`"
-                ),
-                Err(_) => {}
-                Ok(lock) => locks.push(lock),
-            }
-        }
-        let Contents { tree, database, v3_changes } = etcd_dir::read(path)?;
+        let locks = lock_etcd_dir(path)?;
+        let Contents { tree, database, v3_changes, .. } = etcd_dir::read(path)?;
         let Some(database_path) = database else {
             return Ok(RestoreSource { database: None, tree: Some(tree), checksum: None, _locks: locks });
         };
@@ -121,6 +112,31 @@ impl From<Bolt> for RestoreSource {
     fn from(database: Bolt) -> RestoreSource {
         RestoreSource { database: Some(database), tree: None, checksum: None, _locks: Vec::new() }
     }
+}
+
+/// Keeps etcd from starting with its data directory while the returned locks exist. Fails if it is running.
+fn lock_etcd_dir(path: &Path) -> anyhow::Result<Vec<Flock<File>>> {
+    let mut locks = Vec::new();
+    for file in etcd_dir::locked_files(path)? {
+        match dirs::lock_for_reading(&file) {
+            Err(Errno::EAGAIN) => bail!(
+                "etcd is running with this directory: stop etcd first, or save its v3 keys with `cli backup \
+                 save`"
+            ),
+            Err(_) => {}
+            Ok(lock) => locks.push(lock),
+        }
+    }
+    Ok(locks)
+}
+
+/// Summarizes the log in the data directory of a stopped etcd.
+pub(super) fn etcd_log(path: &Path) -> anyhow::Result<LogSummary> {
+    if !path.is_dir() || offline::has_store_data(path) {
+        bail!("it is not a data directory of etcd");
+    }
+    let _locks = lock_etcd_dir(path)?;
+    Ok(etcd_dir::read(path)?.log)
 }
 
 /// Converts the data directory of a Weft store into a temporary backup, like the one that the running store

@@ -22,6 +22,7 @@ use crate::{
     client::Printable,
     config::{self, Invocation},
     data_dir::{offline, restore},
+    etcd_files::etcd_dir::newest,
     net::peer_urls,
     os::clock,
     storage::backup::Fingerprint,
@@ -89,6 +90,13 @@ const STATUS_FLAGS: &[Flag] = &[
         help: "Also print the value of this v3 key, in base64. If the flag is repeated, each key gets a line \
             'key NAME VALUE', with '-' for a missing key. With --output=summary, the field 'values' maps \
             each key to its value, or to null.",
+    },
+    Flag {
+        name: "newest",
+        kind: Kind::Bool,
+        default: "false",
+        help: "Compare the data directories of stopped etcd members, given in place of FILE, and print the \
+            one that has every acknowledged write. Requires a majority of the members.",
     },
 ];
 
@@ -389,6 +397,9 @@ fn status(args: &[String], out: &mut impl Write) -> anyhow::Result<()> {
     if let Some(word) = args.for_member.first() {
         bail!("unexpected argument {word}");
     }
+    if args.own.bool("newest") {
+        return print_newest(&args, out);
+    }
     let file = args.file()?;
     let is_checked = args.requires_checksum();
     let output = args.own.value("output").unwrap_or("text");
@@ -440,6 +451,29 @@ fn status(args: &[String], out: &mut impl Write) -> anyhow::Result<()> {
         writeln!(out, "value     {}", BASE64_STANDARD.encode(value))?;
     }
     Ok(())
+}
+
+/// Runs `status --newest`. Only the chosen directory goes to `out`, so that a script can use it.
+fn print_newest(args: &BackupArgs, out: &mut impl Write) -> anyhow::Result<()> {
+    let is_misplaced = |flag: &&Flag| flag.name != "newest" && args.own.source(flag.name).is_some();
+    if let Some(flag) = STATUS_FLAGS.iter().find(is_misplaced) {
+        bail!("--{} cannot be combined with --newest", flag.name);
+    }
+
+    let mut logs = Vec::new();
+    for dir in &args.files {
+        let log = restore::etcd_log(Path::new(dir))?;
+        let _ = writeln!(
+            io::stderr(),
+            "{dir}: member {:x} of cluster {:x}, whose log ends at index {} of term {}",
+            log.member,
+            log.cluster,
+            log.last.index,
+            log.last.term
+        );
+        logs.push(log);
+    }
+    Ok(writeln!(out, "{}", args.files[newest::choose(&logs)?])?)
 }
 
 #[cfg(test)]

@@ -75,10 +75,24 @@ Exit codes: 0 saved, or not due; 1 failed; 2 usage")]
         store: StoreArgs,
     },
     /// Verify a backup and summarize its contents
+    #[command(after_help = "\
+Examples:
+  cli backup status store.db
+  cli backup status --newest etcd01 etcd02 etcd03
+
+With --newest, each directory must have been copied after its member has stopped, and that member must not \
+have run since. The command fails unless the directories belong to a majority of one cluster's members.
+
+Exit codes: 0 verified; 1 failed; 2 usage")]
     Status {
         /// A backup, an etcd snapshot, or the data directory of a stopped store or etcd
-        #[arg(value_name = "FILE")]
-        file: PathBuf,
+        #[arg(value_name = "FILE", required_unless_present = "newest")]
+        file: Option<PathBuf>,
+        /// Compare the data directories of stopped etcd members, and print the one that has every
+        /// acknowledged write
+        #[arg(long, value_name = "DIR", num_args = 1..)]
+        #[arg(conflicts_with_all = ["file", "skip_hash_check", "output"])]
+        newest: Vec<PathBuf>,
         /// Accept a file that has no checksum because it was copied from an etcd data directory
         #[arg(long)]
         skip_hash_check: bool,
@@ -156,7 +170,11 @@ pub fn run(args: BackupArgs) -> Result<Exit> {
             writeln!(io::stdout(), "{summary}")?;
             return Ok(Exit::Success);
         }
-        BackupCommand::Status { file, skip_hash_check, output } => {
+        BackupCommand::Status { file: None, newest, .. } => {
+            let command = ["status", "--newest", "--"].map(OsString::from);
+            command.into_iter().chain(newest.into_iter().map(OsString::from)).collect()
+        }
+        BackupCommand::Status { file: Some(file), skip_hash_check, output, .. } => {
             let skip = skip_hash_check.then(|| "--skip-hash-check".into());
             let json = (output == TextOrJson::Json).then(|| "--output=summary".into());
             ["status".into(), file.into()].into_iter().chain(skip).chain(json).collect()

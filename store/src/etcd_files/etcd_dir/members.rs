@@ -3,6 +3,8 @@
 //! The log also contains changes that etcd rejected. They must be skipped, because they would advance the v2
 //! index, from which later in-order keys get their names.
 
+use std::collections::BTreeSet;
+
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
@@ -62,6 +64,12 @@ fn members(tree: &Tree) -> Vec<(String, EtcdMember)> {
         }
     }
     found
+}
+
+/// Returns the IDs of the members in `tree` that vote.
+pub(super) fn voters(tree: &Tree) -> BTreeSet<u64> {
+    let voters = members(tree).into_iter().filter(|(_, member)| !member.is_learner);
+    voters.filter_map(|(id, _)| u64::from_str_radix(&id, 16).ok()).collect()
 }
 
 impl ConfChange {

@@ -5,9 +5,12 @@
 //! | `member/snap/TERM-INDEX.snap` | the v2 keys at one Raft index, as [JSON](keys) |
 //! | `member/wal/NUMBER-INDEX.wal` | the [raft log](wal) since that index, whose [requests](requests) are replayed |
 //! | `member/snap/db` | the v3 keys, which [`backup`](crate::storage::backup) reads; the log may have [later changes](v3) |
+//!
+//! A member may be behind its cluster. [`newest`] chooses among the directories of several members.
 
 mod keys;
 mod members;
+pub mod newest;
 mod requests;
 #[cfg(test)]
 mod tests;
@@ -20,6 +23,7 @@ use std::path::{Path, PathBuf};
 
 use prost::Message;
 
+use self::newest::{EntryId, LogSummary};
 use self::requests::EntryContent;
 #[cfg(test)]
 pub(crate) use self::v3::EtcdV3Op;
@@ -50,6 +54,8 @@ pub struct Contents {
     /// The logged requests that may change v3 keys or users. Some of them are already applied to the
     /// database.
     pub v3_changes: Vec<EtcdV3Request>,
+    /// How far this member's log reaches.
+    pub log: LogSummary,
 }
 
 /// A snapshot file, which holds a snapshot and its checksum (`snappb.Snapshot`).
@@ -74,6 +80,8 @@ struct EtcdSnapshot {
 struct Metadata {
     #[prost(uint64, tag = "2")]
     index: u64,
+    #[prost(uint64, tag = "3")]
+    term: u64,
 }
 
 fn file_error(path: &Path) -> impl Fn(io::Error) -> EtcdDirError + '_ {
@@ -94,8 +102,8 @@ fn files(dir: &Path, wanted_extension: &str) -> Result<Vec<PathBuf>, EtcdDirErro
     Ok(paths)
 }
 
-/// Loads the newest intact snapshot, as etcd would. Returns its v2 tree and its Raft index.
-fn snapshot(dir: &Path) -> Result<(Tree, u64), EtcdDirError> {
+/// Loads the newest intact snapshot, as etcd would. Returns its v2 tree and its last Raft entry.
+fn snapshot(dir: &Path) -> Result<(Tree, EntryId), EtcdDirError> {
     let mut damaged = None;
     for path in files(dir, "snap")?.into_iter().rev() {
         let bytes = fs::read(&path).map_err(file_error(&path))?;
@@ -103,15 +111,16 @@ fn snapshot(dir: &Path) -> Result<(Tree, u64), EtcdDirError> {
             let file = SnapFile::decode(&*bytes).ok()?;
             let snapshot =
                 EtcdSnapshot::decode(&*file.data).ok().filter(|_| crc32c::crc32c(&file.data) == file.crc)?;
-            Some((keys::read(&snapshot.data), snapshot.metadata?.index))
+            let Metadata { index, term } = snapshot.metadata?;
+            Some((keys::read(&snapshot.data), EntryId { term, index }))
         };
         match decode() {
-            Some((Ok(tree), index)) => return Ok((tree, index)),
+            Some((Ok(tree), last)) => return Ok((tree, last)),
             Some((Err(why), _)) => damaged = Some(EtcdDirError::File(path, why.to_string())),
             None => damaged = Some(EtcdDirError::File(path, "it is damaged".to_owned())),
         }
     }
-    damaged.map_or_else(|| Ok((Tree::new(), 0)), Err)
+    damaged.map_or_else(|| Ok((Tree::new(), EntryId::default())), Err)
 }
 
 /// Returns the files that a running etcd may lock: its database and, for etcd 2, its last WAL file.
@@ -145,6 +154,13 @@ fn database(member: &Path) -> Option<PathBuf> {
     Some(member.join("snap/db")).filter(|path| path.exists())
 }
 
+/// Returns the database that belongs to the snapshot at `index`. A member that has received this snapshot
+/// from its leader may have stopped before it has replaced its own, older database with the leader's.
+fn database_at(member: &Path, index: u64) -> Option<PathBuf> {
+    let received = member.join(format!("snap/{index:016x}.snap.db"));
+    if received.exists() { Some(received) } else { database(member) }
+}
+
 /// A member that was passed to `etcdutl snapshot restore`.
 #[derive(Debug, serde::Deserialize)]
 pub struct RestoredMember {
@@ -164,7 +180,7 @@ pub fn restored_members(dir: &Path, wal_dir: &Path) -> Option<Vec<RestoredMember
     let member = member_dir(dir);
     let [file] = <[PathBuf; 1]>::try_from(files(wal_dir, "wal").ok()?).ok()?;
     let mut log = WalContent::default();
-    let (_, applied) = snapshot(&member.join("snap")).ok()?;
+    let applied = snapshot(&member.join("snap")).ok()?.1.index;
     log.read(&fs::read(file).ok()?, true).ok()?;
     if log.entries.last()?.index != applied || log.entries.len() as u64 != applied {
         return None;
@@ -181,7 +197,8 @@ pub fn restored_members(dir: &Path, wal_dir: &Path) -> Option<Vec<RestoredMember
 
 /// Reads a data directory, or its `member` directory, without changing it.
 ///
-/// All entries of the log are applied, so that no write which etcd has acknowledged is missing.
+/// All entries of the log are applied, as they would be if this member became the leader. That includes those
+/// that it does not know to be committed, because the leader may have acknowledged them already.
 ///
 /// # Errors
 /// Returns [`EtcdDirError`].
@@ -191,7 +208,8 @@ pub fn read(dir: &Path) -> Result<Contents, EtcdDirError> {
     if logs.is_empty() {
         return Err(EtcdDirError::NotADataDir(dir.to_owned()));
     }
-    let (mut tree, applied) = snapshot(&member.join("snap"))?;
+    let (mut tree, snapshot) = snapshot(&member.join("snap"))?;
+    let applied = snapshot.index;
     let mut log = WalContent::default();
     for (number, path) in logs.iter().enumerate() {
         let bytes = fs::read(path).map_err(file_error(path))?;
@@ -199,17 +217,41 @@ pub fn read(dir: &Path) -> Result<Contents, EtcdDirError> {
         let read = log.read(&bytes, number + 1 == logs.len());
         read.map_err(|why| EtcdDirError::File(path.clone(), why.to_owned()))?;
     }
-    let unapplied: Vec<WalEntry> = log.entries.into_iter().filter(|entry| entry.index > applied).collect();
+
+    // A snapshot from the leader replaces a member's whole log. The files may still have entries of an
+    // earlier term after the snapshot's index, which were never committed.
+    log.entries.retain(|entry| entry.index <= applied || entry.term >= snapshot.term);
+    let unapplied = &log.entries[log.entries.partition_point(|entry| entry.index <= applied)..];
     if let Some(first) = unapplied.first().filter(|first| first.index > applied + 1) {
         return Err(EtcdDirError::Gap(applied + 1, first.index - 1));
     }
+
+    let committed = log.hard_state.commit.max(applied);
+    let mut voter_sets = vec![members::voters(&tree)];
     let mut v3_changes = Vec::new();
-    for entry in &unapplied {
+    for entry in unapplied {
         match requests::read(entry) {
             EntryContent::V2(steps) => steps.into_iter().for_each(|step| step.apply(&mut tree)),
             EntryContent::V3(request) => v3_changes.push(request),
             EntryContent::Nothing => {}
         }
+        if entry.kind != 0 {
+            if entry.index <= committed {
+                voter_sets.clear();
+            }
+            voter_sets.push(members::voters(&tree));
+        }
     }
-    Ok(Contents { tree, database: database(&member), v3_changes })
+
+    let id = |entry: &WalEntry| EntryId { term: entry.term, index: entry.index };
+    // Entries up to the snapshot are omitted, because a snapshot from the leader may have replaced them.
+    let summary = LogSummary {
+        cluster: log.identity.cluster,
+        member: log.identity.member,
+        last: unapplied.last().map_or(snapshot, id),
+        committed,
+        checksums: unapplied.iter().map(|entry| (entry.index, crc32c::crc32c(&entry.data))).collect(),
+        voter_sets,
+    };
+    Ok(Contents { tree, database: database_at(&member, applied), v3_changes, log: summary })
 }

@@ -1,7 +1,9 @@
 //! Tests the parsing of etcd's WAL and snapshot files, and the replay of v2 requests and membership changes.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use super::wal::{CRC, ENTRY, WalRecord};
+use std::collections::BTreeSet;
+
+use super::wal::{CRC, ENTRY, HARD_STATE, IDENTITY, WalHardState, WalIdentity, WalRecord};
 use super::*;
 use crate::keyspace::v2::TreeOp;
 
@@ -18,7 +20,7 @@ fn record(kind: i64, crc: u32, data: &[u8]) -> Vec<u8> {
 }
 
 fn entry(index: u64, data: &[u8]) -> Vec<u8> {
-    WalEntry { kind: 0, index, data: data.to_vec() }.encode_to_vec()
+    WalEntry { kind: 0, term: 1, index, data: data.to_vec() }.encode_to_vec()
 }
 
 /// Builds a WAL file with these entries, continuing the running checksum `crc`. Also returns the new
@@ -87,10 +89,69 @@ fn damaged_and_missing_files_are_named() {
     assert!(error.contains("0006.snap: it is damaged"), "{error}");
 }
 
+/// A v2 request that sets `/1/a` to `b`.
+const SET_A: &[u8] = b"\x08\x01\x12\x03PUT\x1a\x04/1/a\x22\x01b";
+
+/// Creates the directory of member 1 of cluster 7, whose log has these entries.
+fn member_with(entries: &[WalEntry], commit: u64) -> tempfile::TempDir {
+    let mut records = vec![(IDENTITY, WalIdentity { member: 1, cluster: 7 }.encode_to_vec())];
+    records.extend(entries.iter().map(|entry| (ENTRY, entry.encode_to_vec())));
+    records.push((HARD_STATE, WalHardState { commit }.encode_to_vec()));
+    let mut crc = 0;
+    let mut log = Vec::new();
+    for (kind, data) in records {
+        crc = crc32c::crc32c_append(crc, &data);
+        log.extend(record(kind, crc, &data));
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    fs::create_dir(dir.path().join("snap")).unwrap();
+    fs::create_dir(dir.path().join("wal")).unwrap();
+    fs::write(dir.path().join("wal/0000000000000000-0000000000000000.wal"), log).unwrap();
+    dir
+}
+
+#[test]
+fn entries_after_the_commit_index_are_applied() {
+    let add = |node: u64| {
+        let member = format!(r#"{{"peerURLs":["http://{node}"]}}"#).into();
+        let data = members::ConfChange { kind: 0, node, member }.encode_to_vec();
+        WalEntry { kind: 1, term: 1, index: node, data }
+    };
+    let set = WalEntry { kind: 0, term: 2, index: 4, data: SET_A.to_vec() };
+    let Contents { tree, log, .. } = read(member_with(&[add(1), add(2), add(3), set], 2).path()).unwrap();
+    assert!(tree.get("/1/a", false).is_ok());
+    assert_eq!((log.cluster, log.member), (7, 1));
+    assert_eq!(log.last, EntryId { term: 2, index: 4 });
+    assert_eq!(log.voter_sets, [BTreeSet::from([1, 2]), BTreeSet::from([1, 2, 3])]);
+}
+
+#[test]
+fn snapshot_from_the_leader_replaces_the_log_and_the_database() {
+    let never_committed = |index| WalEntry { kind: 0, term: 1, index, data: SET_A.to_vec() };
+    let dir = member_with(&[1, 2, 3].map(never_committed), 2);
+    let keys = r#"{"CurrentIndex": 0, "Root": {"CreatedIndex": 0, "ModifiedIndex": 0, "Value": "",
+        "ExpireTime": "0001-01-01T00:00:00Z", "Children": {}}}"#;
+    let data = EtcdSnapshot { data: keys.into(), metadata: Some(Metadata { index: 2, term: 5 }) };
+    let data = data.encode_to_vec();
+    let snapshot = SnapFile { crc: crc32c::crc32c(&data), data }.encode_to_vec();
+    fs::write(dir.path().join("snap/0000000000000005-0000000000000002.snap"), snapshot).unwrap();
+    let received = dir.path().join("snap/0000000000000002.snap.db");
+    fs::write(&received, "").unwrap();
+    fs::write(dir.path().join("snap/db"), "").unwrap();
+
+    let Contents { tree, database, log, .. } = read(dir.path()).unwrap();
+    assert!(tree.get("/1/a", false).is_err());
+    assert_eq!(database, Some(received));
+    assert_eq!(log.last, EntryId { term: 5, index: 2 });
+}
+
 #[test]
 fn invalid_utf8_is_replaced_as_in_etcd() {
     let data = b"\x08\x01\x12\x03PUT\x1a\x04/1/a\x22\x02b\xff";
-    let EntryContent::V2(steps) = requests::read(&WalEntry { kind: 0, index: 1, data: data.to_vec() }) else {
+    let EntryContent::V2(steps) =
+        requests::read(&WalEntry { kind: 0, term: 1, index: 1, data: data.to_vec() })
+    else {
         panic!("expected a v2 request")
     };
     assert!(matches!(
@@ -137,7 +198,7 @@ fn unwrapped_etcd_2_entries_are_decoded() {
     // }`, which must not be mistaken for an `InternalRaftRequest`.
     let read = |method: &[u8]| {
         let data = [b"\x08\x01\x12", method, b"\x1a\x04/1/a\x22\x01b\x28\x00"].concat();
-        match requests::read(&WalEntry { kind: 0, index: 1, data }) {
+        match requests::read(&WalEntry { kind: 0, term: 1, index: 1, data }) {
             EntryContent::V2(steps) => steps,
             _ => panic!("expected a v2 request"),
         }

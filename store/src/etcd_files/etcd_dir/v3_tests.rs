@@ -24,7 +24,7 @@ impl EtcdV3Request {
 }
 
 fn read(data: &[u8]) -> Option<EtcdV3Request> {
-    match requests::read(&WalEntry { kind: 0, index: 7, data: data.to_vec() }) {
+    match requests::read(&WalEntry { kind: 0, term: 1, index: 7, data: data.to_vec() }) {
         Read::V3(logged) => Some(logged),
         Read::Nothing => None,
         Read::V2(_) => panic!("expected a v3 request"),

@@ -19,9 +19,28 @@ pub(super) struct WalRecord {
     pub(super) data: Vec<u8>,
 }
 
-// The values of `WalRecord::kind` for a Raft entry and for a checksum record.
+// The values of `WalRecord::kind`.
+pub(super) const IDENTITY: i64 = 1;
 pub(super) const ENTRY: i64 = 2;
+pub(super) const HARD_STATE: i64 = 3;
 pub(super) const CRC: i64 = 4;
+
+/// The member that has written the log (`etcdserverpb.Metadata`).
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct WalIdentity {
+    #[prost(uint64, tag = "1")]
+    pub(super) member: u64,
+    #[prost(uint64, tag = "2")]
+    pub(super) cluster: u64,
+}
+
+/// The relevant field of `raftpb.HardState`.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct WalHardState {
+    /// The highest index that the member knew to be committed.
+    #[prost(uint64, tag = "3")]
+    pub(super) commit: u64,
+}
 
 /// An entry of the raft log (`raftpb.Entry`).
 #[derive(Clone, PartialEq, Message)]
@@ -29,6 +48,8 @@ pub(super) struct WalEntry {
     /// 0 for a request; 1 and 2 for a membership change.
     #[prost(int32, tag = "1")]
     pub(super) kind: i32,
+    #[prost(uint64, tag = "2")]
+    pub(super) term: u64,
     #[prost(uint64, tag = "3")]
     pub(super) index: u64,
     #[prost(bytes = "vec", tag = "4")]
@@ -45,9 +66,11 @@ fn has_unwritten_sector(at: usize, record: &[u8]) -> bool {
     std::iter::once(first).chain(rest.chunks(SECTOR)).any(|part| part.iter().all(|byte| *byte == 0))
 }
 
-/// The entries and the running checksum of the WAL files that were read so far.
+/// The records and the running checksum of the WAL files that were read so far.
 #[derive(Default)]
 pub(super) struct WalContent {
+    pub(super) identity: WalIdentity,
+    pub(super) hard_state: WalHardState,
     pub(super) entries: Vec<WalEntry>,
     crc: u32,
 }
@@ -74,15 +97,24 @@ impl WalContent {
                     written.is_none_or(|written| has_unwritten_sector(file.len() - body.len(), written));
                 return if is_last && is_torn { Ok(()) } else { Err("it is damaged") };
             };
-            if record.kind == ENTRY {
-                let entry =
-                    WalEntry::decode(&*record.data).map_err(|_| "it has an entry that cannot be read")?;
+            self.add(&record).map_err(|_| "it has a record that cannot be read")?;
+            rest = body.get(bytes.saturating_add(padding)..).unwrap_or_default();
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, record: &WalRecord) -> Result<(), prost::DecodeError> {
+        match record.kind {
+            IDENTITY => self.identity = WalIdentity::decode(&*record.data)?,
+            HARD_STATE => self.hard_state = WalHardState::decode(&*record.data)?,
+            ENTRY => {
+                let entry = WalEntry::decode(&*record.data)?;
                 // An entry from a later leader replaces all entries with the same or a higher index.
                 let kept = self.entries.partition_point(|known| known.index < entry.index);
                 self.entries.truncate(kept);
                 self.entries.push(entry);
             }
-            rest = body.get(bytes.saturating_add(padding)..).unwrap_or_default();
+            _ => {}
         }
         Ok(())
     }

@@ -12,11 +12,13 @@ use weft_tests::command::expect_stdout;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::manual::block;
 use weft_tests::operator::{Operator, boot};
-use weft_tests::prepared;
 use weft_tests::tutorial::{ETCD_UNIT, FLANNELD_UNIT, Installation, make_certificates};
 use weft_tests::wait::{TIMEOUT, wait_for};
 
-use super::{HELLO, Site, create_source_tree, disks, installs, starts_etcd_and_flanneld};
+use super::{
+    HELLO, Site, create_source_tree, disks, installs, installs_for_migration, replaces_etcd,
+    starts_etcd_and_flanneld,
+};
 
 /// Prints when the container `hello` has started.
 const STARTED: &str = "docker inspect --format '{{.State.StartedAt}}' hello";
@@ -99,8 +101,8 @@ fn migrated_cluster_is_adopted_with_its_encryption() -> Result<()> {
         Installation::new(host, &disk.file("/"), number, &operator.directory(), Server::Debian)?;
         fs::write(disk.file("/etc/systemd/system/etcd.service"), ETCD_UNIT)?;
         fs::write(disk.file("/etc/systemd/system/flanneld.service"), FLANNELD_UNIT)?;
-        fs::copy(prepared::package()?.deb, disk.file("/root/weft.deb"))?;
     }
+    create_source_tree(&operator)?;
     let site = Site { machines: boot(&fabric, &disks)?, operator };
 
     let steps = || {
@@ -108,13 +110,12 @@ fn migrated_cluster_is_adopted_with_its_encryption() -> Result<()> {
         site.run("mkdir ~/weft-ssl; cp ca-key.pem ~/weft-ssl")?;
         expect_stdout(&site.run(format!("{} </dev/null || true", adopt()?))?, "cli help migration")?;
 
-        site.run(block("docs/install/migration.md#1-stop-etcd-and-copy-its-data", 0)?)?;
-        let switch = block("docs/install/migration.md#2-switch-to-weft", 0)?.to_string();
-        site.machines.iter().try_for_each(|machine| machine.run(&switch)?.ok().map(drop))?;
+        site.run(installs_for_migration()?)?;
+        site.run(replaces_etcd()?)?;
         for machine in &site.machines {
             wait_for("the store", TIMEOUT, || machine.run("systemctl is-active etcd")?.ok().map(drop))?;
         }
-        site.on_container_hosts(block("docs/install/migration.md#2-switch-to-weft", 1)?)?;
+        site.on_container_hosts(block("docs/install/migration.md#3-replace-flanneld", 0)?)?;
 
         let key = site.machines[1].run("cat /run/flannel/overlayd.wgkey")?.ok()?.to_owned();
         adopts_without_restarting_containers(&site)?;
