@@ -538,6 +538,75 @@ fn a_slow_backup_shows_its_progress_only_on_a_terminal() -> Result<()> {
     Ok(())
 }
 
+/// What a member logs at each start.
+const STARTING: &str = "starting member=";
+/// What a member logs about a peer that has started with other data.
+const OTHER_CLUSTER: &str = "the peer belongs to another cluster";
+
+#[test]
+fn members_with_different_origins_never_form_a_cluster() -> Result<()> {
+    let dir = TempDir::new()?;
+    let [older, newer] = ["older.db", "newer.db"].map(|name| dir.path().join(name));
+    let mut old = saved_and_stopped(&older)?;
+    old.start()?;
+    old.members[0].endpoint().set("/a", "kept")?;
+    let url = format!("http://{}", old.members[0].endpoint().address);
+    cli(&["backup", "save", &newer.display().to_string(), "--endpoints", &url])?;
+    drop(old);
+
+    let start = |member: &mut Member<'_>, starts: usize| -> Result<()> {
+        member.start()?;
+        member.process()?.wait_until("its start", TIMEOUT, |process| {
+            ensure!(process.log().matches(STARTING).count() == starts, "it has not started");
+            Ok(())
+        })
+    };
+    let restore_again = |file: &Path, member: &mut Member<'_>| -> Result<()> {
+        member.kill9()?;
+        member.lose_disk()?;
+        restore(file, member)
+    };
+    let is_kept_out = |member: &mut Member<'_>| -> Result<()> {
+        member.process()?.wait_until("a refusal", TIMEOUT, |process| {
+            let log = process.log();
+            let since_start = log.rsplit(STARTING).next().unwrap_or_default();
+            ensure!(since_start.contains(OTHER_CLUSTER), "no peer has refused it");
+            Ok(())
+        })?;
+        ensure!(!member.process()?.log().contains("ready to serve"), "{} has served clients", member.name);
+        Ok(())
+    };
+
+    // Two members whose restore was skipped are a majority, but must not start an empty store.
+    let mut new = Cluster::on_loopback(Server::Weft, 3)?;
+    restore(&newer, &new.members[0])?;
+    new.members.iter_mut().try_for_each(|member| start(member, 1))?;
+    new.members.iter_mut().try_for_each(is_kept_out)?;
+
+    restore_again(&newer, &mut new.members[1])?;
+    start(&mut new.members[1], 2)?;
+    new.wait_leader(&[0, 1])?;
+    is_kept_out(&mut new.members[2])?;
+    restore_again(&older, &mut new.members[2])?;
+    start(&mut new.members[2], 2)?;
+    is_kept_out(&mut new.members[2])?;
+    restore_again(&newer, &mut new.members[2])?;
+    start(&mut new.members[2], 3)?;
+    new.wait_healthy()?;
+    for member in &new.members {
+        ensure!(member.endpoint().value("/a", true)? == "kept");
+    }
+
+    // A member that loses its data later gets the same advice as in a cluster that was never restored.
+    new.members[2].kill9()?;
+    new.members[2].lose_disk()?;
+    new.members[2].start()?;
+    let lost = new.members[2].process()?;
+    ensure!(!lost.wait_exit(TIMEOUT)?.success(), "{}", lost.log());
+    ensure!(lost.log().contains("has already been bootstrapped"), "{}", lost.log());
+    Ok(())
+}
+
 #[test]
 fn a_damaged_backup_changes_nothing() -> Result<()> {
     let dir = TempDir::new()?;

@@ -2,7 +2,8 @@
 //! or of another Weft store. This module also inspects backups.
 //!
 //! Every member of the new cluster is restored from the same file with the same `--initial-cluster`. All
-//! members therefore start with the same state, and no snapshot has to be transferred.
+//! members therefore start with the same state, and no snapshot has to be transferred. The cluster ID depends
+//! on that state, so a member with any other state cannot take part.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
@@ -23,6 +24,7 @@ use crate::etcd_files::etcd_dir::newest::LogSummary;
 use crate::etcd_files::etcd_dir::{self, RestoredMember};
 use crate::keyspace::v2::Tree;
 use crate::keyspace::v2::checkpoint::TreeRestorer;
+use crate::keyspace::v2::hash::Hasher;
 use crate::keyspace::v3::records::ArchiveError;
 use crate::os::dirs;
 use crate::state_machine::membership::{Member, Membership};
@@ -257,7 +259,7 @@ pub fn fingerprint(file: &Path) -> anyhow::Result<Fingerprint> {
 
 /// Writes the data from `source` into `member_dir`: the v3 keyspace, the checkpoint and the marker files.
 fn populate_member_dir(
-    (identity, mut machine): (MemberIdentity, Machine),
+    (mut identity, mut machine): (MemberIdentity, Machine),
     source: RestoreSource,
     skipped_revisions: i64,
     member_dir: &Path,
@@ -283,6 +285,9 @@ fn populate_member_dir(
         machine.set_keyspace(keyspace, index);
         machine.keyspace.records_mut().set_archive(Arc::clone(&archive) as _);
     }
+    identity.cluster_id = restored_cluster_id(&machine);
+    machine.membership.cluster_id = identity.cluster_id;
+
     let state = member_dir.join("state");
     SledState::open(&state)?.replace(identity, &machine.freeze())?;
     if machine.keyspace.records().has_archive() {
@@ -291,6 +296,20 @@ fn populate_member_dir(
     Marker::restored(member_dir).set()?;
     etcd_guard::set(member_dir)?;
     dirs::sync_dir(member_dir, "data-dir")
+}
+
+/// Returns the ID of a cluster that starts with the members and the data of `machine`.
+///
+/// Raft assumes that members at the same log position have the same state, and all members of a new cluster
+/// start at the same position. Only the cluster ID can keep those with different data apart. It must depend
+/// on nothing else, such as the time or the backup's path, because each host computes it for itself.
+fn restored_cluster_id(machine: &Machine) -> u64 {
+    let mut hasher = Hasher::default();
+    hasher.write_u64(machine.membership.cluster_id);
+    hasher.write_u64(machine.tree.index());
+    hasher.write(&machine.tree.digest().bytes());
+    hasher.write(&machine.keyspace.digest().bytes());
+    hasher.finish().low_u64()
 }
 
 /// Returns the backup's v2 `tree` with its membership keys (`/0`) replaced by those of the new cluster in
@@ -309,10 +328,69 @@ fn with_members(tree: &Tree, machine: &Machine) -> anyhow::Result<Tree> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use std::collections::BTreeMap;
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use etcd_proto::etcdserverpb::PutRequest;
 
     use super::*;
     use crate::config::Invocation;
+    use crate::keyspace::v2::TreeOp;
+    use crate::keyspace::v3::Keyspace;
+    use crate::keyspace::v3::request::{V3Op, V3Request};
+
+    /// Returns the state of a store that has `value` in a v2 key, and a v3 key with the value `v3`.
+    fn state_with(value: &str, v3: &'static str) -> Machine {
+        let mut machine = Machine::bootstrap(Membership::bootstrap(Vec::new()));
+        let path = "/1/a".to_owned();
+        let set = TreeOp::Set { path, dir: false, value: value.to_owned(), expires_ns: None, refresh: false };
+        machine.tree.apply(&set).unwrap();
+        let mut keyspace = Keyspace::default();
+        let put = PutRequest { key: "a".into(), value: v3.into(), ..PutRequest::default() };
+        keyspace.apply(V3Request::internal(0, V3Op::Put(put))).unwrap();
+        machine.set_keyspace(keyspace, 0);
+        machine
+    }
+
+    /// Returns the cluster ID of the member `a` or `b`, restored in a new place from a backup of `state`.
+    /// Without a state, the member is not restored.
+    fn cluster_id(name: &str, state: Option<Machine>, bump: i64, token: &str) -> u64 {
+        let dir = tempfile::tempdir().unwrap();
+        let args = [
+            format!("--name={name}"),
+            format!("--data-dir={}", dir.path().join("data").display()),
+            format!("--initial-advertise-peer-urls=http://{name}:2380"),
+            "--initial-cluster=a=http://a:2380,b=http://b:2380".to_owned(),
+            format!("--initial-cluster-token={token}"),
+        ];
+        let Invocation::Run(config) = Config::read(&args, &BTreeMap::new()).unwrap() else {
+            unreachable!("these arguments always run a member")
+        };
+        if let Some(state) = state {
+            let file = dir.path().join("backup.db");
+            backup::write(&state.freeze_whole(), |_, _| {}, fs::File::create(&file).unwrap()).unwrap();
+            restore(&config, &file, true, bump).unwrap();
+        }
+        let opened = data_dir::open(&config, None).unwrap();
+        assert_eq!(opened.identity.cluster_id, opened.machine.membership.cluster_id);
+        opened.identity.cluster_id
+    }
+
+    #[test]
+    fn members_share_a_cluster_id_only_if_they_start_alike() {
+        let origins = |name| {
+            [
+                cluster_id(name, None, 0, "t"),
+                cluster_id(name, Some(state_with("x", "x")), 0, "t"),
+                cluster_id(name, Some(state_with("y", "x")), 0, "t"),
+                cluster_id(name, Some(state_with("x", "y")), 0, "t"),
+                cluster_id(name, Some(state_with("x", "x")), 1000, "t"),
+                cluster_id(name, Some(state_with("x", "x")), 0, "other"),
+            ]
+        };
+        let ids = origins("a");
+        assert_eq!(ids, origins("b"));
+        assert_eq!(BTreeSet::from(ids).len(), ids.len(), "{ids:x?}");
+    }
 
     #[test]
     fn log_of_an_earlier_member_blocks_a_restore() {

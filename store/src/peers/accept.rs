@@ -102,7 +102,12 @@ impl Acceptor {
     /// Checks that a hello is meant for this member, and comes from a member that may take part in the
     /// cluster.
     fn check_hello(&self, hello: &Hello) -> Result<(), (HelloReply, &'static str)> {
-        if hello.cluster != self.shared.cluster_id {
+        // A member of a restored cluster that loses its data keeps its own ID, but loses the cluster's.
+        let has_lost_its_data = hello.purpose == LinkPurpose::MayStart
+            && hello.to == self.shared.member_id
+            && self.members.get(hello.from).is_some()
+            && self.was_bootstrapped(hello.from);
+        if hello.cluster != self.shared.cluster_id && !has_lost_its_data {
             return Err((HelloReply::OtherCluster, "the peer belongs to another cluster"));
         }
         if hello.to != self.shared.member_id {
@@ -114,7 +119,7 @@ impl Acceptor {
             }
             return Err((HelloReply::UnknownMember, "the peer is not a member of this cluster"));
         }
-        if hello.purpose == LinkPurpose::MayStart && self.was_bootstrapped(hello.from) {
+        if has_lost_its_data {
             return Err((
                 HelloReply::AlreadyBootstrapped,
                 "the peer has an empty data directory but has already been bootstrapped: it must not vote \

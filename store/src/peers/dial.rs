@@ -91,6 +91,8 @@ pub(super) enum LinkError {
     Refused(&'static str),
     #[error("{}", HelloReply::AlreadyBootstrapped.advice())]
     AlreadyBootstrapped,
+    #[error("{}", HelloReply::OtherCluster.advice())]
+    OtherCluster,
     #[error("{}", HelloReply::Removed.advice())]
     Removed,
     #[error("{}", HelloReply::BadCertificateName.advice())]
@@ -121,6 +123,8 @@ pub(super) async fn dial(
             Ok(Err(error @ (LinkError::AlreadyBootstrapped | LinkError::Removed))) => {
                 return Err((url.clone(), error));
             }
+            // An answer says more than a failure at a later URL.
+            _ if matches!(last_error, Some((_, LinkError::OtherCluster))) => {}
             Ok(Err(error)) => last_error = Some((url.clone(), error)),
             Err(_) => last_error = Some((url.clone(), LinkError::Timeout(DIAL_TIMEOUT))),
         }
@@ -221,6 +225,7 @@ async fn dial_from(
     match HelloReply::decode(&reply)? {
         HelloReply::Welcome => Ok(stream),
         HelloReply::AlreadyBootstrapped => Err(LinkError::AlreadyBootstrapped),
+        HelloReply::OtherCluster => Err(LinkError::OtherCluster),
         HelloReply::Removed => Err(LinkError::Removed),
         HelloReply::BadCertificateName => Err(LinkError::SourceRejected),
         other => Err(LinkError::Refused(other.advice())),

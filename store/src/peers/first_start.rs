@@ -5,6 +5,10 @@
 //! is new, but the other members know. So it sends each of them a hello with the purpose `MayStart`. It
 //! starts once the members that reply `Welcome` form a quorum together with it, and every other member has
 //! been tried once. If any member replies `AlreadyBootstrapped`, it exits.
+//!
+//! A member that is about to start an empty cluster also waits for every member that has answered for another
+//! cluster. That member may have been restored from a backup, and those whose restore was skipped must not
+//! outvote it and serve an empty store.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,6 +21,7 @@ use super::{DIAL_TIMEOUT, REDIAL_DELAY};
 use crate::config::Url;
 use crate::logging::throttle::{Admitted, LogThrottle};
 use crate::os::clock::now;
+use crate::state_machine::membership::empty_cluster_id;
 use crate::wire::peer::LinkPurpose;
 
 /// How often the log names the members that have not answered.
@@ -88,23 +93,33 @@ pub const REMOVED_ADVICE: &str = "a removed member cannot rejoin. To use this ho
     add a new member with `cli member add` if you have not done so yet, and start it with \
     --initial-cluster-state=existing";
 
+/// Why a member without data does not start while one of its peers belongs to another cluster.
+const EMPTY_BESIDE_OTHER_CLUSTER: &str = "this member has no data, and waits because the peer belongs to \
+    another cluster. If the peer was restored from a backup, stop this member, move its data directory away, \
+    and restore the same backup here. Otherwise compare --initial-cluster and --initial-cluster-token. To \
+    start without the peer, stop it and restart this member";
+
 enum StartReply {
     Welcome(u64),
     Failed(u64),
+    /// The member belongs to another cluster, which may have the data that this member lacks.
+    MayHaveData(u64),
     Refused(StartRefused),
 }
 
 /// The replies that have arrived so far.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Tally {
     others: BTreeSet<u64>,
     tried: BTreeSet<u64>,
     welcome: BTreeSet<u64>,
+    /// The members whose `Welcome` is needed even if the others form a quorum.
+    required: BTreeSet<u64>,
 }
 
 impl Tally {
     fn new(others: impl Iterator<Item = u64>) -> Tally {
-        Tally { others: others.collect(), tried: BTreeSet::new(), welcome: BTreeSet::new() }
+        Tally { others: others.collect(), ..Tally::default() }
     }
 
     /// Returns how many `Welcome` replies form a quorum together with this member.
@@ -114,7 +129,9 @@ impl Tally {
 
     /// Returns whether enough members have replied `Welcome`, and every other member has been tried.
     fn is_decided(&self) -> bool {
-        self.welcome.len() >= self.needed() && self.tried == self.others
+        self.welcome.len() >= self.needed()
+            && self.tried == self.others
+            && self.required.is_subset(&self.welcome)
     }
 
     fn missing(&self) -> String {
@@ -132,10 +149,16 @@ pub async fn wait_for_start_permission(others: &[PeerLink], dialler: &Dialler) -
     if tally.is_decided() {
         return Ok(());
     }
+    let starts_empty = dialler.cluster == empty_cluster_id(tally.others.iter().copied().chain([dialler.me]));
     let (reply_sender, mut replies) = mpsc::channel(others.len());
     let mut requests = JoinSet::new();
     for other in others {
-        requests.spawn(request_permission(other.clone(), dialler.clone(), reply_sender.clone()));
+        requests.spawn(request_permission(
+            other.clone(),
+            dialler.clone(),
+            starts_empty,
+            reply_sender.clone(),
+        ));
     }
     let mut log_timer = tokio::time::interval(LOG_INTERVAL);
     loop {
@@ -148,6 +171,10 @@ pub async fn wait_for_start_permission(others: &[PeerLink], dialler: &Dialler) -
                 }
                 Some(StartReply::Failed(id)) => {
                     tally.tried.insert(id);
+                }
+                Some(StartReply::MayHaveData(id)) => {
+                    tally.tried.insert(id);
+                    tally.required.insert(id);
                 }
                 None => unreachable!("this function holds a sender, so the channel stays open"),
             },
@@ -165,7 +192,12 @@ pub async fn wait_for_start_permission(others: &[PeerLink], dialler: &Dialler) -
 }
 
 /// Asks one member for permission to start, and retries until it grants or refuses it.
-async fn request_permission(other: PeerLink, dialler: Dialler, reply_sender: mpsc::Sender<StartReply>) {
+async fn request_permission(
+    other: PeerLink,
+    dialler: Dialler,
+    starts_empty: bool,
+    reply_sender: mpsc::Sender<StartReply>,
+) {
     let PeerLink { id, urls, .. } = other;
     let peer = format!("{id:x}");
     let mut log_throttle = LogThrottle::new();
@@ -178,6 +210,14 @@ async fn request_permission(other: PeerLink, dialler: Dialler, reply_sender: mps
             Err((url, LinkError::Removed)) => {
                 StartReply::Refused(StartRefused::Removed { member: dialler.me, by: id, url })
             }
+            Err((url, LinkError::OtherCluster)) if starts_empty => {
+                if let Some(Admitted { held_back }) =
+                    log_throttle.admit(now(), &id, EMPTY_BESIDE_OTHER_CLUSTER)
+                {
+                    tracing::warn!(%peer, %url, held_back, "{EMPTY_BESIDE_OTHER_CLUSTER}");
+                }
+                StartReply::MayHaveData(id)
+            }
             Err((url, error)) => {
                 if let Some(Admitted { held_back }) = log_throttle.admit(now(), &id, &error.to_string()) {
                     tracing::warn!(%peer, %url, %error, held_back, "cannot reach peer");
@@ -185,7 +225,7 @@ async fn request_permission(other: PeerLink, dialler: Dialler, reply_sender: mps
                 StartReply::Failed(id)
             }
         };
-        let done = !matches!(reply, StartReply::Failed(_));
+        let done = matches!(reply, StartReply::Welcome(_) | StartReply::Refused(_));
         if reply_sender.send(reply).await.is_err() || done {
             return;
         }

@@ -3,7 +3,7 @@
 //! Ids are computed as etcd computes them, so the same `--initial-cluster` gives the same ids
 //! (docs/reference/etcd-v2.md, "IDs").
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
@@ -81,6 +81,15 @@ pub fn joining_id(sorted_peer_urls: &[String], unix_s: u64) -> u64 {
     member_id(sorted_peer_urls, &unix_s.to_string())
 }
 
+/// Returns the ID of a cluster that these members start without any data.
+pub fn empty_cluster_id(members: impl IntoIterator<Item = u64>) -> u64 {
+    let mut sha = Sha1::new();
+    for id in BTreeSet::from_iter(members) {
+        sha.update(id.to_be_bytes());
+    }
+    first_u64(&sha.finalize())
+}
+
 /// The first eight bytes of the SHA-1 of the sorted peer URLs and the token.
 fn member_id(sorted_peer_urls: &[String], token: &str) -> u64 {
     let mut sha = Sha1::new();
@@ -113,7 +122,7 @@ pub enum ClusterApi {
 /// The members of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
-    /// The id of the cluster, computed from its first members.
+    /// The id of the cluster, computed from its first members, and from its first data if it was restored.
     pub cluster_id: u64,
     /// The cluster version that all members have agreed on; empty until then.
     pub version: String,
@@ -126,12 +135,9 @@ impl Membership {
     /// Creates the membership of a new cluster, in which all members vote.
     pub fn bootstrap(members: Vec<Member>) -> Membership {
         let members: BTreeMap<u64, Member> = members.into_iter().map(|member| (member.id, member)).collect();
-        let mut sha = Sha1::new();
-        for id in members.keys() {
-            sha.update(id.to_be_bytes());
-        }
+        let cluster_id = empty_cluster_id(members.keys().copied());
         let voters = Voters::from(members.keys().copied().collect::<Vec<_>>());
-        Membership { cluster_id: first_u64(&sha.finalize()), version: String::new(), members, voters }
+        Membership { cluster_id, version: String::new(), members, voters }
     }
 
     /// Returns the APIs that all members can serve.

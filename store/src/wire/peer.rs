@@ -251,7 +251,8 @@ impl HelloReply {
                 "the peer speaks a different version of the peer protocol; upgrade the older member"
             }
             HelloReply::OtherCluster => {
-                "the peer belongs to another cluster; compare --initial-cluster and --initial-cluster-token"
+                "the peer belongs to another cluster; compare --initial-cluster and --initial-cluster-token. \
+                 Restored members must also have the same backup, --bump-revision and release of Weft"
             }
             HelloReply::UnknownMember => "the peer does not know this member; compare --initial-cluster",
             HelloReply::NotMe => {
