@@ -1,4 +1,4 @@
-# Runs the merge check for every change, and the full tier every night and for a tag, for which it also drafts a release.
+# Runs the merge check for every change, the full tier every night, and the release check for a tag, for which it also drafts a release.
 # actionlint accepts this file, but it has not run on GitHub yet.
 name: CI
 
@@ -35,7 +35,7 @@ jobs:
           persist-credentials: false
       # The checkout belongs to the runner's user, and git would refuse it.
       - run: chown -R root .
-      - run: .ci/run ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' || github.ref_type == 'tag') && 'full' || '' }}
+      - run: .ci/run ${{ github.ref_type == 'tag' && 'release' || (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && 'full' || '' }}
 
   release:
     if: github.event_name == 'push' && github.ref_type == 'tag'

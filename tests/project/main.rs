@@ -7,5 +7,6 @@ mod demo;
 mod docs;
 mod levels;
 mod limited;
+mod passes;
 mod reference;
 mod runner;

@@ -1,5 +1,6 @@
 //! Runs the chaos test, which `docs/dev/chaos.md` describes.
 
+mod fixed_rounds;
 mod planted;
 
 use std::{env, fs};
@@ -9,11 +10,6 @@ use weft_tests::chaos::{Round, generate, parse_replay, with_cluster};
 
 fn play(name: &str, rounds: &[Round]) -> Result<()> {
     with_cluster(name, |run| rounds.iter().try_for_each(|round| run.play(round)))
-}
-
-#[test]
-fn invariants_hold_in_the_fixed_rounds() -> Result<()> {
-    play("fixed", &parse_replay(include_str!("fixed.replay"))?)
 }
 
 /// Plays the rounds of a seed or of a replay file. Only `tests/run explore` runs this test by default.
