@@ -24,6 +24,7 @@
 #![warn(missing_docs)]
 
 mod call;
+pub mod clients;
 mod conn;
 mod dial;
 mod error;
