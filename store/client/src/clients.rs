@@ -19,6 +19,9 @@ pub const PATH: &str = "/weft/clients";
 /// How long a table must have been recording to know every client that connects once a week.
 pub const COMPLETE_AFTER: Duration = Duration::from_hours(8 * 24);
 
+/// The organizational unit of the certificates that `cli` issues to itself for a single command.
+pub const TRANSIENT_UNIT: &str = "weft-cli";
+
 /// The clients of one member.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -97,10 +100,13 @@ pub struct ClientId {
     pub listener: Listener,
     /// The certificate that it presents. It is unverified if the client was never admitted.
     pub certificate: Option<Certificate>,
-    /// The user as which it has authenticated. It is `None` while authentication is disabled.
-    pub user: Option<String>,
     /// Whether it is a `store --proxy`, whose own clients the member cannot see.
     pub is_proxy: bool,
+    /// The first word of its `User-Agent` header, without the version: `weft` for `cli` and overlayd,
+    /// `grpc-go` for the Kubernetes API server.
+    pub program: Option<String>,
+    /// The user as which it has authenticated. It is `None` while authentication is disabled.
+    pub user: Option<String>,
 }
 
 /// A port or a socket on which a member serves clients.
@@ -143,6 +149,14 @@ pub struct Certificate {
     pub is_worker: bool,
 }
 
+impl Certificate {
+    /// Returns whether `cli` has issued it for a single command. Such certificates share one entry, which has
+    /// no fingerprint, serial number, expiry or key.
+    pub fn is_transient(&self) -> bool {
+        self.subject.split(", ").any(|part| part.strip_prefix("OU=") == Some(TRANSIENT_UNIT))
+    }
+}
+
 /// One client and its activity.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -180,7 +194,7 @@ impl ClientRecord {
     }
 }
 
-/// A failed handshake or login, or the closing of a connection whose certificate is no longer trusted.
+/// A failed handshake or login.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Refusal {
