@@ -141,6 +141,7 @@ impl Command {
             Command::Member(args) if !args.is_v3() => Some(&mut args.store),
             Command::Migrate(args) => Some(&mut args.store),
             Command::Backup(args) => args.command.store_mut(),
+            Command::Store(args) => args.store_mut(),
             _ => None,
         }
     }

@@ -264,7 +264,7 @@ fn dispatch(
             }
             OverlayCommand::Datapath(args) => datapath::run(&args, output.into(), &mut out)?,
         },
-        Command::Store(args) => match store::run(args)? {},
+        Command::Store(args) => store::run(args, &mut out)?,
         Command::Backup(args) => backup::run(args)?,
         Command::Migrate(args) => migrate::run(&args)?,
         Command::Pki(command) => return pki::run(command),

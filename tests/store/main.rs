@@ -3,6 +3,7 @@
 mod access;
 mod backup;
 mod cancellation;
+mod clients;
 mod clocks;
 mod compat;
 mod consistency;

@@ -4,10 +4,10 @@
 use clap::ArgMatches;
 use cli_common::hosts::locate::Scope;
 
-/// Weft's commands for a running cluster. Like those below, they end by themselves, and read neither files
-/// nor standard input.
-const CLUSTER_COMMANDS: [&str; 7] =
-    ["health", "ping-mesh", "containers", "reach", "service", "drain", "overlay"];
+/// Weft's commands for a running cluster. Like those below, they read neither files nor standard input,
+/// and end by themselves or when their output is closed.
+const CLUSTER_COMMANDS: [&str; 8] =
+    ["health", "ping-mesh", "containers", "reach", "service", "drain", "overlay", "store"];
 /// etcdctl's commands that maintain a store. They keep their default endpoint, whichever cluster is selected.
 const ETCDCTL_COMMANDS: [&str; 8] =
     ["cluster-health", "member", "endpoint", "alarm", "defrag", "move-leader", "compact", "compaction"];
@@ -36,8 +36,8 @@ impl Request {
 
         // The connection options are global, so the innermost subcommand has all of them.
         while let Some((name, inner)) = matches.subcommand() {
-            // `cli overlay datapath` inspects the machine on which it is typed.
-            if name == "datapath" {
+            // `cli overlay datapath` and `cli store dump` inspect the machine on which they are typed.
+            if name == "datapath" || name == "dump" {
                 return None;
             }
             matches = inner;
@@ -54,7 +54,7 @@ impl Request {
             scope,
             has_credentials: has_ca || has_certificate || has_any(&["key_file", "username", "user"]),
             has_files: has_ca && has_certificate,
-            needs_all_members: ["health", "cluster-health"].contains(&command),
+            needs_all_members: ["health", "cluster-health", "store"].contains(&command),
         })
     }
 }
@@ -85,6 +85,8 @@ mod tests {
             ("service --endpoints http://a:1 list", None),
             ("endpoint status --endpoints a:1", None),
             ("overlay datapath", None),
+            ("store clients --watch", Some(Scope::Everywhere)),
+            ("store dump dir", None),
             ("kv get a", None),
             ("backup save file", None),
         ] {

@@ -22,6 +22,12 @@ pub const COMPLETE_AFTER: Duration = Duration::from_hours(8 * 24);
 /// The organizational unit of the certificates that `cli` issues to itself for a single command.
 pub const TRANSIENT_UNIT: &str = "weft-cli";
 
+/// Cuts off a name or a message that is too long for the table.
+pub fn shorten(text: &str) -> String {
+    const MAX_BYTES: usize = 256;
+    text[..text.floor_char_boundary(MAX_BYTES)].to_owned()
+}
+
 /// The clients of one member.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -174,7 +180,7 @@ pub struct ClientRecord {
     pub connections: u64,
     /// The number of its open watches, in both APIs.
     pub watches: u64,
-    /// The number of its requests since it was first seen. A gRPC stream counts as one request.
+    /// The number of its finished requests since it was first seen. A gRPC stream counts as one request.
     pub requests: u64,
     /// The number of bytes that the member has received from it.
     pub received_bytes: u64,

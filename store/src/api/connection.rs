@@ -6,7 +6,7 @@
 
 use std::future::{pending, poll_fn};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -26,6 +26,8 @@ use tokio_rustls::server::TlsStream;
 use super::admission::activity::Timeout;
 use super::admission::slots::{ConnectionState, Slot};
 use super::body::{ActiveRequest, RequestBody, ResponseFuture, TrackedBody};
+use super::clients::ConnectedClient;
+use super::clients::request::ObservedRequest;
 use super::context::ApiContext;
 use super::http2::Http2Stream;
 use super::http2::server::Http2Server;
@@ -35,9 +37,12 @@ use super::request_body::BodySource;
 use super::request_line::RequestLineEscaper;
 use super::route;
 use super::stream::{ClientStream, send_and_close, tune_client};
+use crate::client::clients::{ClientId, Listener, RefusalReason};
+use crate::config::Scheme;
 use crate::net::socket::Socket;
 use crate::os::clock::now;
 use crate::shared::limits::{HEADER_TIMEOUT, IDLE_TIMEOUT, MAX_HEADER_BYTES, tcp_user_timeout};
+use crate::tls::clients::{refusal_reason, summarize, with_refused_certificate};
 use crate::tls::{self, Guarded, ServerTls};
 
 /// The first byte of every TLS connection (RFC 8446 section 5.1: content type handshake).
@@ -81,9 +86,28 @@ pub(super) struct ClientConnection {
     /// The client's certificate, if it presented one.
     pub(super) certificate: Option<Arc<ClientCertificate>>,
     pub(super) slot: Slot,
+    /// The connection's place in the table of clients.
+    client: Arc<ConnectedClient>,
 }
 
 impl ClientConnection {
+    /// Describes a new connection from `from` to this member's address `to`.
+    pub(super) fn new(api: Arc<ApiContext>, from: SocketAddr, to: Option<IpAddr>, slot: Slot) -> Self {
+        let url = api.listener.as_ref();
+        let listener = Listener {
+            url: url.map_or_default(|url| url.text().to_owned()),
+            address: to,
+            is_tls: url.is_some_and(|url| url.scheme() == Scheme::Https),
+            is_metrics_only: api.is_metrics_only,
+        };
+        let address = url.is_none_or(|url| url.socket().is_none()).then(|| from.ip());
+        let id =
+            ClientId { address, listener, certificate: None, is_proxy: false, program: None, user: None };
+
+        let client = ConnectedClient::new(Arc::clone(&api.clients), Arc::clone(&slot.state.traffic), id);
+        ClientConnection { api, from, certificate: None, slot, client: Arc::new(client) }
+    }
+
     /// Serves the connection until it ends, and logs the client's errors.
     pub(super) async fn serve(mut self, socket: Socket, tls: Option<ServerTls>) {
         tune_client(&socket, tcp_user_timeout(self.api.admission.stall_timeout));
@@ -127,6 +151,7 @@ impl ClientConnection {
                 identity: guard.identity().clone(),
             })
         });
+        self.client.set_certificate(presented.and_then(summarize), tls::is_proxied(protocol));
         let is_http2 = [tls::HTTP2, tls::PROXIED_HTTP2].contains(&protocol);
         let stream = Guarded::new(stream, guard);
         if is_http2 { Box::pin(self.serve_http2(stream)).await } else { self.serve_http1(stream).await }
@@ -142,13 +167,20 @@ impl ClientConnection {
         let mut first = [0];
         let peeked = self.supervise(&mut pin!(socket.peek(&mut first))).await??;
         if peeked == 1 && first[0] != TLS_HANDSHAKE {
+            self.client
+                .refuse(RefusalReason::NotTls, "it sent plaintext to a TLS port; give it an https URL");
             send_and_close(&mut socket, PLAIN_ON_TLS).await;
             return Ok(None);
         }
         let io = ClientStream::new(socket, Arc::clone(&self.slot.state));
-        match self.supervise(&mut pin!(TlsAcceptor::from(config).accept(io).into_fallible())).await? {
-            Ok(stream) => Ok(Some(Box::new(stream))),
-            Err((error, mut io)) => {
+        let handshake = with_refused_certificate(TlsAcceptor::from(config).accept(io).into_fallible());
+        match self.supervise(&mut pin!(handshake)).await? {
+            (Ok(stream), _) => Ok(Some(Box::new(stream))),
+            (Err((error, mut io)), certificate) => {
+                if let Some(reason) = refusal_reason(&error) {
+                    self.client.set_certificate(certificate, false);
+                    self.client.refuse(reason, &tls::describe_client(&error));
+                }
                 // The client may already be sending its request. Closing with unread data causes a reset,
                 // which can discard the alert.
                 let _ = io.shutdown().await;
@@ -246,6 +278,7 @@ impl ClientConnection {
         let state = Arc::clone(&self.slot.state);
         let from = self.from;
         let certificate = self.certificate.clone();
+        let client = Arc::clone(&self.client);
         move |request| {
             // The request is split here and passed on by reference. A value that is passed through async
             // functions takes space in each of their futures, which are allocated for every request.
@@ -259,6 +292,7 @@ impl ClientConnection {
             let body = RequestBody::new(body, Arc::clone(&state));
             let parking_spot = parking.as_ref().filter(|_| Parking::can_park(&parts)).cloned();
             let state = Arc::clone(&state);
+            let observed = ObservedRequest::new(&api, &client, &parts.headers);
             Box::pin(async move {
                 let permit = api.admission.requests.take(held);
                 // A refusal in a response would take memory until the client reads it. `REFUSED_STREAM` takes
@@ -269,7 +303,7 @@ impl ClientConnection {
                         .log_limit(from, "stream reset: this member is at its limit of concurrent requests");
                     return Err(h2::Reason::REFUSED_STREAM.into());
                 }
-                let mut response = route::route(&api, from, &parts, body).await;
+                let mut response = observed.scope(route::route(&api, from, &parts, body)).await;
                 if !is_http2 && state.activity.lock().is_draining() {
                     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }

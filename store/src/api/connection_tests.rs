@@ -27,7 +27,7 @@ struct Http2<S = TcpStream> {
 /// Returns the member's side of a connection.
 fn admit(api: &Arc<ApiContext>, from: SocketAddr) -> ClientConnection {
     let (slot, _) = api.admission.slots.take(Activity::plain(now())).unwrap();
-    ClientConnection { api: Arc::clone(api), from, certificate: None, slot }
+    ClientConnection::new(Arc::clone(api), from, None, slot)
 }
 
 impl Http2 {

@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use super::admission::Admission;
 use super::browser::BrowserPolicy;
+use super::clients::Clients;
 use super::identity::Authenticator;
+use crate::config::Url;
 use crate::consensus::replica::ProposalMemory;
 use crate::peers::PeerTable;
 use crate::shared::handle::MemberHandle;
@@ -39,6 +41,12 @@ pub struct ApiContext {
     pub admission: Arc<Admission>,
     /// Authenticates clients.
     pub authenticator: Arc<Authenticator>,
+    /// The table of clients.
+    pub clients: Arc<Clients>,
+    /// The URL of the listener that this context serves.
+    pub listener: Option<Url>,
+    /// Whether some listener of this member requires client certificates.
+    pub verifies_clients: bool,
     /// The file with the certificate that the other members see.
     pub peer_certificate: Option<PathBuf>,
     /// The pairs of certificate file and CA file, first for clients and then for peers.
@@ -65,6 +73,12 @@ pub struct ApiContext {
 }
 
 impl ApiContext {
+    /// Returns whether either API has authentication enabled.
+    pub(super) fn has_authentication(&self) -> bool {
+        let shared = self.handle.shared();
+        shared.is_v2_auth_enabled() || shared.is_v3_auth_enabled()
+    }
+
     /// Calls [`Admission::reserve_write`] with this member's shared state.
     pub(super) fn reserve_write(
         &self,

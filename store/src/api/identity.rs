@@ -23,6 +23,7 @@ use pki::identity::{CertificateIdentity, HostIdentity};
 use tokio::sync::Semaphore;
 
 use super::admission::shares::Shares;
+use super::clients::request;
 use crate::api::worker_access::WorkerHost;
 use crate::auth::{UserRefusal, Users, jwt, password};
 use crate::config::Jwt;
@@ -187,9 +188,21 @@ impl Authenticator {
         hashing.await?
     }
 
+    /// Returns whether `password` is that of the user `name`, whose hash is `hash`, and records the result in
+    /// the table of clients.
+    pub(super) async fn log_in(&self, from: IpAddr, name: &str, password: &str, hash: Option<&str>) -> bool {
+        let is_valid = self.verify_password(from, password, hash).await;
+        if is_valid {
+            request::set_user(name);
+        } else {
+            request::set_wrong_password(name, hash.is_some());
+        }
+        is_valid
+    }
+
     /// Returns whether a password matches a hash. Without a hash the result is `false`, and the check takes
     /// just as long.
-    pub(super) async fn verify_password(&self, from: IpAddr, password: &str, hash: Option<&str>) -> bool {
+    async fn verify_password(&self, from: IpAddr, password: &str, hash: Option<&str>) -> bool {
         let is_cached = |hash: &str| {
             let passwords = self.passwords.lock();
             passwords
@@ -301,7 +314,15 @@ impl Authenticator {
         let authorization = || credentials.authorization.as_ref().filter(|_| !credentials.has_password());
         if let Some(token) = credentials.token.as_ref().or_else(authorization) {
             let token = token.to_str().map_err(|_| UserRefusal::InvalidToken)?;
-            return self.verify_token(shared, token.strip_prefix("Bearer ").unwrap_or(token), is_in_use);
+            let name =
+                self.verify_token(shared, token.strip_prefix("Bearer ").unwrap_or(token), is_in_use)?;
+            request::set_user(&name);
+            return Ok(name);
+        }
+
+        // A client that also sends a password is recorded under that password's user.
+        if let Some(name) = credentials.only_certificate_name() {
+            request::set_user(name);
         }
         Ok(credentials.certificate_name().unwrap_or_default().to_owned())
     }
@@ -315,19 +336,20 @@ impl Authenticator {
         let (name, password) = credentials.password()?;
         let hash = |users: &Users| users.users.get(&name).map(|user| user.password.clone());
         let hash = hash(shared.machine.read().keyspace.users()).filter(|hash| !hash.is_empty());
-        self.verify_password(credentials.from.ip(), &password, hash.as_deref()).await.then_some(name)
+        self.log_in(credentials.from.ip(), &name, &password, hash.as_deref()).await.then_some(name)
     }
 
     /// Authenticates a client of the v2 API. Call this only while v2 authentication is enabled.
     pub(super) async fn v2_client(&self, shared: &SharedState, credentials: &Credentials) -> V2Client {
         let find = |name: &str| users::V2Users(&shared.machine.read().tree).user(name).ok();
         if credentials.authorization.is_none() {
-            return credentials.certificate_name().and_then(find).map_or(V2Client::Guest, V2Client::User);
+            let Some(name) = credentials.certificate_name() else { return V2Client::Guest };
+            return find(name).inspect(|_| request::set_user(name)).map_or(V2Client::Guest, V2Client::User);
         }
         let Some((name, password)) = credentials.password() else { return V2Client::InvalidCredentials };
         let user = find(&name);
         let hash = user.as_ref().map(|user| &*user.password);
-        let is_valid = self.verify_password(credentials.from.ip(), &password, hash).await;
+        let is_valid = self.log_in(credentials.from.ip(), &name, &password, hash).await;
         user.filter(|_| is_valid).map_or(V2Client::InvalidCredentials, V2Client::User)
     }
 }

@@ -70,6 +70,9 @@ impl ClientPort {
         tls: Option<&ServerTls>,
         context_for: impl Fn(&Url) -> Arc<ApiContext>,
     ) -> ClientPort {
+        let context_for = |url: &Url| {
+            Arc::new(ApiContext { listener: Some(url.clone()), ..ApiContext::clone(&context_for(url)) })
+        };
         let find = |scheme| urls.iter().find(|url| url.scheme() == scheme);
         match (find(Scheme::Http), find(Scheme::Https).zip(tls)) {
             (Some(plain), Some((secure, tls))) => {
@@ -159,7 +162,7 @@ async fn admit(socket: Socket, from: SocketAddr, port: ClientPort, rejections: &
     if let Some(slot) = take_slot(admission, from, port.begins_with_tls()).await {
         tokio::spawn(async move {
             if let Some((api, tls)) = port.choose(&socket, &slot).await {
-                ClientConnection { api, from, certificate: None, slot }.serve(socket, tls).await;
+                ClientConnection::new(api, from, socket.local_ip(), slot).serve(socket, tls).await;
             }
         });
     } else {

@@ -16,6 +16,7 @@
 //! | `v3` | serves etcd's v3 API, as gRPC and as JSON |
 //! | `health`, `metrics`, `debug` | serve `/health`, `/metrics`, `/debug/vars` and `/config/local/log` |
 //! | `revocations` | serves `/weft/revoked` |
+//! | [`clients`] | records who uses the member, and serves `/weft/clients` |
 //! | `parked` | serves waiting HTTP/1 watches outside hyper, to save memory |
 //! | `response`, `body`, `grpc_status` | build responses, track unsent data, and map errors to gRPC status codes |
 //!
@@ -34,6 +35,7 @@ pub mod admission;
 mod authorize;
 mod body;
 pub mod browser;
+pub mod clients;
 mod connection;
 pub mod context;
 mod debug;

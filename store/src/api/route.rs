@@ -14,7 +14,7 @@ use super::context::ApiContext;
 use super::response::{json, message, not_allowed, not_found, text};
 use super::v2::{keys, members, stats, users};
 use super::v3::{gateway, grpc};
-use super::{authorize, debug, health, revocations};
+use super::{authorize, clients, debug, health, revocations};
 use crate::auth::access::{AccessLevel, RouteAccess, find_route};
 use crate::client::escape_path;
 use crate::keyspace::v2::path;
@@ -134,6 +134,7 @@ async fn dispatch(
         "/debug/vars" => debug::vars(api),
         "/config/local/log" => Box::pin(debug::log(api, from, body)).await,
         "/weft/revoked" => Box::pin(revocations::serve(api, from, (level, subpath), parts)).await,
+        "/weft/clients" => Box::pin(clients::serve(api)).await,
         "/v2/machines" => members::machines(api),
         "/v2/members" => Box::pin(members::serve(api, from, (level, subpath), parts, body)).await,
         "/v2/stats/self" => Box::pin(stats::self_stats(api)).await,

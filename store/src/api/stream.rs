@@ -92,6 +92,10 @@ impl ClientStream {
     }
 
     fn record_write(&mut self, written: &Poll<io::Result<usize>>) {
+        if let Poll::Ready(Ok(bytes)) = written {
+            self.state.traffic.count_sent(*bytes);
+        }
+
         match written {
             Poll::Pending => {
                 self.is_blocked = true;
@@ -119,6 +123,7 @@ impl AsyncRead for ClientStream {
         let polled = Pin::new(&mut this.socket).poll_read(cx, buf);
         if buf.filled().len() > before {
             this.state.activity.lock().record_received(now());
+            this.state.traffic.count_received(buf.filled().len() - before);
         }
         polled
     }

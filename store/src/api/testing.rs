@@ -6,6 +6,7 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::Duration;
 
 use super::admission::Admission;
+use super::clients::Clients;
 use super::context::{ApiContext, V3Limits};
 use super::identity::Authenticator;
 use crate::peers::PeerTable;
@@ -40,6 +41,10 @@ pub(super) fn member(machine: Machine) -> (ApiContext, Receiver<Input>) {
         handle: MemberHandle::new(shared, inputs, 1, Duration::from_millis(1)),
         peers: Arc::new(PeerTable::new(1)),
         admission: Arc::new(Admission::small()),
+        // Nothing saves this table.
+        clients: Arc::new(Clients::open("/nonexistent".as_ref())),
+        listener: None,
+        verifies_clients: false,
         peer_certificate: None,
         certificates: Arc::default(),
         tls_files: Arc::default(),

@@ -205,6 +205,7 @@ pub static ROUTES: &[RouteAccess] = &[
     route("/v2/auth/enable", "GET,PUT,DELETE", AccessLevel::Anybody, AccessLevel::UserManager),
     route("/v2/auth/users", "GET,PUT,DELETE", AccessLevel::Root, AccessLevel::UserManager).with_subpaths(),
     route("/v2/auth/roles", "GET,PUT,DELETE", AccessLevel::Root, AccessLevel::UserManager).with_subpaths(),
+    route("/weft/clients", "GET", AccessLevel::Operator, AccessLevel::Operator),
     route("/weft/revoked", "GET,PUT", AccessLevel::Anybody, AccessLevel::Operator)
         .with_subpaths()
         .also_for_workers(),

@@ -105,6 +105,14 @@ pub enum Socket {
 }
 
 impl Socket {
+    /// Returns the address that the client has connected to, or `None` for a Unix socket.
+    pub fn local_ip(&self) -> Option<IpAddr> {
+        match self {
+            Socket::Tcp(tcp) => tcp.local_addr().ok().map(|address| address.ip().to_canonical()),
+            Socket::Unix(_) => None,
+        }
+    }
+
     /// Waits for data, and copies it into `bytes` without consuming it.
     ///
     /// # Errors

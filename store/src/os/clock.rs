@@ -28,6 +28,11 @@ pub fn now_ns() -> i64 {
     i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
 }
 
+/// Returns the wall-clock time in milliseconds since the Unix epoch.
+pub fn now_ms() -> u64 {
+    now_ns().unsigned_abs() / 1_000_000
+}
+
 /// Returns a Unix time in nanoseconds that is immune to clock steps: the wall-clock time of the first call,
 /// plus the monotonic time since.
 pub fn steady_ns() -> i64 {

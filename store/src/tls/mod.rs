@@ -2,6 +2,7 @@
 //! changed certificate files, closes connections whose certificate is no longer trusted, and turns handshake
 //! errors into messages that name the cause and the fix.
 
+pub(crate) mod clients;
 mod guard;
 mod renewed;
 mod revoked;

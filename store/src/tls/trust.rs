@@ -25,6 +25,7 @@ use rustls::{
 };
 use webpki::{CertRevocationList, OwnedCertRevocationList};
 
+use super::clients::note_refused;
 use super::revoked::RevocationList;
 use super::{common_name, server_name, version_1};
 use crate::client::pem::{self, FileError, algorithms};
@@ -244,16 +245,8 @@ impl Trust {
         self.warn(warning);
         ClientCertVerified::assertion()
     }
-}
 
-impl ClientCertVerifier for Trust {
-    /// Sends no hints. They would not follow reloads of the CA file, so clients would withhold certificates
-    /// from a CA that was added later.
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[]
-    }
-
-    fn verify_client_cert(
+    fn verify_client(
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -293,6 +286,23 @@ impl ClientCertVerifier for Trust {
             ));
         }
         verified
+    }
+}
+
+impl ClientCertVerifier for Trust {
+    /// Sends no hints. They would not follow reloads of the CA file, so clients would withhold certificates
+    /// from a CA that was added later.
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        self.verify_client(certificate, intermediates, now).inspect_err(|_| note_refused(certificate))
     }
 
     fn verify_tls12_signature(

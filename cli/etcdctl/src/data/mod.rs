@@ -1,6 +1,7 @@
 //! The commands that operate on a store's entire data set: `cli backup` saves and restores it, `cli store`
-//! inspects it on disk, and `cli migrate` copies it from etcd.
+//! inspects it and its clients, and `cli migrate` copies it from etcd.
 
 pub mod backup;
+mod clients;
 pub mod migrate;
 pub mod store;

@@ -1,23 +1,37 @@
-//! `cli store`: inspects a store's data directory by executing the `store` binary with the corresponding
-//! arguments.
+//! `cli store`: inspects a running store through its members, or a data directory by executing the `store`
+//! binary.
 
 use std::convert::Infallible;
 use std::ffi::OsString;
+use std::io::Write;
 use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use cli_common::{output::TextOrJson, store_binary::exec_store};
+use cli_common::{connect::StoreArgs, exit::Exit, output::TextOrJson, store_binary::exec_store};
 
-/// Inspect the data directory of a store
+use super::clients::{self, ClientsArgs};
+
+/// Inspect a store's clients or its data directory
 #[derive(Debug, Args)]
 pub struct StoreCommandArgs {
     #[command(subcommand)]
     command: StoreCommand,
 }
 
+impl StoreCommandArgs {
+    /// Returns the connection options, if the command connects to the store.
+    pub fn store_mut(&mut self) -> Option<&mut StoreArgs> {
+        match &mut self.command {
+            StoreCommand::Clients(args) => Some(&mut args.store),
+            StoreCommand::Dump { .. } => None,
+        }
+    }
+}
+
 #[derive(Debug, Subcommand)]
 enum StoreCommand {
+    Clients(ClientsArgs),
     /// Print all keys in a data directory with their remaining TTLs
     #[command(after_help = "\
 Examples:
@@ -45,8 +59,14 @@ Exit codes: 0 printed; 1 failed; 2 usage")]
     },
 }
 
-pub fn run(args: StoreCommandArgs) -> Result<Infallible> {
-    let StoreCommand::Dump { dir, wal_dir, output, hidden } = args.command;
+pub fn run(args: StoreCommandArgs, out: &mut dyn Write) -> Result<Exit> {
+    match args.command {
+        StoreCommand::Clients(args) => clients::run(&args, out),
+        StoreCommand::Dump { dir, wal_dir, output, hidden } => match dump(dir, wal_dir, output, hidden)? {},
+    }
+}
+
+fn dump(dir: PathBuf, wal_dir: Option<PathBuf>, output: TextOrJson, hidden: bool) -> Result<Infallible> {
     let output = match output {
         TextOrJson::Text => "--output=text",
         TextOrJson::Json => "--output=json",

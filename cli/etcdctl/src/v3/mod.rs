@@ -57,6 +57,7 @@ pub use args::{CliCommand, Etcdctl, Etcdutl};
 use error::V3CommandError;
 pub(crate) use member_args::MemberCommand;
 use options::{ClientOptions, ClientSettings};
+pub(crate) use print::cluster::format_size;
 use print::{PrintResponse, SnapshotStatus, Style};
 pub use txn::TxnLine;
 use unsupported::etcdutl_alternative;

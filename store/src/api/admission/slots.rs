@@ -15,6 +15,7 @@ use tokio::sync::{Notify, Semaphore};
 
 use super::activity::Activity;
 use super::permits::StreamCount;
+use crate::api::clients::Traffic;
 use crate::os::clock::now;
 use crate::shared::watch_outbox::WatchConnection;
 
@@ -39,6 +40,8 @@ pub(crate) struct ConnectionState {
     pub(crate) stream_window: AtomicU32,
     pub(crate) streams: StreamCount,
     pub(crate) watches: WatchConnection,
+    /// The counters for the table of clients.
+    pub(crate) traffic: Arc<Traffic>,
     drain_started: Notify,
 }
 
@@ -52,6 +55,7 @@ impl ConnectionState {
             stream_window: AtomicU32::new(0),
             streams: StreamCount::default(),
             watches: WatchConnection::new(id),
+            traffic: Traffic::new(id),
             drain_started: Notify::new(),
         })
     }

@@ -17,6 +17,7 @@ use crate::api::admission::permits::{CONNECTION_FULL, StreamLimit, StreamPermit}
 use crate::api::admission::slots::ConnectionState;
 use crate::api::authorize::AccessScope;
 use crate::api::body::WatchBody;
+use crate::api::clients::OpenWatch;
 use crate::api::context::ApiContext;
 use crate::keyspace::v2::watch::WatcherId;
 use crate::keyspace::v2::{Event, Tree, TreeError, WatchRequest};
@@ -101,6 +102,7 @@ pub(crate) struct V2Watch {
     from: SocketAddr,
     _guard: Option<WatchGuard>,
     _permit: StreamPermit,
+    _counted: OpenWatch,
 }
 
 impl V2Watch {
@@ -160,6 +162,7 @@ impl V2Watch {
             from,
             _guard: guard,
             _permit: permit,
+            _counted: OpenWatch::new(&connection.traffic),
         })
     }
 

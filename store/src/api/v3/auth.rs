@@ -91,7 +91,7 @@ pub(super) async fn authenticate(
         if users.is_enabled { Ok(hash.filter(|hash| !hash.is_empty())) } else { Err(UserRefusal::NotEnabled) }
     };
     let (header, hash) = read_users(caller, find).await?;
-    if !caller.api.authenticator.verify_password(caller.from.ip(), &password, hash.as_deref()).await {
+    if !caller.api.authenticator.log_in(caller.from.ip(), &name, &password, hash.as_deref()).await {
         caller.api.admission.log_client_error(caller.from, "wrong name or password", &name);
         return Err(UserRefusal::WrongPassword.into());
     }

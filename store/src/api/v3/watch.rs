@@ -17,6 +17,7 @@ use super::messages::EncodedResponses;
 use super::requests::{CallRequests, decode_stream_request};
 use super::watch_events::EventsMessage;
 use crate::api::admission::permits::StreamPermit;
+use crate::api::clients::OpenWatch;
 use crate::api::grpc_status::GrpcStatus;
 use crate::api::worker_access;
 use crate::auth::permission::KeyAccess;
@@ -46,6 +47,8 @@ struct WatchCall {
     parts: std::vec::IntoIter<EventsMessage>,
     /// The format in which the client gets the responses.
     format: ResponseFormat,
+    /// One element for each open watch, for the table of clients.
+    open: Vec<OpenWatch>,
     _permit: StreamPermit,
 }
 
@@ -61,6 +64,7 @@ pub(super) fn watch(caller: &Caller, requests: CallRequests) -> Result<EncodedRe
         has_user: caller.current_user(false).is_ok_and(|user| !user.is_empty()),
         stream: WatchStream::open(&caller.shared().watches, &caller.connection.watches),
         parts: Vec::new().into_iter(),
+        open: Vec::new(),
         _permit: caller.take_stream()?,
     };
     Ok(Box::pin(unfold(call, |mut call| async move {
@@ -160,7 +164,10 @@ impl WatchCall {
         let mut response =
             WatchResponse { header: self.caller.header(revision), watch_id, ..WatchResponse::default() };
         match content {
-            NotificationContent::Created => response.created = true,
+            NotificationContent::Created => {
+                response.created = true;
+                self.open.push(OpenWatch::new(&self.caller.connection.traffic));
+            }
             NotificationContent::Refused(refused) => {
                 response.created = true;
                 response.canceled = true;
@@ -169,6 +176,7 @@ impl WatchCall {
             NotificationContent::Canceled(compacted) => {
                 response.canceled = true;
                 response.compact_revision = compacted;
+                self.open.pop();
             }
             NotificationContent::Progress => {}
             NotificationContent::Events { events, options } => {

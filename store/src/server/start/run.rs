@@ -31,6 +31,7 @@ use super::registered::Discovered;
 use super::{discovery, local_settings, strict_access};
 use crate::api::admission::Admission;
 use crate::api::browser::BrowserPolicy;
+use crate::api::clients::Clients;
 use crate::api::context::{ApiContext, V3Limits};
 use crate::api::identity::Authenticator;
 use crate::api::listen::{self, ClientPort};
@@ -197,7 +198,8 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
         let api = Arc::new(ApiContext { is_metrics_only: true, ..api.clone() });
         serve(listener, ClientPort::new(&urls, client_tls.as_ref(), |_| Arc::clone(&api)));
     }
-    start_background_tasks(&config, &api.handle);
+    start_background_tasks(&config, &api);
+    let known_clients = Arc::clone(&api.clients);
     let has_data = !fresh && start.index > 0;
     let serving = serve_when_published(&config, api, client_listeners, client_tls, has_data, serve);
     let reason = wait_for_shutdown(serving, &mut failures, &mut signals, &shared).await?;
@@ -205,7 +207,7 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
     announce_shutdown(reason);
     transfer_leadership(&shared, &inputs, config.election).await;
     let deadline = Instant::now() + STOP_TIMEOUT;
-    drain_clients(&stop_serving, &admission).await;
+    drain_clients(&stop_serving, &admission, known_clients).await;
     shared.disk.stop();
     stop_threads(threads, &inputs, deadline).await;
     match failures.try_recv() {
@@ -318,8 +320,11 @@ async fn discover_or_run_proxy(config: &mut Config, drain: &proxy::Drain) -> any
     proxy::run(config, drain).await
 }
 
-/// Starts the background tasks, which propose commands as clients do.
-fn start_background_tasks(config: &Config, handle: &MemberHandle) {
+/// Starts the task that saves the table of clients, and those that propose commands as clients do.
+fn start_background_tasks(config: &Config, api: &ApiContext) {
+    tokio::spawn(Arc::clone(&api.clients).keep_saving());
+
+    let handle = &api.handle;
     if let Some(retention) = config.v3.retention {
         tokio::spawn(retention::run(handle.clone(), retention));
     }
@@ -329,7 +334,8 @@ fn start_background_tasks(config: &Config, handle: &MemberHandle) {
 }
 
 /// Stops accepting clients, and waits up to [`DRAIN_TIMEOUT`] until the accepted requests have been answered.
-async fn drain_clients(stop_listeners: &watch::Sender<bool>, admission: &Admission) {
+/// Then it saves the table of clients.
+async fn drain_clients(stop_listeners: &watch::Sender<bool>, admission: &Admission, clients: Arc<Clients>) {
     let drained = async {
         // Close the listeners first, so that the clients of drained connections cannot reconnect here.
         stop_listeners.send_replace(true);
@@ -339,6 +345,8 @@ async fn drain_clients(stop_listeners: &watch::Sender<bool>, admission: &Admissi
     if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
         tracing::warn!(waited = ?DRAIN_TIMEOUT, "stopping although some client requests have not finished");
     }
+
+    let _ = tokio::time::timeout(SAVE_TIMEOUT, clients.save()).await;
 }
 
 async fn stop_threads(threads: Vec<thread::JoinHandle<()>>, inputs: &SyncSender<Input>, deadline: Instant) {
@@ -391,6 +399,9 @@ fn new_api(
         peers,
         admission,
         authenticator: Arc::new(authenticator),
+        clients: Arc::new(Clients::open(&config.data_dir.join("member"))),
+        listener: None,
+        verifies_clients: verifies_clients(config),
         peer_certificate: config.peer_tls.cert.clone(),
         certificates: Arc::new(
             [&config.client_tls, &config.peer_tls].map(|tls| [tls.cert.clone(), tls.trusted_ca.clone()]),
@@ -415,6 +426,12 @@ fn new_api(
         requires_certificates: requires_certificates(config),
         ignores_client_ca: config.client_tls.implied_auth == ImpliedAuth::Waived,
     }
+}
+
+/// Returns whether some listener requires client certificates.
+fn verifies_clients(config: &Config) -> bool {
+    let tls = &config.client_tls;
+    tls.requires_client_cert() && tls.trusted_ca.is_some() && config.listen_client.iter().any(is_https)
 }
 
 /// Returns whether every connection from another host must present a certificate from a trusted CA.
@@ -470,6 +487,8 @@ type Failures = mpsc::UnboundedReceiver<(&'static str, anyhow::Error)>;
 const MIN_RESERVED_PEERS: usize = 2;
 /// How long a member with data waits for a quorum before it serves reads without one.
 const QUORUM_WAIT: Duration = Duration::from_secs(5);
+/// How long shutdown waits for the disk to take the table of clients.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long shutdown waits for the clients and the threads together.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 

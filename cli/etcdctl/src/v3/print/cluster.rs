@@ -157,7 +157,7 @@ impl EndpointStatus {
 }
 
 /// Formats a size as etcdctl does, for example `25 kB` or `2.1 MB`.
-fn format_size(size: i64) -> String {
+pub(crate) fn format_size(size: i64) -> String {
     let size = u64::try_from(size).unwrap_or_default();
     let units = ["kB", "MB", "GB", "TB", "PB", "EB"];
     let Some(exponent) = size.checked_ilog(1000).filter(|exponent| *exponent > 0) else {

@@ -4,7 +4,7 @@
 //! and watches, [`cluster`] covers alarms, endpoints and snapshots, and [`leases`], [`members`] and [`users`]
 //! cover the rest.
 
-mod cluster;
+pub(super) mod cluster;
 mod json;
 mod keys;
 mod leases;
