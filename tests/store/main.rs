@@ -31,6 +31,7 @@ mod range_stream;
 mod replace;
 mod revocations;
 mod shutdown;
+mod slow_requests;
 mod snapshots;
 mod stalls;
 mod strict_access;

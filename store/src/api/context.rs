@@ -8,8 +8,9 @@ use std::sync::Arc;
 use super::admission::Admission;
 use super::browser::BrowserPolicy;
 use super::clients::Clients;
+use super::clients::slow::{self, Phase};
 use super::identity::Authenticator;
-use crate::config::Url;
+use crate::config::{SlowThresholds, Url};
 use crate::consensus::replica::ProposalMemory;
 use crate::peers::PeerTable;
 use crate::shared::handle::MemberHandle;
@@ -43,6 +44,8 @@ pub struct ApiContext {
     pub authenticator: Arc<Authenticator>,
     /// The table of clients.
     pub clients: Arc<Clients>,
+    /// The durations above which a request is logged.
+    pub slow: SlowThresholds,
     /// The URL of the listener that this context serves.
     pub listener: Option<Url>,
     /// Whether some listener of this member requires client certificates.
@@ -80,11 +83,12 @@ impl ApiContext {
     }
 
     /// Calls [`Admission::reserve_write`] with this member's shared state.
-    pub(super) fn reserve_write(
+    pub(super) async fn reserve_write(
         &self,
         from: SocketAddr,
         bytes: usize,
-    ) -> impl Future<Output = Result<ProposalMemory, ApiError>> {
-        self.admission.reserve_write(from, self.handle.shared(), bytes)
+    ) -> Result<ProposalMemory, ApiError> {
+        let _phase = slow::enter(Phase::Queue);
+        self.admission.reserve_write(from, self.handle.shared(), bytes).await
     }
 }

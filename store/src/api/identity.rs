@@ -24,6 +24,7 @@ use tokio::sync::Semaphore;
 
 use super::admission::shares::Shares;
 use super::clients::request;
+use super::clients::slow::{self, Phase};
 use crate::api::worker_access::WorkerHost;
 use crate::auth::{UserRefusal, Users, jwt, password};
 use crate::config::Jwt;
@@ -178,6 +179,7 @@ impl Authenticator {
     /// # Errors
     /// The password cannot be hashed.
     pub(super) async fn hash(&self, from: IpAddr, password: String) -> anyhow::Result<String> {
+        let _phase = slow::enter(Phase::Authenticate);
         let permit = self.acquire_hash_permit(from).await;
         let cost = self.cost;
         let hashing = tokio::task::spawn_blocking(move || {
@@ -212,6 +214,7 @@ impl Authenticator {
         if hash.is_some_and(is_cached) {
             return true;
         }
+        let _phase = slow::enter(Phase::Authenticate);
         let permit = self.acquire_hash_permit(from).await;
         let candidate = password.to_owned();
         let stored = hash.unwrap_or(DUMMY_HASH).to_owned();

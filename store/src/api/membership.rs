@@ -127,7 +127,7 @@ async fn change(
     {
         return Err(MemberRefusal::TooManyLearners.into());
     }
-    Ok(api.handle.change_members(change, memory).await??)
+    Ok(api.change_members(change, memory).await??)
 }
 
 /// Returns the number of learners that wait for promotion.

@@ -14,6 +14,7 @@
 //! | `identity` | authenticates the client |
 //! | `v2` | serves etcd's v2 API; `v2::keys` reads and writes through the member's [handle](crate::shared::handle) |
 //! | `v3` | serves etcd's v3 API, as gRPC and as JSON |
+//! | `replicate` | passes the requests of both APIs to Raft |
 //! | `health`, `metrics`, `debug` | serve `/health`, `/metrics`, `/debug/vars` and `/config/local/log` |
 //! | `revocations` | serves `/weft/revoked` |
 //! | [`clients`] | records who uses the member, and serves `/weft/clients` |
@@ -48,6 +49,7 @@ mod membership;
 mod metrics;
 mod parked;
 pub mod proxy;
+mod replicate;
 mod request_body;
 mod request_line;
 mod response;

@@ -43,7 +43,7 @@ pub(super) async fn serve(
         .confirm(api, name.len())
         .await
     {
-        Ok(memory) => api.handle.propose(revocations::command(revocation), None, memory).await,
+        Ok(memory) => api.propose(revocations::command(revocation), None, memory).await,
         Err(ConfirmError::Failed(error)) => Err(error),
         Err(ConfirmError::Denied(_)) => {
             return message(StatusCode::UNAUTHORIZED, &authorize::v2_refusal(api, level));

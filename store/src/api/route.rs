@@ -10,6 +10,7 @@ use hyper::{Method, Response, StatusCode, Version};
 use percent_encoding::percent_decode_str;
 
 use super::body::{RequestBody, ResponseBody, discard};
+use super::clients::slow;
 use super::context::ApiContext;
 use super::response::{json, message, not_allowed, not_found, text};
 use super::v2::{keys, members, stats, users};
@@ -51,6 +52,7 @@ pub(super) async fn route(
         Some(why) => message(StatusCode::FORBIDDEN, &why),
     };
 
+    slow::add_response_bytes(response.body().size().unwrap_or_default());
     api.browser_policy.add_cors_headers(&parts.headers, response.headers_mut());
     if parts.method == Method::HEAD { without_body(response) } else { response }
 }

@@ -9,6 +9,7 @@ use super::admission::Admission;
 use super::clients::Clients;
 use super::context::{ApiContext, V3Limits};
 use super::identity::Authenticator;
+use crate::config::SlowThresholds;
 use crate::peers::PeerTable;
 use crate::shared::SharedState;
 use crate::shared::handle::MemberHandle;
@@ -43,6 +44,7 @@ pub(super) fn member(machine: Machine) -> (ApiContext, Receiver<Input>) {
         admission: Arc::new(Admission::small()),
         // Nothing saves this table.
         clients: Arc::new(Clients::open("/nonexistent".as_ref())),
+        slow: SlowThresholds { request: Duration::MAX, apply: Duration::MAX },
         listener: None,
         verifies_clients: false,
         peer_certificate: None,

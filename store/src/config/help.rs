@@ -42,7 +42,7 @@ const GROUPS: &[Group] = &[
     ]),
     ("Discovery", &["discovery*"]),
     ("Proxy", &["proxy*"]),
-    ("Logging", &["log-*", "debug"]),
+    ("Logging", &["log-*", "experimental-warning-*", "debug"]),
 ];
 
 /// The text that `--help` prints.

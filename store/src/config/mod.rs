@@ -175,6 +175,8 @@ pub struct Config {
     pub log_format: LogFormat,
     /// The log destinations.
     pub log_outputs: BTreeSet<LogOutput>,
+    /// The durations above which a request is logged.
+    pub slow: SlowThresholds,
     /// Messages about the configuration, to be logged once logging is set up.
     pub notes: Vec<Note>,
 }
@@ -218,6 +220,15 @@ pub struct V3 {
     pub token_ttl: Duration,
 }
 
+/// The durations above which a request is logged as slow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SlowThresholds {
+    /// The threshold for the whole request.
+    pub request: Duration,
+    /// The threshold for executing it.
+    pub apply: Duration,
+}
+
 /// A deferred log message about the configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Note {
@@ -233,6 +244,18 @@ fn log_format(parsed: &Parsed) -> Result<LogFormat, ConfigError> {
         "json" => Ok(LogFormat::Json),
         other => Err(invalid_value("log-format", format!("\"{other}\" is neither text nor json"))),
     }
+}
+
+fn slow_thresholds(parsed: &Parsed) -> Result<SlowThresholds, ConfigError> {
+    // As in etcd, 0 selects the default.
+    let threshold = |name, default_ms| {
+        duration(parsed, name)
+            .map(|given| if given.is_zero() { Duration::from_millis(default_ms) } else { given })
+    };
+    Ok(SlowThresholds {
+        request: threshold("experimental-warning-unary-request-duration", 300)?,
+        apply: threshold("experimental-warning-apply-duration", 100)?,
+    })
 }
 
 fn v3(parsed: &Parsed) -> Result<V3, ConfigError> {
@@ -412,6 +435,7 @@ impl Config {
             log_level: if parsed.bool("debug") { "debug".to_owned() } else { text("log-level") },
             log_format: log_format(parsed)?,
             log_outputs,
+            slow: slow_thresholds(parsed)?,
             notes,
         })
     }

@@ -177,6 +177,10 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("log-format", Kind::Value, "text", Full, "Log format: 'text' or 'json'."),
     ("log-output", Kind::Value, "default", Full,
         "Log destination: 'default' (standard error), 'stderr' or 'stdout'."),
+    ("experimental-warning-apply-duration", Kind::Value, "100ms", Full,
+        "Log a request that takes longer to execute, including a read's wait for the quorum."),
+    ("experimental-warning-unary-request-duration", Kind::Value, "300ms", Full,
+        "Log a request that takes longer in all. Watches and waits for locks are never logged."),
     ("debug", Kind::Bool, "false", Full, "Log at level debug."),
     ("version", Kind::Bool, "false", Full, "Print the version and exit."),
 
@@ -285,8 +289,6 @@ const WITHOUT_EFFECT: &[(&str, bool)] = &[
     ("txn-mode-write-with-shared-buffer", false),
     ("unsafe-no-fsync", false),
     ("wait-cluster-ready-timeout", true),
-    ("warning-apply-duration", true),
-    ("warning-unary-request-duration", true),
 ];
 /// The flags of [`WITHOUT_EFFECT`] that configure etcd's corruption checks.
 const CORRUPTION_CHECKS: [&str; 3] =
@@ -297,22 +299,26 @@ pub(super) const OWN_CHECK: &str =
 /// The prefix of etcd's flags before they become stable.
 const EXPERIMENTAL_PREFIX: &str = "experimental-";
 /// The supported flags that lost their `experimental-` prefix in etcd 3.6.
-const STABILIZED: [&str; 5] = [
+const STABILIZED: [&str; 7] = [
     "corrupt-check-time",
     "enable-lease-checkpoint",
     "max-learners",
     "peer-skip-client-san-verification",
+    "warning-apply-duration",
+    "warning-unary-request-duration",
     "watch-progress-notify-interval",
 ];
 
 /// etcd's duration flags, for which a number in a config file means nanoseconds. Weft's own flags are not
 /// listed, because their users mean seconds, and are better told that the unit is missing.
-const DURATIONS: [&str; 6] = [
+const DURATIONS: [&str; 8] = [
     "corrupt-check-time",
     "discovery-dial-timeout",
     "discovery-keepalive-time",
     "discovery-keepalive-timeout",
     "discovery-request-timeout",
+    "warning-apply-duration",
+    "warning-unary-request-duration",
     "watch-progress-notify-interval",
 ];
 

@@ -6,6 +6,7 @@
 //! | `file` | saves and loads the table |
 //! | `connection` | counts the traffic of one connection, and lists it in the table |
 //! | `request` | follows one request through the handlers, which report its user |
+//! | `slow` | times the phases of a request, and logs a slow one |
 //!
 //! A request only updates the counters of its own connection. The table's lock is taken when a connection
 //! sends its first request, changes its user or closes, and when the table is read.
@@ -13,6 +14,7 @@
 mod connection;
 mod file;
 pub(super) mod request;
+pub(super) mod slow;
 mod table;
 
 use std::path::{Path, PathBuf};

@@ -11,6 +11,7 @@ use hyper::HeaderMap;
 use smol_str::SmolStr;
 
 use super::ConnectedClient;
+use super::slow::Timer;
 use crate::api::context::ApiContext;
 use crate::client::clients::ClientId;
 
@@ -22,6 +23,8 @@ tokio::task_local! {
 pub(in crate::api) struct ObservedRequest {
     client: Arc<ConnectedClient>,
     login: Login,
+    /// `None` once a response stream has taken it.
+    timer: Option<Timer>,
 }
 
 enum Login {
@@ -41,7 +44,8 @@ impl ObservedRequest {
         if !api.has_authentication() {
             client.list(None);
         }
-        ObservedRequest { client: Arc::clone(client), login: Login::None }
+        let timer = Timer::start(Arc::clone(client), api.slow);
+        ObservedRequest { client: Arc::clone(client), login: Login::None, timer: Some(timer) }
     }
 
     /// Makes this the current request while `handler` runs.
@@ -63,6 +67,15 @@ impl Drop for ObservedRequest {
 
 fn with_current<T>(access: impl FnOnce(&mut ObservedRequest) -> T) -> Option<T> {
     CURRENT.try_with(|request| access(&mut request.borrow_mut())).ok()
+}
+
+pub(super) fn with_timer<T>(access: impl FnOnce(&mut Timer) -> T) -> Option<T> {
+    with_current(|request| request.timer.as_mut().map(access)).flatten()
+}
+
+/// Takes the timer of the current request, for a response that is built after the handler has returned.
+pub(in crate::api) fn take_timer() -> Option<Box<Timer>> {
+    with_current(|request| request.timer.take().map(Box::new)).flatten()
 }
 
 /// Returns the client of the current request.

@@ -21,6 +21,7 @@ use crate::api::admission::memory::{Reservation, build_within_reservation, with_
 use crate::api::admission::slots::ConnectionState;
 use crate::api::authorize::{AccessScope, is_file};
 use crate::api::body::{RequestBody, ResponseBody};
+use crate::api::clients::slow;
 use crate::api::context::ApiContext;
 use crate::api::response::{set_cluster_id, set_json_content_type};
 use crate::keyspace::v2::Event;
@@ -72,6 +73,16 @@ pub(in crate::api) async fn serve(
     response
 }
 
+/// Returns the request's name in the log of slow requests.
+fn operation(method: Method) -> &'static str {
+    match method {
+        Method::Get | Method::Head => "v2/GET",
+        Method::Put => "v2/PUT",
+        Method::Post => "v2/POST",
+        Method::Delete => "v2/DELETE",
+    }
+}
+
 /// Returns the request's label in etcd's metrics.
 fn metric_label(method: Method, request: &V2Request) -> &'static str {
     match (method, request) {
@@ -97,6 +108,8 @@ async fn try_serve(
     let (request, reservation) = {
         let (form, reservation) = read_form(api, from, method, &parts.headers, body).await?.unzip();
         let query = parts.uri.query().unwrap_or_default();
+        slow::begin(operation(method), form.as_ref().map_or(0, Bytes::len));
+        slow::set_range(key.as_bytes(), &[]);
         (v2_request::parse(method, key, query, form.as_deref())?, reservation.unwrap_or_default())
     };
 
@@ -107,7 +120,7 @@ async fn try_serve(
     match request {
         V2Request::Get(get) => serve_get(api, (from, connection.id), &get).await,
         V2Request::QuorumGet(get) => {
-            api.handle.linearize(None).await?;
+            api.linearize().await?;
             if scope == AccessScope::Content && is_file(&api.handle.shared().machine.read().tree, &get.path) {
                 return Err(ApiError::no_credentials());
             }
@@ -129,14 +142,14 @@ async fn try_serve(
 
             if scope == AccessScope::Content {
                 // The form may have taken long to arrive, or this member may be behind.
-                api.handle.linearize(None).await?;
+                api.linearize().await?;
                 if is_file(&api.handle.shared().machine.read().tree, &v2::full_path(key)) {
                     return Err(ApiError::no_credentials());
                 }
             }
 
             let kind = OperationKind::from(&op);
-            let result = api.handle.propose(Command::V2(op), ttl_ns, memory).await;
+            let result = api.propose(Command::V2(op), ttl_ns, memory).await;
             // Successes are counted on every member, where they are applied.
             if result.is_err() {
                 api.handle.shared().stats.count(kind, false);

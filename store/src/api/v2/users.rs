@@ -99,7 +99,7 @@ async fn change<T>(
 
 async fn propose_all(api: &ApiContext, ops: Vec<TreeOp>, memory: ProposalMemory) -> Result<(), ApiError> {
     for op in ops {
-        api.handle.propose(Command::V2(op), None, memory.clone()).await?;
+        api.propose(Command::V2(op), None, memory.clone()).await?;
     }
     Ok(())
 }

@@ -334,7 +334,7 @@ impl Caller {
         // This member may not have applied the entry that enables authentication yet.
         let certified = self.credentials.only_certificate_name().filter(|_| self.user.is_empty());
         let user = certified.unwrap_or(&self.user).to_owned();
-        Ok(self.api.handle.propose_v3(op, Some(user), memory).await??)
+        Ok(self.api.propose_v3(op, user, memory).await??)
     }
 
     /// Waits until this member has applied every write that was acknowledged before the call.
@@ -343,7 +343,7 @@ impl Caller {
     /// Fails if a quorum did not respond in time.
     pub(super) async fn linearize(&self) -> Result<(), GrpcStatus> {
         self.check_not_stalled()?;
-        Ok(self.api.handle.linearize(None).await?)
+        Ok(self.api.linearize().await?)
     }
 
     /// Fails immediately on a stalled member, where the request would time out. The error makes etcd's

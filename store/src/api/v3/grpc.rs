@@ -7,15 +7,18 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use futures_util::TryStreamExt as _;
 use hyper::Response;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 
 use super::caller::Caller;
-use super::messages::{MessageStream, UnaryResponse};
+use super::messages::{EncodedResponses, MessageStream, UnaryResponse};
 use super::requests::{CallRequests, RequestFrames};
 use super::{services, snapshot};
 use crate::api::body::{RequestBody, ResponseBody};
+use crate::api::clients::request::take_timer;
+use crate::api::clients::slow::{self, Phase};
 use crate::api::context::ApiContext;
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::auth::access::{Rpc, find_rpc};
@@ -92,11 +95,21 @@ async fn call(caller: &Caller, rpc: &'static Rpc, body: RequestBody) -> Result<R
     drop(frames);
     calls.received(path, request.len());
     let (bytes, body) = match services::unary(caller, rpc, request, reservation).await? {
-        UnaryResponse::Whole(message) => (message.len(), ResponseBody::Message(Some(message))),
+        UnaryResponse::Whole(message) => {
+            slow::add_response_bytes(message.len());
+            (message.len(), ResponseBody::Message(Some(message)))
+        }
         UnaryResponse::Chunked(bytes, chunks) => {
-            (bytes, ResponseBody::Stream(Box::new(MessageStream::new(chunks))))
+            (bytes, ResponseBody::Stream(Box::new(MessageStream::new(timed(chunks)))))
         }
     };
     calls.sent(path, bytes);
     Ok(body)
+}
+
+/// Extends the current request's timing until its chunks have been sent, because they are loaded only then.
+fn timed(chunks: EncodedResponses) -> EncodedResponses {
+    let Some(mut timer) = take_timer() else { return chunks };
+    timer.enter(Phase::Send);
+    Box::pin(chunks.inspect_ok(move |chunk| timer.add_response_bytes(chunk.len())))
 }

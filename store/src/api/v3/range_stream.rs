@@ -18,6 +18,8 @@ use super::caller::Caller;
 use super::messages::{EncodedResponses, PREFIX_BYTES, UnaryResponse, encode_start};
 use super::requests::{CallRequests, decode};
 use crate::api::admission::memory::Reservation;
+use crate::api::clients::request::take_timer;
+use crate::api::clients::slow::{Phase, Timer};
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::auth::permission::KeyAccess;
 use crate::keyspace::v3::chunks::{ChunkSelection, MeasuredRange, RangeCursor};
@@ -29,7 +31,7 @@ pub(super) const PATH: &str = "/etcdserverpb.KV/RangeStream";
 
 /// Reads keys at one revision, and sends them in chunks.
 pub(super) fn range_stream(caller: &Caller, requests: CallRequests) -> EncodedResponses {
-    let opened = once(StreamedRange::open(caller.clone(), requests));
+    let opened = once(StreamedRange::open(caller.clone(), requests, take_timer()));
     Box::pin(opened.map_ok(|range| try_unfold(range, StreamedRange::next_chunk)).try_flatten())
 }
 
@@ -40,20 +42,35 @@ struct StreamedRange {
     rest: Option<RangeCursor>,
     /// The memory of the request, which is kept until the stream ends.
     _memory: Reservation,
+    /// The timing of the call, whose handler has returned before the request arrives.
+    timer: Option<Box<Timer>>,
 }
 
 impl StreamedRange {
-    async fn open(caller: Caller, requests: CallRequests) -> Result<StreamedRange, GrpcStatus> {
+    async fn open(
+        caller: Caller,
+        requests: CallRequests,
+        mut timer: Option<Box<Timer>>,
+    ) -> Result<StreamedRange, GrpcStatus> {
         let (request, receive_memory) = only_request(&caller, requests).await?;
         let memory = caller
             .reserve_for_decoding(request.len() + parsed_bytes(PATH, &request, caller.api.v3.max_txn_ops)?)
             .await;
         drop(receive_memory);
-        let request = decode(request)?;
+        let request_bytes = request.len();
+        let request: RangeRequest = decode(request)?;
+        if let Some(timer) = &mut timer {
+            timer.begin(PATH, request_bytes);
+            timer.set_range(&request.key, &request.range_end);
+            timer.enter(Phase::ReadIndex);
+        }
         check::range(&request)?;
         check_streamable(&request)?;
         if !request.serializable {
             caller.linearize().await?;
+        }
+        if let Some(timer) = &mut timer {
+            timer.enter(Phase::Send);
         }
         let cursor = {
             let keyspace = &caller.shared().machine.read().keyspace;
@@ -61,7 +78,7 @@ impl StreamedRange {
             keyspace.open_range(&request)?
         };
         caller.shared().metrics.keyspace.count_range();
-        Ok(StreamedRange { caller, request, rest: Some(cursor), _memory: memory })
+        Ok(StreamedRange { caller, request, rest: Some(cursor), _memory: memory, timer })
     }
 
     async fn next_chunk(mut self) -> Result<Option<(Bytes, StreamedRange)>, GrpcStatus> {
@@ -81,6 +98,9 @@ impl StreamedRange {
         })
         .await?;
         self.rest = rest;
+        if let Some(timer) = &mut self.timer {
+            timer.add_response_bytes(chunk.len());
+        }
         Ok(Some((chunk, self)))
     }
 }

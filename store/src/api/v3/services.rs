@@ -11,6 +11,7 @@ use super::{
     auth, cluster, election, health, kv, lease, lock, maintenance, range_stream, reflection, snapshot, watch,
 };
 use crate::api::admission::memory::{Reservation, with_reservation};
+use crate::api::clients::slow::{self, KeyRange};
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::auth::access::Rpc;
 use crate::wire::v3_request::parsed_bytes;
@@ -67,11 +68,14 @@ pub(super) async fn unary(
     let path = rpc.path;
     let decoded_bytes = parsed_bytes(path, &request, caller.api.v3.max_txn_ops)?;
     let decode_memory = caller.reserve_for_decoding(decoded_bytes).await;
+    let may_block_forever = matches!(path, "/v3lockpb.Lock/Lock" | "/v3electionpb.Election/Campaign");
+    if !may_block_forever {
+        slow::begin(path, request.len());
+    }
 
     if !path.starts_with("/etcdserverpb.KV/") {
         // A call that waits for a lock must not hold reservations meanwhile. Its decoded form has a fixed
         // size.
-        let may_block_forever = matches!(path, "/v3lockpb.Lock/Lock" | "/v3electionpb.Election/Campaign");
         if may_block_forever {
             drop((reservation, decode_memory));
         }
@@ -84,16 +88,16 @@ pub(super) async fn unary(
     caller.check_capable()?;
 
     let whole = match path {
-        "/etcdserverpb.KV/Range" => return kv::range(caller, decode(request)?).await,
+        "/etcdserverpb.KV/Range" => return kv::range(caller, decode_kv(request)?).await,
         "/etcdserverpb.KV/Put" => {
-            let response = kv::put(caller, decode(request)?).await?;
+            let response = kv::put(caller, decode_kv(request)?).await?;
             kv::encode_written(caller, response).await
         }
         "/etcdserverpb.KV/DeleteRange" => {
-            let response = kv::delete_range(caller, decode(request)?).await?;
+            let response = kv::delete_range(caller, decode_kv(request)?).await?;
             kv::encode_written(caller, response).await
         }
-        "/etcdserverpb.KV/Txn" => kv::txn(caller, decode(request)?).await,
+        "/etcdserverpb.KV/Txn" => kv::txn(caller, decode_kv(request)?).await,
         "/etcdserverpb.KV/Compact" => {
             let response = kv::compact(caller, decode(request)?).await?;
             caller.encode(&response).await
@@ -101,6 +105,14 @@ pub(super) async fn unary(
         _ => Err(unknown(path)),
     };
     whole.map(UnaryResponse::Whole)
+}
+
+/// Decodes a request, and notes its keys for the log of slow requests.
+fn decode_kv<M: prost::Message + Default + KeyRange>(request: Bytes) -> Result<M, GrpcStatus> {
+    let request: M = decode(request)?;
+    let (key, range_end) = request.key_range();
+    slow::set_range(key, range_end);
+    Ok(request)
 }
 
 /// Serves all unary calls except those of `KV`. This is a separate function, so that the futures of `KV`

@@ -400,6 +400,7 @@ fn new_api(
         admission,
         authenticator: Arc::new(authenticator),
         clients: Arc::new(Clients::open(&config.data_dir.join("member"))),
+        slow: config.slow,
         listener: None,
         verifies_clients: verifies_clients(config),
         peer_certificate: config.peer_tls.cert.clone(),
