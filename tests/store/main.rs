@@ -1,6 +1,7 @@
 //! End-to-end tests of the `store` binary, with real members, real clients and real faults.
 
 mod access;
+mod audit;
 mod backup;
 mod cancellation;
 mod clients;

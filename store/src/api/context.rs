@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::admission::Admission;
+use super::audit::AuditLog;
 use super::browser::BrowserPolicy;
 use super::clients::Clients;
 use super::clients::slow::{self, Phase};
@@ -44,6 +45,8 @@ pub struct ApiContext {
     pub authenticator: Arc<Authenticator>,
     /// The table of clients.
     pub clients: Arc<Clients>,
+    /// The audit log, if there is one.
+    pub audit: Option<Arc<AuditLog>>,
     /// The durations above which a request is logged.
     pub slow: SlowThresholds,
     /// The URL of the listener that this context serves.

@@ -15,6 +15,7 @@
 //! | `v2` | serves etcd's v2 API; `v2::keys` reads and writes through the member's [handle](crate::shared::handle) |
 //! | `v3` | serves etcd's v3 API, as gRPC and as JSON |
 //! | `replicate` | passes the requests of both APIs to Raft |
+//! | [`audit`] | logs the changes that clients make |
 //! | `health`, `metrics`, `debug` | serve `/health`, `/metrics`, `/debug/vars` and `/config/local/log` |
 //! | `revocations` | serves `/weft/revoked` |
 //! | [`clients`] | records who uses the member, and serves `/weft/clients` |
@@ -33,6 +34,7 @@
 //! `route`.
 
 pub mod admission;
+pub mod audit;
 mod authorize;
 mod body;
 pub mod browser;

@@ -1,8 +1,10 @@
 //! Passes the requests of clients to Raft. Handlers use these methods instead of those of the member's
-//! [handle](crate::shared::handle), so that the wait is [timed](super::clients::slow).
+//! [handle](crate::shared::handle), so that the wait is [timed](super::clients::slow), and each change is
+//! [audited](super::audit).
 
 use std::sync::Arc;
 
+use super::audit::{AuditEntry, Change};
 use super::clients::slow::{self, Phase};
 use super::context::ApiContext;
 use crate::consensus::replica::ProposalMemory;
@@ -28,7 +30,21 @@ impl ApiContext {
         memory: ProposalMemory,
     ) -> Result<Option<Arc<Event>>, ApiError> {
         let _phase = slow::enter(Phase::Replicate);
-        self.handle.propose(command, ttl_ns, memory).await
+        let describe = || if let Command::V2(op) = &command { Some(Change::v2(op)) } else { None };
+        let entry = AuditEntry::begin(self.audit.as_ref(), describe);
+        let result = self.handle.propose(command, ttl_ns, memory).await;
+
+        let Some(mut entry) = entry else { return result };
+        match &result {
+            Ok(event) => {
+                entry.set_applied();
+                if let Some(event) = event {
+                    entry.change.add_v2_event(event);
+                }
+            }
+            Err(error) => entry.set_failed(error),
+        }
+        result
     }
 
     /// Replicates a request of the v3 API on behalf of `user`.
@@ -39,7 +55,19 @@ impl ApiContext {
         memory: ProposalMemory,
     ) -> Result<Result<V3Response, V3Refusal>, ApiError> {
         let _phase = slow::enter(Phase::Replicate);
-        self.handle.propose_v3(op, Some(user), memory).await
+        let entry = AuditEntry::begin(self.audit.as_ref(), || Change::v3(&op));
+        let result = self.handle.propose_v3(op, Some(user), memory).await;
+
+        let Some(mut entry) = entry else { return result };
+        match &result {
+            Ok(Ok(response)) => {
+                entry.set_applied();
+                entry.change.add_v3_response(response);
+            }
+            Ok(Err(refusal)) => entry.set_refused(refusal),
+            Err(error) => entry.set_failed(error),
+        }
+        result
     }
 
     /// Replicates a change of the list of members.
@@ -49,6 +77,15 @@ impl ApiContext {
         memory: ProposalMemory,
     ) -> Result<Result<(), MemberRefusal>, ApiError> {
         let _phase = slow::enter(Phase::Replicate);
-        self.handle.change_members(change, memory).await
+        let entry = AuditEntry::begin(self.audit.as_ref(), || Some(Change::members(&change)));
+        let result = self.handle.change_members(change, memory).await;
+
+        let Some(mut entry) = entry else { return result };
+        match &result {
+            Ok(Ok(())) => entry.set_applied(),
+            Ok(Err(refusal)) => entry.set_refused(refusal),
+            Err(error) => entry.set_failed(error),
+        }
+        result
     }
 }

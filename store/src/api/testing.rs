@@ -44,6 +44,7 @@ pub(super) fn member(machine: Machine) -> (ApiContext, Receiver<Input>) {
         admission: Arc::new(Admission::small()),
         // Nothing saves this table.
         clients: Arc::new(Clients::open("/nonexistent".as_ref())),
+        audit: None,
         slow: SlowThresholds { request: Duration::MAX, apply: Duration::MAX },
         listener: None,
         verifies_clients: false,

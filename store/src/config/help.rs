@@ -42,7 +42,7 @@ const GROUPS: &[Group] = &[
     ]),
     ("Discovery", &["discovery*"]),
     ("Proxy", &["proxy*"]),
-    ("Logging", &["log-*", "experimental-warning-*", "debug"]),
+    ("Logging", &["log-*", "audit-log-file", "experimental-warning-*", "debug"]),
 ];
 
 /// The text that `--help` prints.

@@ -175,6 +175,8 @@ pub struct Config {
     pub log_format: LogFormat,
     /// The log destinations.
     pub log_outputs: BTreeSet<LogOutput>,
+    /// The file of the audit log, if there is one.
+    pub audit_log: Option<PathBuf>,
     /// The durations above which a request is logged.
     pub slow: SlowThresholds,
     /// Messages about the configuration, to be logged once logging is set up.
@@ -293,6 +295,13 @@ fn v2_support(parsed: &Parsed) -> Result<V2Support, ConfigError> {
     }
 }
 
+fn snapshot_count(parsed: &Parsed) -> Result<u64, ConfigError> {
+    match number(parsed, "snapshot-count")? {
+        0 => Err(invalid_value("snapshot-count", "must be at least 1".to_owned())),
+        count => Ok(count),
+    }
+}
+
 fn host_check(parsed: &Parsed) -> HostCheck {
     if list(parsed, "host-whitelist").next().is_some() { HostCheck::Everywhere } else { HostCheck::Loopback }
 }
@@ -386,10 +395,7 @@ impl Config {
         check_scheme(&listen_peer, &peer_tls, "peer", "--peer-cert-file, --peer-key-file", &mut notes)?;
         notes.extend(security_warnings(&listen_peer, &client_tls, &peer_tls));
         let log_outputs = log_outputs(parsed)?;
-        let snapshot_count = number(parsed, "snapshot-count")?;
-        if snapshot_count == 0 {
-            return Err(invalid_value("snapshot-count", "must be at least 1".to_owned()));
-        }
+        let snapshot_count = snapshot_count(parsed)?;
         let on_network = advertise_client.iter().filter(|url| url.socket().is_none());
         let advertised: Vec<String> = on_network.map(|url| url.host().to_owned()).collect();
         Ok(Config {
@@ -435,6 +441,7 @@ impl Config {
             log_level: if parsed.bool("debug") { "debug".to_owned() } else { text("log-level") },
             log_format: log_format(parsed)?,
             log_outputs,
+            audit_log: path("audit-log-file"),
             slow: slow_thresholds(parsed)?,
             notes,
         })

@@ -177,6 +177,8 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("log-format", Kind::Value, "text", Full, "Log format: 'text' or 'json'."),
     ("log-output", Kind::Value, "default", Full,
         "Log destination: 'default' (standard error), 'stderr' or 'stdout'."),
+    ("audit-log-file", Kind::Value, "", Full,
+        "File that gets one JSON line for each write, and each change of users or members."),
     ("experimental-warning-apply-duration", Kind::Value, "100ms", Full,
         "Log a request that takes longer to execute, including a read's wait for the quorum."),
     ("experimental-warning-unary-request-duration", Kind::Value, "300ms", Full,

@@ -27,6 +27,7 @@ pub(in crate::api) struct ObservedRequest {
     timer: Option<Timer>,
 }
 
+#[derive(Clone)]
 enum Login {
     None,
     User(SmolStr),
@@ -79,8 +80,28 @@ pub(in crate::api) fn take_timer() -> Option<Box<Timer>> {
 }
 
 /// Returns the client of the current request.
-pub(super) fn client() -> Option<Arc<ClientId>> {
+pub(in crate::api) fn client() -> Option<Arc<ClientId>> {
     with_current(|request| request.client.id())
+}
+
+/// Returns the user as which the current request has authenticated.
+pub(in crate::api) fn user() -> Option<SmolStr> {
+    with_current(|request| if let Login::User(name) = &request.login { Some(name.clone()) } else { None })?
+}
+
+/// Makes `work`, which outlives the current request, another request of the same client and user.
+pub(in crate::api) fn follow_up<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    let follow_up = with_current(|request| ObservedRequest {
+        client: Arc::clone(&request.client),
+        login: request.login.clone(),
+        timer: None,
+    });
+    async move {
+        match follow_up {
+            Some(request) => request.scope(work).await,
+            None => work.await,
+        }
+    }
 }
 
 /// Records that the current request has authenticated as the user `name`.

@@ -22,6 +22,7 @@ use etcd_proto::etcdserverpb::{
 
 use super::caller::Caller;
 use super::{kv, lease};
+use crate::api::clients::request::follow_up;
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::auth::permission::KeyAccess;
 use crate::keyspace::v3::request::V3Op;
@@ -151,10 +152,10 @@ impl Drop for QueuedKey {
         let clean_up = clean_up_txn(&self.prefix, &self.key, self.created, self.written);
         // There is no runtime while this member stops.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        runtime.spawn(async move {
+        runtime.spawn(follow_up(async move {
             // If the delete fails, the key is removed when its lease expires.
             let _ = caller.propose(V3Op::Txn(clean_up)).await;
-        });
+        }));
     }
 }
 

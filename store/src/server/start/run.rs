@@ -30,6 +30,7 @@ use weft_common::allocator;
 use super::registered::Discovered;
 use super::{discovery, local_settings, strict_access};
 use crate::api::admission::Admission;
+use crate::api::audit::AuditLog;
 use crate::api::browser::BrowserPolicy;
 use crate::api::clients::Clients;
 use crate::api::context::{ApiContext, V3Limits};
@@ -143,6 +144,8 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
         space,
         _lock,
     } = data_dir::open(&config, joined)?;
+    // The data directory is locked now, so a second process with the same flags leaves the file alone.
+    let audit = config.audit_log.as_deref().map(AuditLog::start).transpose()?;
     weft_common::watchdog::start()?;
     local_settings::publish(&config, identity.cluster_id);
     allocator::set_for_serving(SPARE_HEAP_BYTES).context("cannot start the trim thread")?;
@@ -193,11 +196,8 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
     clients.spawn(listen::run_idle_timer());
     let serve = move |listener, port| drop(clients.spawn(listen::serve(listener, port, stop.clone())));
     let authenticator = Authenticator::new(config.v3.bcrypt_cost, config.v3.token_ttl, token_keys);
-    let api = new_api(&config, handle, table, Arc::clone(&admission), authenticator);
-    for (listener, urls) in metrics_listeners {
-        let api = Arc::new(ApiContext { is_metrics_only: true, ..api.clone() });
-        serve(listener, ClientPort::new(&urls, client_tls.as_ref(), |_| Arc::clone(&api)));
-    }
+    let api = new_api(&config, handle, table, Arc::clone(&admission), authenticator, audit.clone());
+    serve_metrics(metrics_listeners, &api, client_tls.as_ref(), &serve);
     start_background_tasks(&config, &api);
     let known_clients = Arc::clone(&api.clients);
     let has_data = !fresh && start.index > 0;
@@ -207,7 +207,7 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
     announce_shutdown(reason);
     transfer_leadership(&shared, &inputs, config.election).await;
     let deadline = Instant::now() + STOP_TIMEOUT;
-    drain_clients(&stop_serving, &admission, known_clients).await;
+    drain_clients(&stop_serving, &admission, known_clients, audit).await;
     shared.disk.stop();
     stop_threads(threads, &inputs, deadline).await;
     match failures.try_recv() {
@@ -237,6 +237,19 @@ fn open_spool(config: &Config, applied_index: u64) -> anyhow::Result<Spool> {
 fn accept_peers(listeners: Vec<(Listener, Url)>, tls: Option<&ServerTls>, acceptor: &Arc<Acceptor>) {
     for (listener, url) in listeners {
         tokio::spawn(peers::accept(listener, tls.filter(|_| is_https(&url)).cloned(), Arc::clone(acceptor)));
+    }
+}
+
+/// Passes each listener of `--listen-metrics-urls` to `serve`.
+fn serve_metrics(
+    listeners: Vec<(Listener, Vec<Url>)>,
+    api: &ApiContext,
+    tls: Option<&ServerTls>,
+    serve: &impl Fn(Listener, ClientPort),
+) {
+    let api = Arc::new(ApiContext { is_metrics_only: true, ..api.clone() });
+    for (listener, urls) in listeners {
+        serve(listener, ClientPort::new(&urls, tls, |_| Arc::clone(&api)));
     }
 }
 
@@ -334,8 +347,13 @@ fn start_background_tasks(config: &Config, api: &ApiContext) {
 }
 
 /// Stops accepting clients, and waits up to [`DRAIN_TIMEOUT`] until the accepted requests have been answered.
-/// Then it saves the table of clients.
-async fn drain_clients(stop_listeners: &watch::Sender<bool>, admission: &Admission, clients: Arc<Clients>) {
+/// Then it saves the table of clients, and ends the audit log.
+async fn drain_clients(
+    stop_listeners: &watch::Sender<bool>,
+    admission: &Admission,
+    clients: Arc<Clients>,
+    audit: Option<Arc<AuditLog>>,
+) {
     let drained = async {
         // Close the listeners first, so that the clients of drained connections cannot reconnect here.
         stop_listeners.send_replace(true);
@@ -347,6 +365,9 @@ async fn drain_clients(stop_listeners: &watch::Sender<bool>, admission: &Admissi
     }
 
     let _ = tokio::time::timeout(SAVE_TIMEOUT, clients.save()).await;
+    if let Some(audit) = audit {
+        let _ = tokio::task::spawn_blocking(move || audit.close(SAVE_TIMEOUT)).await;
+    }
 }
 
 async fn stop_threads(threads: Vec<thread::JoinHandle<()>>, inputs: &SyncSender<Input>, deadline: Instant) {
@@ -393,6 +414,7 @@ fn new_api(
     peers: Arc<PeerTable>,
     admission: Arc<Admission>,
     authenticator: Authenticator,
+    audit: Option<Arc<AuditLog>>,
 ) -> ApiContext {
     ApiContext {
         handle,
@@ -400,6 +422,7 @@ fn new_api(
         admission,
         authenticator: Arc::new(authenticator),
         clients: Arc::new(Clients::open(&config.data_dir.join("member"))),
+        audit,
         slow: config.slow,
         listener: None,
         verifies_clients: verifies_clients(config),
@@ -488,7 +511,7 @@ type Failures = mpsc::UnboundedReceiver<(&'static str, anyhow::Error)>;
 const MIN_RESERVED_PEERS: usize = 2;
 /// How long a member with data waits for a quorum before it serves reads without one.
 const QUORUM_WAIT: Duration = Duration::from_secs(5);
-/// How long shutdown waits for the disk to take the table of clients.
+/// How long shutdown waits for the disk to take the table of clients, and again for the audit log.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long shutdown waits for the clients and the threads together.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
