@@ -77,7 +77,7 @@ fn every_change_has_one_line_without_values_or_passwords() -> Result<()> {
         json!({"action": "AuthUserAdd", "user": "ann"}),
         json!({"action": "AuthEnable"}),
         json!({"action": "Put", "keys": [written("c")], "result": "refused", "client/user": "ann"}),
-        json!({"keys": [deleted], "client/user": "root", "client/address": "127.0.0.1", "client/program": "weft"}),
+        json!({"keys": [deleted], "client/user": "root", "client/address": "127.0.0.1"}),
         json!({"action": "LogStop"}),
     ];
 

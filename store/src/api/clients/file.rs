@@ -1,7 +1,7 @@
 //! Saves and loads the table of clients.
 //!
-//! The file has two lines: `weft-clients 1 CHECKSUM`, and the table as `/weft/clients` serves it. The checksum
-//! is the CRC-32C of the second line, in hexadecimal. Releases without a table ignore the file.
+//! The file has two lines: `weft-clients 1 CHECKSUM`, and the table as `/weft/clients` serves it. The
+//! checksum is the CRC-32C of the second line, in hexadecimal. Releases without a table ignore the file.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
