@@ -23,8 +23,9 @@ tokio::task_local! {
 pub(in crate::api) struct ObservedRequest {
     client: Arc<ConnectedClient>,
     login: Login,
-    /// `None` once a response stream has taken it.
-    timer: Option<Timer>,
+    /// `None` once a response stream has taken it. It is boxed, because each poll moves the task-local value
+    /// twice.
+    timer: Option<Box<Timer>>,
 }
 
 #[derive(Clone)]
@@ -45,7 +46,7 @@ impl ObservedRequest {
         if !api.has_authentication() {
             client.list(None);
         }
-        let timer = Timer::start(Arc::clone(client), api.slow);
+        let timer = Box::new(Timer::start(Arc::clone(client), api.slow));
         ObservedRequest { client: Arc::clone(client), login: Login::None, timer: Some(timer) }
     }
 
@@ -71,12 +72,12 @@ fn with_current<T>(access: impl FnOnce(&mut ObservedRequest) -> T) -> Option<T> 
 }
 
 pub(super) fn with_timer<T>(access: impl FnOnce(&mut Timer) -> T) -> Option<T> {
-    with_current(|request| request.timer.as_mut().map(access)).flatten()
+    with_current(|request| request.timer.as_deref_mut().map(access)).flatten()
 }
 
 /// Takes the timer of the current request, for a response that is built after the handler has returned.
 pub(in crate::api) fn take_timer() -> Option<Box<Timer>> {
-    with_current(|request| request.timer.take().map(Box::new)).flatten()
+    with_current(|request| request.timer.take()).flatten()
 }
 
 /// Returns the client of the current request.
