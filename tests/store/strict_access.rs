@@ -1,5 +1,5 @@
 //! Tests that etcd's access flags keep a new store as closed as they keep etcd, and that an upgrade locks no
-//! client out.
+//! client out silently.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -71,23 +71,23 @@ impl TlsServer {
         self.cluster.start()
     }
 
+    /// Restarts the process, which must exit and name both choices.
+    fn assert_refuses_to_restart(&mut self) -> Result<()> {
+        let member = &mut self.cluster.members[0];
+        member.kill9()?;
+        member.start()?;
+        let process = member.process()?;
+        ensure!(!process.wait_exit(TIMEOUT)?.success());
+        let log = process.log_tail();
+        for advice in ["(ETCD_CLIENT_CERT_AUTH=true)", "(ETCD_ALLOW_CLIENTS_WITHOUT_CERT=true)"] {
+            ensure!(log.contains(advice), "{log}");
+        }
+        Ok(())
+    }
+
     fn data_dir(&self) -> &Path {
         &self.cluster.members[0].data_dir
     }
-}
-
-#[test]
-fn a_client_ca_closes_a_new_member_and_an_old_one_is_reported() -> Result<()> {
-    let mut server = TlsServer::new()?;
-    server.cluster.start()?;
-    server.assert_closed()?;
-    server.restart()?;
-    server.assert_closed()?;
-
-    // Release 0.4.0 did not write this file.
-    fs::remove_file(server.data_dir().join("member/strict-access"))?;
-    server.restart()?;
-    server.assert_open_and_reported()
 }
 
 #[test]
@@ -106,20 +106,37 @@ fn only_its_own_flag_opens_a_new_member_and_is_reported() -> Result<()> {
 }
 
 #[test]
-fn a_member_that_was_open_before_its_upgrade_stays_open_until_it_is_closed_once() -> Result<()> {
-    let mut server = TlsServer::new()?;
-    server.cluster.members[0].push_flag("--client-cert-auth=false");
-    server.cluster.start()?;
+fn a_member_that_was_open_before_its_upgrade_starts_only_after_a_choice() -> Result<()> {
+    // Release 0.4.0 wrote neither marker, and release 0.7.0 only the second.
+    const MARKERS: [&str; 2] = ["member/strict-client-ca", "member/strict-access"];
+    for (missing, flag) in [(&MARKERS[..], None), (&MARKERS[..1], Some("--client-cert-auth=false"))] {
+        let mut server = TlsServer::new()?;
+        if let Some(flag) = flag {
+            server.cluster.members[0].push_flag(flag);
+        }
+        server.cluster.start()?;
+        server.assert_closed()?;
+        for marker in missing {
+            fs::remove_file(server.data_dir().join(marker))?;
+        }
+        server.assert_refuses_to_restart()?;
 
-    // Release 0.7.0 did not write this file.
-    fs::remove_file(server.data_dir().join("member/strict-client-ca"))?;
-    for _ in 0..2 {
-        server.restart()?;
+        server.cluster.members[0].push_flag("--allow-clients-without-cert");
+        server.cluster.start()?;
         server.assert_open_and_reported()?;
-    }
+        // Release 0.8.0 would lock the clients out after a rollback to the old settings.
+        ensure!(missing.iter().all(|marker| !server.data_dir().join(marker).exists()));
 
-    for value in ["true", "false"] {
-        server.cluster.members[0].set_flag("client-cert-auth", value)?;
+        server.cluster.members[0].remove_flag("--allow-clients-without-cert");
+        server.assert_refuses_to_restart()?;
+
+        server.cluster.members[0].push_flag("--client-cert-auth=true");
+        server.cluster.start()?;
+        server.assert_closed()?;
+        // Release 0.8.0 would admit all clients after a rollback.
+        ensure!(MARKERS.iter().all(|marker| server.data_dir().join(marker).exists()));
+
+        server.cluster.members[0].remove_flag("--client-cert-auth=true");
         server.restart()?;
         server.assert_closed()?;
     }
@@ -127,7 +144,7 @@ fn a_member_that_was_open_before_its_upgrade_stays_open_until_it_is_closed_once(
 }
 
 #[test]
-fn a_client_ca_closes_a_new_proxy_but_not_an_old_one() -> Result<()> {
+fn a_client_ca_closes_a_new_proxy_and_an_old_one_needs_a_choice() -> Result<()> {
     let mut cluster = Cluster::standalone()?;
     cluster.start()?;
     let mut proxy = TlsServer::new()?;
@@ -142,12 +159,11 @@ fn a_client_ca_closes_a_new_proxy_but_not_an_old_one() -> Result<()> {
     proxy.restart()?;
     proxy.assert_closed()?;
 
-    for marker in ["proxy/strict-client-ca", "proxy/strict-access"] {
-        fs::remove_file(proxy.data_dir().join(marker))?;
-        proxy.restart()?;
-        proxy.assert_open()?;
-    }
-    Ok(())
+    fs::remove_file(proxy.data_dir().join("proxy/strict-client-ca"))?;
+    proxy.assert_refuses_to_restart()?;
+    proxy.cluster.members[0].push_flag("--allow-clients-without-cert");
+    proxy.cluster.start()?;
+    proxy.assert_open()
 }
 
 fn status_line(address: SocketAddr, host: &str) -> Result<String> {

@@ -58,8 +58,8 @@ impl Client {
     }
 
     /// Returns whether the member at `client_url` admits clients without a certificate despite its
-    /// `--trusted-ca-file`, because release 0.4.0 or earlier has created its data directory. A member that
-    /// still runs such a release does not report it.
+    /// `--trusted-ca-file`, because of `--allow-clients-without-cert`. A member of 0.8.0 also does so with a
+    /// data directory that was open before.
     ///
     /// # Errors
     /// Fails if the member is unreachable.

@@ -19,8 +19,7 @@ pub enum ImpliedAuth {
     None,
     /// Clients need a certificate, as in etcd 3.4 and later.
     Enforced,
-    /// Clients need no certificate, because of `--allow-clients-without-cert`, or because they needed none
-    /// before an upgrade.
+    /// Clients need no certificate, because of `--allow-clients-without-cert`.
     Waived,
 }
 

@@ -29,8 +29,8 @@ impl Marker {
         Marker(dir.join("strict-access"))
     }
 
-    /// Returns the marker which records that `--client-cert-auth=false` does not open this member or proxy to
-    /// clients without a certificate, as it did up to release 0.7.0.
+    /// Returns the marker which records that no client relies on an earlier release having admitted it
+    /// without a certificate, despite `--trusted-ca-file`.
     pub(crate) fn strict_client_ca(dir: &Path) -> Marker {
         Marker(dir.join("strict-client-ca"))
     }

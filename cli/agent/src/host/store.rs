@@ -159,6 +159,13 @@ async fn inspect(store: &Client, member: pb::Member, has_quorum: bool) -> Member
         Ok(Ok(Some(_))) => Enforcement::Nothing,
         Ok(Ok(None) | Err(_)) | Err(_) => Enforcement::Unknown,
     };
+    if member.enforces == Enforcement::Nothing {
+        match timeout(MEMBER_REQUEST_TIMEOUT, store.v2().ignores_client_ca(url)).await {
+            Ok(Ok(ignores_client_ca)) => member.ignores_client_ca = ignores_client_ca,
+            // An upgrade depends on the answer, and waits for a member that is not serving.
+            Ok(Err(_)) | Err(_) => member.is_serving = false,
+        }
+    }
     member
 }
 

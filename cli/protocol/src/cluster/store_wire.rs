@@ -48,6 +48,8 @@ pub struct Member {
     pub is_serving: bool,
     pub is_leader: bool,
     pub enforces: Enforcement,
+    /// Whether it admits clients without a certificate although it has a client CA.
+    pub ignores_client_ca: bool,
 }
 
 /// The certificate revocations that a member reports that it enforces.

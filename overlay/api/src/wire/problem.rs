@@ -82,8 +82,8 @@ codes! {
     Certificate Error "A certificate is invalid, or expires within 30 days." => "Run `cli cluster renew`, or \
         the command in the message.",
     ClientAuth Warning "A store member admits clients without a certificate despite its `--trusted-ca-file`, \
-        because of `--allow-clients-without-cert`, or because it did so before an upgrade." => "Give every \
-            client a certificate, and restart the member with `--client-cert-auth`.",
+        because of `--allow-clients-without-cert`." => "Give every client a certificate, and restart the \
+            member with `--client-cert-auth`.",
     Clock Error "A host's clock is off by 10 seconds or more." => "Run `timedatectl set-ntp true` on that \
         host.",
     Unread NotTested "`cli` could not read store keys or Kubernetes objects, or could not query the \

@@ -105,8 +105,7 @@ fn prepare_config(config: &mut Config) -> anyhow::Result<()> {
     log_notes(config);
     config.check_peer_verification()?;
     data_dir::claim(config)?;
-    strict_access::adapt_to_data_dir(config);
-    Ok(())
+    strict_access::adapt_to_data_dir(config)
 }
 
 async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyhow::Result<ShutdownReason> {

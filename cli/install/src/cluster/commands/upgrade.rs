@@ -13,7 +13,7 @@ use crate::cluster::{
     apply::steps::{Cluster, format_host_count},
     args::ConsentArgs,
     planning::{
-        checks, cluster_checks,
+        access, checks, cluster_checks,
         layout::{DesiredChange, Layout},
         plan,
         plan::VERSION,
@@ -43,6 +43,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
     findings.extend(checks::replaceable(
         &replaced.map(|target| (&target.host, &target.machine)).collect::<Vec<_>>(),
     ));
+    findings.extend(to_upgrade.iter().filter_map(|target| access::undecided_member(&layout, target)));
     if !to_upgrade.is_empty() {
         findings.extend(cluster_checks::members(&layout, |entry| {
             to_upgrade.iter().any(|target| target.id == entry.id)

@@ -13,6 +13,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+mod access;
 mod admin;
 mod advice;
 mod changes;

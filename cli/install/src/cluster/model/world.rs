@@ -67,6 +67,8 @@ pub(super) struct Disk {
     /// Whether the data lacks entries that the member has acknowledged. Such a member runs, but never catches
     /// up.
     pub(super) is_data_stale: bool,
+    /// Whether an earlier release admits clients without a certificate because of this data.
+    pub(super) was_open: bool,
     /// The addresses with which Docker runs, or `None` if it has its default network.
     pub(super) docker: Option<settings::Layout>,
     /// A restored backup that is not in use yet.
@@ -786,6 +788,8 @@ impl World {
                     None => Enforcement::Unknown,
                     Some(disk) => Enforcement::Revocations(disk.revoked.clone()),
                 },
+                ignores_client_ca: disk
+                    .is_some_and(|disk| disk.was_open && disk.store != Some(Release::Current)),
             }
         };
         ensure!(self.store.has_had_quorum, "it waits for the other initial members");

@@ -9,11 +9,12 @@
 //! |---|---|
 //! | Matching machines to hosts | [`inspected`], [`recognize`], [`credentials`] |
 //! | Computing the desired state of the cluster | [`layout`], [`stores`], [`address`], [`nat`], [`sites`], [`encryption`], [`moves`], [`change`], [`network`], [`journal`], [`restored_network`] |
-//! | Preflight checks | [`checks`], [`cluster_checks`], [`logins`], [`ports`], [`releases`] |
+//! | Preflight checks | [`access`], [`checks`], [`cluster_checks`], [`logins`], [`ports`], [`releases`] |
 //! | Computing the remaining work on each host | [`plan`], [`target`], [`firewall`], [`docker`], [`dns`], [`discovery`], [`tunnel`], [`maintenance`] |
 //! | Taking over a cluster that was installed by hand | [`adoption`] |
 //! | Advice for the projects on a host that leaves | [`loss`] |
 
+pub(super) mod access;
 pub(super) mod address;
 pub(super) mod adoption;
 pub(super) mod change;

@@ -23,10 +23,14 @@ pub(super) fn of_member(host: &Host, candidate: &Candidate, daemon: &Daemon, sto
         ("initial-cluster-state", "existing".to_owned()),
     ];
 
-    // The packaged unit requires certificates. Without the flag, that depends on the member's data directory.
-    let admits_anybody =
-        identify::member(host, store).is_some_and(|member| member.enforces == Enforcement::Nothing);
-    if admits_anybody {
+    // A member of 0.8.0 may admit all clients without this flag, because of its data directory.
+    let member = identify::member(host, store);
+    if member.is_some_and(|member| member.ignores_client_ca) {
+        chosen.push(("allow-clients-without-cert", "true".to_owned()));
+    }
+
+    // The packaged unit requires certificates.
+    if member.is_some_and(|member| member.enforces == Enforcement::Nothing) {
         chosen.push(("client-cert-auth", "false".to_owned()));
     } else if daemon.flag("client-cert-auth").is_some_and(|value| value != "true") {
         chosen.push(("client-cert-auth", "true".to_owned()));

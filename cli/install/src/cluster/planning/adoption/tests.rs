@@ -189,12 +189,14 @@ fn settings_keep_their_effect_under_the_packaged_units() {
     site.flags(Service::Overlayd).insert("iface-regex".to_owned(), r"eth\d".to_owned());
     site.flags(Service::Store).insert("client-cert-auth".to_owned(), "false".to_owned());
     site.store.state.members[1].enforces = Enforcement::Nothing;
+    site.store.state.members[1].ignores_client_ca = true;
 
     for (service, name, expected) in [
         (Service::Store, "ETCD_NAME", Some("etcd02")),
         (Service::Store, "ETCD_LISTEN_CLIENT_URLS", Some("https://10.0.0.2:2379,http://127.0.0.1:2379")),
         (Service::Store, "ETCD_INITIAL_CLUSTER_STATE", Some("existing")),
         (Service::Store, "ETCD_CLIENT_CERT_AUTH", Some("false")),
+        (Service::Store, "ETCD_ALLOW_CLIENTS_WITHOUT_CERT", Some("true")),
         (Service::Store, "ETCD_CERT_FILE", None),
         (Service::Overlayd, "FLANNELD_IFACE_REGEX", Some(r"eth\d")),
     ] {
