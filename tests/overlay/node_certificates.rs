@@ -52,12 +52,8 @@ fn flags(certs: &Path, name: &str) -> [String; 7] {
     ]
 }
 
-#[test]
-fn worker_hosts_run_the_overlay_and_change_only_their_own_subnets() -> Result<()> {
-    let fabric = Fabric::new(&HOSTS[..2])?;
-    let dir = tempfile::tempdir()?;
-    let certs = dir.path();
-    fabric.add_ipv6()?;
+/// Starts a store, and issues the worker certificates `a` and `b`.
+fn start_store<'f>(fabric: &'f Fabric, certs: &Path) -> Result<Cluster<'f>> {
     pki::init(certs, &format!("--hosts {ROUTER} --out . --key-algo ecdsa"))?;
     for (name, host) in [("a", A), ("b", B)] {
         pki::issue(certs, name, &format!("URI:weft://node/{}?address={}", host_id(host), HOSTS[host]))?;
@@ -71,6 +67,73 @@ fn worker_hosts_run_the_overlay_and_change_only_their_own_subnets() -> Result<()
         member.push_flag(&format!("--{flag}-file={}", certs.join(file).display()));
     }
     store.start()?;
+    Ok(store)
+}
+
+#[test]
+fn worker_hosts_run_a_network_with_v2_keys() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let dir = tempfile::tempdir()?;
+    let certs = dir.path();
+    let store = start_store(&fabric, certs)?;
+    let config = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
+    for args in [&["set", CONFIG_KEY, config][..], &["set", "/secret", "1"], &["kv", "put", "/secret", "1"]] {
+        cli(&fabric, certs, "admin", args)?.ok()?;
+    }
+    let mut overlay = Overlay::with_store(&fabric, store)?;
+    let mut list = Writer::new(&certs.join("list.json"))?;
+    list.write(&List::default())?;
+
+    // The first host keeps the subnet that it has leased with an unrestricted certificate. It has no DNS
+    // then, because it would later try that certificate's v3 lease once, and be refused.
+    let [unlimited, a, b] = ["overlay", "a", "b"].map(|name| flags(certs, name));
+    let mut first = overlay.node(A, &unlimited.each_ref().map(String::as_str)[..4])?;
+    let before = first.env.bip.clone();
+    first.stop()?;
+    first.start_with(&a.each_ref().map(String::as_str))?;
+    ensure!(first.env.bip == before, "{} after {before}", first.env.bip);
+    let mut second = overlay.node(B, &b.each_ref().map(String::as_str))?;
+    let containers = [first.container("box0")?, second.container("box1")?];
+    wait_for("the first echo", SOON, || ping(&containers[A].ns, containers[B].address, 56))?;
+
+    let networks = serde_json::json!([{"name": "weft", "addresses": [containers[A].address]}]);
+    let container = serde_json::json!({"id": "box0", "runtime": "docker", "networks": networks});
+    list.write(&List::new(vec![serde_json::from_value(container)?], Vec::new()))?;
+    for (args, expected) in [
+        (&["kv", "get", "--prefix", "/coreos.com/network/names/"][..], "box0"),
+        (&["health"], "hosts: 2 of 2 report"),
+        (&["ping-mesh"], "mesh is complete"),
+    ] {
+        wait_for(expected, SOON, || {
+            let out = cli(&fabric, certs, "b", args)?;
+            ensure!(out.stdout.contains(expected), "{out}");
+            Ok(())
+        })?;
+    }
+    second.stop()?;
+    let log = overlay.store.members[0].process()?.log();
+    ensure!(!log.contains(REFUSED), "{log}");
+
+    let subnet = format!("/coreos.com/network/subnets/{}-24", first.env.base);
+    for args in [
+        &["rm", &subnet][..],
+        &["set", CONFIG_KEY, config],
+        &["ls", "--recursive", "/"],
+        &["kv", "get", "/secret"],
+    ] {
+        let out = cli(&fabric, certs, "b", args)?;
+        ensure!(out.ok().is_err() && out.stderr.contains("a node's certificate may only"), "{out}");
+    }
+    Ok(())
+}
+
+#[test]
+fn worker_hosts_run_the_overlay_and_change_only_their_own_subnets() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let dir = tempfile::tempdir()?;
+    let certs = dir.path();
+    fabric.add_ipv6()?;
+    let store = start_store(&fabric, certs)?;
     cli(&fabric, certs, "admin", &["kv", "put", CONFIG_KEY, CONFIG])?.ok()?;
     let mut overlay = Overlay::with_store(&fabric, store)?;
 

@@ -297,7 +297,8 @@ fn members_end_their_links_to_a_revoked_one() -> Result<()> {
     }
     cluster.start()?;
     let list = cluster.members[0].endpoint().get("/weft/revoked")?.json()?;
-    ensure!(list == serde_json::json!({"revoked": [], "demandsCertificates": false}), "{list}");
+    let expected = serde_json::json!({"revoked": [], "demandsCertificates": false, "acceptsV2Workers": true});
+    ensure!(list == expected, "{list}");
 
     let revocation = format!("host-{}", host_id(1));
     wait_for("the revocation", TIMEOUT, || revoke(&cluster.members[0], &revocation))?;

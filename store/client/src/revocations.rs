@@ -22,6 +22,9 @@ pub struct Revocations {
     /// Whether all clients and peers must present a certificate. If not, a revoked client can connect without
     /// one.
     pub demands_certificates: bool,
+    /// Whether a host with a worker certificate can write its own v2 keys. Members of 0.8.0 refuse that.
+    #[serde(default)]
+    pub accepts_v2_workers: bool,
 }
 
 impl Client {

@@ -13,13 +13,13 @@ use hyper::http::request::Parts;
 use super::context::ApiContext;
 use super::grpc_status::{GrpcCode, GrpcStatus};
 use super::identity::{ClientCertificate, Credentials, V2Client};
-use crate::api::worker_access::{self, WorkerRefusal};
+use crate::api::worker_access::{self, WorkerHost, WorkerRefusal};
 use crate::auth::access::{AccessLevel, Api, AuthEnabled, AuthRequirement, RouteAccess};
 use crate::auth::{UserRefusal, Users};
 use crate::consensus::replica::ProposalMemory;
 use crate::keyspace::v2::children::Children;
 use crate::keyspace::v2::users::{self, V2Access};
-use crate::keyspace::v2::{Tree, path};
+use crate::keyspace::v2::{Tree, TreeOp, path};
 use crate::wire::v2::{ApiError, full_path};
 use crate::wire::v2_request;
 
@@ -50,7 +50,7 @@ pub(super) struct AccessCheck<'a> {
     pub(super) level: AccessLevel,
 }
 
-/// The reason why [`AccessCheck::confirm`] failed.
+/// The reason why a check against the current state, such as [`AccessCheck::confirm`], failed.
 #[derive(Debug)]
 pub(super) enum ConfirmError {
     /// The client may not make the change.
@@ -263,7 +263,7 @@ fn has_no_keys(tree: &Tree) -> bool {
 }
 
 /// Applies the restrictions of a worker certificate to an HTTP request, if the client has one. `key` is the
-/// path after the route's prefix.
+/// path after the route's prefix. A write of a v2 key must also pass [`restrict_v2_write`] once it is parsed.
 ///
 /// # Errors
 /// Returns [`WorkerRefusal`].
@@ -276,10 +276,40 @@ pub(super) fn check_worker_route(
     if ClientCertificate::from_request(parts).is_none_or(|certificate| certificate.worker_host().is_none()) {
         return Ok(());
     }
-    if !is_read || !route.is_for_workers {
+    if !route.is_for_workers {
         return Err(WorkerRefusal::Request);
     }
-    if route.read == AccessLevel::KeyUser { worker_access::check_v2_read(key) } else { Ok(()) }
+
+    match (route.read == AccessLevel::KeyUser, is_read) {
+        (true, true) => worker_access::check_v2_read(key),
+        (true, false) => worker_access::check_v2_read(key).map_err(|_| WorkerRefusal::Write),
+        (false, true) => Ok(()),
+        (false, false) => Err(WorkerRefusal::Request),
+    }
+}
+
+/// Applies the restrictions of a worker certificate to a v2 write, if the client has one. This must happen
+/// before the write is proposed, because members apply every log entry.
+///
+/// # Errors
+/// Returns [`ConfirmError`].
+pub(super) async fn restrict_v2_write(
+    api: &ApiContext,
+    from: SocketAddr,
+    parts: &Parts,
+    op: &mut TreeOp,
+) -> Result<(), ConfirmError> {
+    let Some(host) = ClientCertificate::from_request(parts).and_then(|certificate| certificate.worker_host())
+    else {
+        return Ok(());
+    };
+
+    // Boxed, so that the futures of other clients' writes stay small.
+    Box::pin(api.linearize()).await.map_err(ConfirmError::Failed)?;
+    let machine = api.handle.shared().machine.read();
+    let restricted = WorkerHost { host, from: from.ip() }.restrict_v2(op, &machine.tree, &machine.keyspace);
+    drop(machine);
+    restricted.map_err(|refusal| ConfirmError::Denied(worker_refusal(api, from, refusal)))
 }
 
 /// Logs that a worker host's request was denied, and returns the error for the client.

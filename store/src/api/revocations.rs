@@ -59,7 +59,8 @@ pub(super) async fn serve(
 /// Lists the revocations that this member's connections enforce, rather than those in the replicated state.
 fn list(api: &ApiContext) -> Response<ResponseBody> {
     let revoked = api.handle.shared().revoked.to_vec().iter().map(ToString::to_string).collect();
-    let list = Revocations { revoked, demands_certificates: api.requires_certificates };
+    let list =
+        Revocations { revoked, demands_certificates: api.requires_certificates, accepts_v2_workers: true };
     let mut response =
         json(StatusCode::OK, serde_json::to_vec(&list).expect("serializing strings cannot fail"));
     if api.ignores_client_ca {

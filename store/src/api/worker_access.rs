@@ -1,8 +1,8 @@
 //! Restricts the keys and v3 leases that a worker host (a host that runs no store member) may use with its
 //! worker certificate. With authentication enabled, the host's user needs the permissions too.
 //!
-//! A worker host may read below [`NETWORK`] and `/weft`. It may write only through the v3 API, and only these
-//! keys below [`NETWORK`]:
+//! In both APIs, a worker host may read below [`NETWORK`] and `/weft`. It may write only these keys below
+//! [`NETWORK`], in the API that holds the network. DNS records are always v3 keys.
 //!
 //! | key | a worker host may |
 //! |---|---|
@@ -15,21 +15,24 @@
 //! The IDs of a worker host's v3 leases begin with bits of its host ID. The host therefore still owns its
 //! subnet after its address changes, and ownership needs no state that members of earlier releases lack. A
 //! subnet also belongs to the host whose certificate contains the subnet's advertised address, so that a
-//! reinstalled host gets its old subnet back.
+//! reinstalled host gets its old subnet back. That is the only proof of ownership in the v2 API.
+
+mod subnets;
+mod v2;
 
 use std::net::IpAddr;
 
 use bytes::Bytes;
 use etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
-use etcd_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
+use etcd_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, TxnRequest};
 use etcd_proto::mvccpb::KeyValue;
 use pki::identity::HostIdentity;
 use serde_json::{Map, Value};
 
+pub use self::subnets::Subnets;
 use crate::keyspace::NETWORK;
 use crate::keyspace::v2::path;
-use crate::keyspace::v3::Keyspace;
 
 /// The directories that a worker host may read. `/weft` holds the list of hosts.
 const READABLE: [&str; 2] = [NETWORK, "/weft"];
@@ -76,8 +79,10 @@ pub struct WorkerHost<'a> {
 }
 
 /// A key that worker hosts write, or a directory of such keys.
+#[derive(Clone, Copy)]
 enum WorkerKey<'a> {
-    Subnet,
+    /// A subnet lease, with its name.
+    Subnet(&'a str),
     /// A probe report, with the subnet of the host that it is about.
     Report(&'a str),
     /// The DNS records of containers, with their host's subnet as it is spelled below `subnets`.
@@ -96,7 +101,7 @@ impl<'a> WorkerKey<'a> {
         }
 
         match segments[..] {
-            ["subnets", _] => Some(WorkerKey::Subnet),
+            ["subnets", name] => Some(WorkerKey::Subnet(name)),
             // With a suffix after `&`, readers would attribute the report to a different subnet from the one
             // that is checked here.
             ["mesh", "nodes", subnet] | ["mesh", "results", _, subnet] if !subnet.contains('&') => {
@@ -159,7 +164,7 @@ impl WorkerHost<'_> {
         if id >> 32 == self.lease_prefix() { Ok(()) } else { Err(WorkerRefusal::Lease) }
     }
 
-    /// Checks a transaction against a keyspace that contains every write acknowledged before it.
+    /// Checks a transaction against the subnets in use, which include every write acknowledged before it.
     ///
     /// A subnet can change its owner before the transaction is applied, so a transaction that changes a
     /// subnet must compare its revision. If that comparison fails now, it is rewritten so that it always
@@ -167,7 +172,7 @@ impl WorkerHost<'_> {
     ///
     /// # Errors
     /// Returns [`WorkerRefusal`].
-    pub fn restrict_txn(self, txn: &mut TxnRequest, keyspace: &Keyspace) -> Result<(), WorkerRefusal> {
+    pub fn restrict_txn(self, txn: &mut TxnRequest, subnets: Subnets<'_>) -> Result<(), WorkerRefusal> {
         let TxnRequest { compare, success, failure } = txn;
         compare.iter().try_for_each(|compare| check_read(&compare.key, &compare.range_end))?;
 
@@ -178,8 +183,8 @@ impl WorkerHost<'_> {
 
         success.iter().try_for_each(|op| match &op.request {
             Some(TxnOp::RequestRange(range)) => check_read(&range.key, &range.range_end),
-            Some(TxnOp::RequestPut(put)) => self.check_put(put, compare, keyspace),
-            Some(TxnOp::RequestDeleteRange(delete)) => self.check_delete(delete, compare, keyspace),
+            Some(TxnOp::RequestPut(put)) => self.check_put(put, compare, subnets),
+            Some(TxnOp::RequestDeleteRange(delete)) => self.check_delete(delete, compare, subnets),
             Some(TxnOp::RequestTxn(_)) | None => Err(WorkerRefusal::Write),
         })
     }
@@ -188,7 +193,7 @@ impl WorkerHost<'_> {
         self,
         put: &PutRequest,
         compares: &mut [Compare],
-        keyspace: &Keyspace,
+        subnets: Subnets<'_>,
     ) -> Result<(), WorkerRefusal> {
         // These options keep the stored value or lease, which the checks below would not see.
         if put.ignore_value || put.ignore_lease {
@@ -196,28 +201,17 @@ impl WorkerHost<'_> {
         }
 
         match WorkerKey::parse(&put.key).ok_or(WorkerRefusal::Write)? {
-            WorkerKey::Subnet => {
-                self.check_subnet(&put.key, compares, keyspace)?;
-
-                let address = advertised_address(&put.value).ok_or(WorkerRefusal::Address)?;
-                // A host that has lost its address advertises none.
-                if !address.is_unspecified() {
-                    self.check_address(address)?;
-                }
-                self.check_ipv6(&put.value, keyspace)?;
+            WorkerKey::Subnet(name) => {
+                self.check_subnet(name, compares, subnets)?;
+                self.check_subnet_value(&put.value, subnets)?;
 
                 // A subnet key without a v3 lease is a reservation, which never expires.
                 if put.lease == 0 {
                     return Ok(());
                 }
             }
-            WorkerKey::Report(subnet) => {
-                if holder(subnet, keyspace)?.is_some_and(|holder| !self.owns(&holder)) {
-                    return Err(WorkerRefusal::Write);
-                }
-            }
             WorkerKey::DnsRecords(subnet) => {
-                self.check_dns_records(subnet, keyspace)?;
+                self.check_dns_records(subnet, subnets)?;
                 // A host's services and drains outlive the host, so they have no v3 lease. They contain no
                 // addresses.
                 let is_persistent = put.key.ends_with(b"/+services") || put.key.ends_with(b"/+drain");
@@ -225,21 +219,42 @@ impl WorkerHost<'_> {
                     return Ok(());
                 }
             }
-            WorkerKey::Refused(address) => {
-                self.check_address(address.parse().map_err(|_| WorkerRefusal::Write)?)?;
-            }
-            WorkerKey::Request => {}
-            WorkerKey::Results => return Err(WorkerRefusal::Write),
+            key => self.check_diagnosis_key(key, subnets)?,
         }
 
         self.check_lease(put.lease)
+    }
+
+    /// Checks a write of a key with which hosts answer `cli health` and `cli ping-mesh`.
+    fn check_diagnosis_key(self, key: WorkerKey<'_>, subnets: Subnets<'_>) -> Result<(), WorkerRefusal> {
+        match key {
+            WorkerKey::Report(subnet) => match subnets.holder(subnet)? {
+                Some(holder) if !self.owns(&holder) => Err(WorkerRefusal::Write),
+                _ => Ok(()),
+            },
+            WorkerKey::Refused(address) => {
+                self.check_address(address.parse().map_err(|_| WorkerRefusal::Write)?)
+            }
+            WorkerKey::Request => Ok(()),
+            WorkerKey::Subnet(_) | WorkerKey::DnsRecords(_) | WorkerKey::Results => Err(WorkerRefusal::Write),
+        }
+    }
+
+    /// Checks the addresses that the value of a subnet lease advertises.
+    fn check_subnet_value(self, value: &[u8], subnets: Subnets<'_>) -> Result<(), WorkerRefusal> {
+        let address = advertised_address(value).ok_or(WorkerRefusal::Address)?;
+        // A host that has lost its address advertises none.
+        if !address.is_unspecified() {
+            self.check_address(address)?;
+        }
+        self.check_ipv6(value, subnets)
     }
 
     fn check_delete(
         self,
         delete: &DeleteRangeRequest,
         compares: &mut [Compare],
-        keyspace: &Keyspace,
+        subnets: Subnets<'_>,
     ) -> Result<(), WorkerRefusal> {
         let DeleteRangeRequest { key, range_end, .. } = delete;
         // Either one key, or all keys below a directory.
@@ -247,9 +262,11 @@ impl WorkerHost<'_> {
         let target = if range_end.is_empty() { Some(&key[..]) } else { dir };
 
         match target.and_then(WorkerKey::parse) {
-            Some(WorkerKey::Subnet) if range_end.is_empty() => self.check_subnet(key, compares, keyspace),
+            Some(WorkerKey::Subnet(name)) if range_end.is_empty() => {
+                self.check_subnet(name, compares, subnets)
+            }
             Some(WorkerKey::DnsRecords(subnet)) if range_end.is_empty() => {
-                self.check_dns_records(subnet, keyspace)
+                self.check_dns_records(subnet, subnets)
             }
             Some(WorkerKey::Request | WorkerKey::Results) => Ok(()),
             _ => Err(WorkerRefusal::Write),
@@ -258,16 +275,14 @@ impl WorkerHost<'_> {
 
     /// Checks that this host owns a subnet with exactly this name, because readers derive from the name which
     /// addresses the host may publish.
-    fn check_dns_records(self, name: &str, keyspace: &Keyspace) -> Result<(), WorkerRefusal> {
-        let key = format!("{NETWORK}/subnets/{name}");
-        let named = read(keyspace, key.into(), Bytes::new())?;
-        if !named.first().is_some_and(|subnet| self.owns(subnet)) {
+    fn check_dns_records(self, name: &str, subnets: Subnets<'_>) -> Result<(), WorkerRefusal> {
+        if !subnets.named(name)?.is_some_and(|subnet| self.owns(&subnet)) {
             return Err(WorkerRefusal::Write);
         }
 
         // All hosts without IPv4 have the same IPv4 part, so the whole name identifies their subnet.
         let subnet = name.split('&').next().filter(|ipv4| *ipv4 != "0.0.0.0-0").unwrap_or(name);
-        match holder(subnet, keyspace)? {
+        match subnets.holder(subnet)? {
             Some(holder) if self.owns(&holder) => Ok(()),
             _ => Err(WorkerRefusal::Write),
         }
@@ -277,30 +292,37 @@ impl WorkerHost<'_> {
     /// exist.
     fn check_subnet(
         self,
-        key: &Bytes,
+        name: &str,
         compares: &mut [Compare],
-        keyspace: &Keyspace,
+        subnets: Subnets<'_>,
     ) -> Result<(), WorkerRefusal> {
-        let found = compares.iter_mut().find_map(|compare| Some((expected_revision(compare, key)?, compare)));
+        // In a network with v2 keys, a v3 subnet could make the other hosts switch to the v3 API.
+        if matches!(subnets, Subnets::V2(_)) {
+            return Err(WorkerRefusal::Write);
+        }
+
+        let key = Bytes::from(format!("{NETWORK}/subnets/{name}"));
+        let found =
+            compares.iter_mut().find_map(|compare| Some((expected_revision(compare, &key)?, compare)));
         let (expected, compare) = found.ok_or(WorkerRefusal::Write)?;
         // The transaction requires that the key does not exist, so it cannot replace another host's subnet.
         if expected == 0 {
             return Ok(());
         }
 
-        match read(keyspace, key.clone(), Bytes::new())?.first() {
-            Some(current) if current.mod_revision == expected => {
-                if self.owns(current) {
-                    Ok(())
-                } else {
-                    Err(WorkerRefusal::Write)
-                }
-            }
-            _ => {
-                // No key has revision -1, so the comparison always fails.
-                compare.target_union = Some(TargetUnion::ModRevision(-1));
-                Ok(())
-            }
+        if !self.is_own_version(name, expected, subnets)? {
+            // No key has revision -1, so the comparison always fails.
+            compare.target_union = Some(TargetUnion::ModRevision(-1));
+        }
+        Ok(())
+    }
+
+    /// Returns whether a subnet lease was last modified at `revision`. Fails if so, and it is another host's.
+    fn is_own_version(self, name: &str, revision: i64, subnets: Subnets<'_>) -> Result<bool, WorkerRefusal> {
+        match subnets.named(name)?.filter(|current| current.mod_revision == revision) {
+            Some(current) if self.owns(&current) => Ok(true),
+            Some(_) => Err(WorkerRefusal::Write),
+            None => Ok(false),
         }
     }
 
@@ -319,7 +341,7 @@ impl WorkerHost<'_> {
     /// Checks the `PublicIPv6` of a subnet's value. A dual-stack host connects over IPv4, and its certificate
     /// may contain no IPv6 address. In that case it may advertise any IPv6 address that no other host
     /// advertises.
-    fn check_ipv6(self, value: &[u8], keyspace: &Keyspace) -> Result<(), WorkerRefusal> {
+    fn check_ipv6(self, value: &[u8], subnets: Subnets<'_>) -> Result<(), WorkerRefusal> {
         let address = match field(value, "PublicIPv6").ok_or(WorkerRefusal::Address)? {
             Value::Null => return Ok(()),
             // flanneld may write this for a host that has none.
@@ -336,9 +358,7 @@ impl WorkerHost<'_> {
             return Err(WorkerRefusal::Address);
         }
 
-        let subnets =
-            read(keyspace, format!("{NETWORK}/subnets/").into(), format!("{NETWORK}/subnets0").into())?;
-        for subnet in &subnets {
+        for subnet in &subnets.all()? {
             let advertised =
                 field(&subnet.value, "PublicIPv6").and_then(|value| value.as_str()?.parse().ok());
             if advertised == Some(address) && !self.owns(subnet) {
@@ -368,22 +388,6 @@ fn expected_revision(compare: &Compare, key: &Bytes) -> Option<i64> {
     }
 }
 
-/// Reads a range. If that fails, the write is refused.
-fn read(keyspace: &Keyspace, key: Bytes, range_end: Bytes) -> Result<Vec<KeyValue>, WorkerRefusal> {
-    let request = RangeRequest { key, range_end, ..RangeRequest::default() };
-    keyspace.range(&request).map(|found| found.kvs).map_err(|_| WorkerRefusal::Write)
-}
-
-/// Returns the key that holds this subnet. The key is the subnet's name, optionally followed by `&` and an
-/// IPv6 subnet. The oldest key wins, as in overlayd.
-fn holder(subnet: &str, keyspace: &Keyspace) -> Result<Option<KeyValue>, WorkerRefusal> {
-    let key = format!("{NETWORK}/subnets/{subnet}");
-    // `'` is the byte after `&`.
-    let mut keys = read(keyspace, key.clone().into(), format!("{key}'").into())?;
-    keys.retain(|kv| kv.key.get(key.len()).is_none_or(|next| *next == b'&'));
-    Ok(keys.into_iter().min_by_key(|kv| kv.create_revision))
-}
-
 /// Returns the `PublicIP` that a subnet's value advertises.
 fn advertised_address(value: &[u8]) -> Option<IpAddr> {
     field(value, "PublicIP")?.as_str()?.parse().ok()
@@ -409,6 +413,8 @@ fn lost_address(value: &[u8]) -> Option<IpAddr> {
     fields.get("BackendData")?.get("LostIP")?.as_str()?.parse().ok()
 }
 
+#[cfg(test)]
+mod seeded_tests;
 #[cfg(test)]
 #[path = "worker_access_tests.rs"]
 mod tests;

@@ -2,10 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use etcd_proto::etcdserverpb::RequestOp;
+use etcd_proto::etcdserverpb::{RangeRequest, RequestOp};
 use pki::identity::HostId;
 
 use super::*;
+use crate::keyspace::v3::Keyspace;
 use crate::keyspace::v3::request::{GrantLease, V3Op, V3Request, V3Response};
 
 const OWN_VALUE: &str = r#"{"PublicIP":"10.0.0.1"}"#;
@@ -72,7 +73,7 @@ fn submit(
     keyspace: &mut Keyspace,
     mut txn: TxnRequest,
 ) -> Result<bool, WorkerRefusal> {
-    worker.restrict_txn(&mut txn, keyspace)?;
+    worker.restrict_txn(&mut txn, Subnets::V3(keyspace))?;
     Ok(apply(keyspace, txn))
 }
 
@@ -180,7 +181,7 @@ fn comparing_a_future_revision_cannot_take_over_a_subnet() {
     let (mut keyspace, [own_lease, other_lease]) = keyspace();
     let subnet = "subnets/172.17.2.0-24";
     let mut early = when(subnet, keyspace.revision() + 1, put(subnet, OWN_VALUE, own_lease));
-    connecting_from(&host(1), 1).restrict_txn(&mut early, &keyspace).unwrap();
+    connecting_from(&host(1), 1).restrict_txn(&mut early, Subnets::V3(&keyspace)).unwrap();
     assert!(apply(&mut keyspace, always(put(subnet, OTHER_HOST_VALUE, other_lease))));
     assert!(!apply(&mut keyspace, early));
 }

@@ -115,7 +115,7 @@ pub struct RouteAccess {
     pub write: AccessLevel,
     /// Whether `--listen-metrics-urls` serves it too.
     pub is_for_metrics: bool,
-    /// Whether a worker host may use GET and HEAD. Worker hosts may never use other methods.
+    /// Whether a worker host may use GET and HEAD. Worker hosts may use other methods only for keys.
     pub is_for_workers: bool,
 }
 

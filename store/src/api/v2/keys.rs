@@ -19,11 +19,11 @@ use super::watch::V2Watch;
 use crate::api::admission::Admission;
 use crate::api::admission::memory::{Reservation, build_within_reservation, with_reservation};
 use crate::api::admission::slots::ConnectionState;
-use crate::api::authorize::{AccessScope, is_file};
+use crate::api::authorize::{AccessScope, ConfirmError, is_file, restrict_v2_write};
 use crate::api::body::{RequestBody, ResponseBody};
 use crate::api::clients::slow;
 use crate::api::context::ApiContext;
-use crate::api::response::{set_cluster_id, set_json_content_type};
+use crate::api::response::{message, set_cluster_id, set_json_content_type};
 use crate::keyspace::v2::Event;
 use crate::os::clock::{now, now_ns, time_until, within};
 use crate::shared::limits::{
@@ -137,7 +137,12 @@ async fn try_serve(
         V2Request::Write { write, no_value } => {
             let deadline = now() + api.handle.timeout();
             let ttl_ns = write.ttl_ns();
-            let op = write.into_op(now_ns());
+            let mut op = write.into_op(now_ns());
+            match restrict_v2_write(api, from, parts, &mut op).await {
+                Ok(()) => {}
+                Err(ConfirmError::Denied(why)) => return Ok(message(StatusCode::FORBIDDEN, &why.message)),
+                Err(ConfirmError::Failed(error)) => return Err(error),
+            }
             let memory = api.reserve_write(from, encoded_len(&op)).await?;
 
             if scope == AccessScope::Content {

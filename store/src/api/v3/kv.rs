@@ -13,7 +13,7 @@ use super::large::{Urgency, encode_planned, serialize_kv};
 use super::messages::UnaryResponse;
 use super::{range_stream, write_size};
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
-use crate::api::worker_access;
+use crate::api::worker_access::{self, Subnets};
 use crate::auth::permission::KeyAccess;
 use crate::keyspace::v3::request::{V3Op, V3Response};
 use crate::keyspace::v3::response::UnloadedResponse;
@@ -154,7 +154,10 @@ async fn run_txn(caller: &Caller, mut request: TxnRequest) -> Result<Bytes, Grpc
 async fn restrict_for_worker(caller: &Caller, request: &mut TxnRequest) -> Result<(), GrpcStatus> {
     check::txn(request, caller.api.v3.max_txn_ops)?;
     caller.linearize().await?;
-    caller.check_worker(|worker| worker.restrict_txn(request, &caller.shared().machine.read().keyspace))
+    caller.check_worker(|worker| {
+        let machine = caller.shared().machine.read();
+        worker.restrict_txn(request, Subnets::in_use(&machine.tree, &machine.keyspace)?)
+    })
 }
 
 /// Replicates a transaction that may write.
