@@ -152,7 +152,9 @@ async fn inspect(store: &Client, member: pb::Member, has_quorum: bool) -> Member
     };
     member.is_leader = status.leader == id;
     member.is_serving = has_quorum && roster_at(store, url, false).await.is_ok();
-    member.enforces = match timeout(MEMBER_REQUEST_TIMEOUT, store.v2().revocations(url)).await {
+    let revocations = timeout(MEMBER_REQUEST_TIMEOUT, store.v2().revocations(url)).await;
+    member.refuses_v2_workers = matches!(&revocations, Ok(Ok(Some(list))) if !list.accepts_v2_workers);
+    member.enforces = match revocations {
         Ok(Ok(Some(list))) if list.demands_certificates => {
             Enforcement::Revocations(list.revoked.iter().filter_map(|one| one.parse().ok()).collect())
         }

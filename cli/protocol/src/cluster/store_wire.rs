@@ -32,13 +32,13 @@ pub struct StoreState {
     pub services: Registry,
     /// The drain records, if there is a quorum.
     pub drains: Option<Records>,
-    /// Whether the network config is a v2 key. Worker hosts with restricted certificates can use only the v3
-    /// API.
+    /// Whether the network config is a v2 key.
     pub is_network_v2: bool,
 }
 
 /// A member of the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent facts")]
 pub struct Member {
     pub id: u64,
     /// The member's name, which is empty until it has started.
@@ -50,6 +50,8 @@ pub struct Member {
     pub enforces: Enforcement,
     /// Whether it admits clients without a certificate although it has a client CA.
     pub ignores_client_ca: bool,
+    /// Whether it runs an earlier release, with which a worker certificate cannot write v2 keys.
+    pub refuses_v2_workers: bool,
 }
 
 /// The certificate revocations that a member reports that it enforces.

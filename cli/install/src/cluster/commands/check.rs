@@ -8,7 +8,7 @@ use super::{loss, session::Session, survey};
 use crate::cluster::{
     apply::steps::Cluster,
     planning::{
-        checks, cluster_checks, dns,
+        access, checks, cluster_checks, dns,
         layout::{DesiredChange, Status},
         network,
         plan::{self, VERSION},
@@ -42,6 +42,9 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {
             findings.extend(cluster_checks::pending(&layout, |target| {
                 !session.args.ignores("rights") && plan::is_overprivileged(&layout, target)
             }));
+            if !session.args.ignores("rights") {
+                findings.extend(access::unrestricted_workers(&layout));
+            }
             findings.extend(cluster_checks::leftovers(&layout));
             findings.extend(cluster_checks::unfinished_maintenance(&layout));
             findings.extend(network::warnings(&layout));

@@ -26,6 +26,7 @@ use crate::cluster::{
     args::{ChangeArgs, ConsentArgs, UpArgs},
     authority::Authority,
     planning::{
+        access,
         adoption::record,
         change::NetworkOptions,
         checks, cluster_checks, discovery,
@@ -183,6 +184,9 @@ pub(super) async fn plan<R: Remote>(
     plan::assign_work(&mut layout, features);
     let mut findings = std::mem::take(&mut layout.findings);
     findings.extend(dns::postponed(&layout.machines(), features.scope));
+    if features.restrict_workers {
+        findings.extend(access::unrestricted_workers(&layout));
+    }
     if matches!(features.discovery, Some(Discovery::On(_))) && layout.status != Status::Stopped {
         findings.extend(layout.targets.iter().filter_map(discovery::check));
     }

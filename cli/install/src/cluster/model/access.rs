@@ -3,7 +3,7 @@
 use cli_common::exit::Exit::{Success, Unchanged};
 use cli_protocol::cluster::files;
 
-use super::{Simulation, world::Release};
+use super::{Simulation, regressions::cluster, world::Release};
 
 #[test]
 fn upgrade_refuses_a_member_that_is_open_only_because_of_its_data() {
@@ -20,4 +20,26 @@ fn upgrade_refuses_a_member_that_is_open_only_because_of_its_data() {
         sim.world().write(1, files::STORE_ENV, &format!("{settings}{choice}\n"));
         sim.expect(0, "upgrade", Success, "the new binaries run on 3 hosts");
     }
+}
+
+#[test]
+fn a_worker_that_joins_a_network_with_v2_keys_is_restricted() {
+    let mut sim = cluster("@1 @2 @3");
+    sim.world().store.is_network_v2 = true;
+    sim.expect(0, "up @4", Success, "");
+    sim.assert_works();
+}
+
+#[test]
+fn workers_of_a_network_with_v2_keys_are_reported_until_an_upgrade_can_restrict_them() {
+    const REPORT: &str = "its certificate can read and change everything in the store, because the network";
+    let mut sim = Simulation::new(0, 5);
+    sim.create_legacy_cluster(4);
+    sim.world().store.is_network_v2 = true;
+    sim.expect(0, "check", Success, REPORT);
+    sim.expect(0, "up @5", Unchanged, REPORT);
+
+    sim.expect(0, "upgrade", Success, "Now run `cli cluster up`");
+    sim.expect(0, "up", Success, "web4 has only the permissions that overlayd needs. Its old key is revoked");
+    sim.assert_works();
 }

@@ -790,6 +790,7 @@ impl World {
                 },
                 ignores_client_ca: disk
                     .is_some_and(|disk| disk.was_open && disk.store != Some(Release::Current)),
+                refuses_v2_workers: disk.is_some_and(|disk| disk.store != Some(Release::Current)),
             }
         };
         ensure!(self.store.has_had_quorum, "it waits for the other initial members");

@@ -1,5 +1,6 @@
 //! The preflight checks of who may access the store. This module performs no I/O.
 
+use cli_common::hosts::NETWORK_PREFIX;
 use cli_protocol::cluster::files;
 use cli_ssh::finding::Finding;
 use weft_common::flags::parse_bool;
@@ -26,4 +27,42 @@ pub(crate) fn undecided_member(layout: &Layout, Target { host, machine, .. }: &T
         files::STORE_ENV
     );
     Some(Finding::fatal("rights", &host.name, text))
+}
+
+/// Returns whether this is a worker host without a worker certificate.
+pub(super) fn has_full_permissions(Target { host, credentials, .. }: &Target) -> bool {
+    !host.is_store && !credentials.is_restricted()
+}
+
+/// Returns why the host's overlayd would not work with a worker certificate, and the fix.
+pub(super) fn obstacle(layout: &Layout, Target { machine, .. }: &Target) -> Option<String> {
+    let prefix = files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), "FLANNELD_ETCD_PREFIX");
+    if prefix.is_some_and(|prefix| prefix != NETWORK_PREFIX) {
+        return Some(format!(
+            "a worker certificate allows only the network under {NETWORK_PREFIX}: remove \
+             FLANNELD_ETCD_PREFIX from {}, and run `cli cluster up`",
+            files::OVERLAYD_ENV
+        ));
+    }
+
+    let store = &layout.store;
+    if store.is_network_v2 && store.members.iter().any(|member| member.refuses_v2_workers) {
+        let text = "the network config is a v2 key, for which members of earlier releases accept no worker \
+            certificate: upgrade all members, and then run `cli cluster up`";
+        return Some(text.to_owned());
+    }
+    None
+}
+
+/// Reports the worker hosts that cannot get a worker certificate. That keeps a new host from joining.
+pub(crate) fn unrestricted_workers(layout: &Layout) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for target in layout.targets.iter().filter(|target| has_full_permissions(target)) {
+        let Some(why) = obstacle(layout, target) else { continue };
+        let text = format!("its certificate can read and change everything in the store, because {why}");
+        let is_joining = !target.credentials.has("overlay") && !target.machine.runs("overlayd");
+        let finding = if is_joining { Finding::problem } else { Finding::warning };
+        findings.push(finding("rights", &target.host.name, text));
+    }
+    findings
 }

@@ -10,7 +10,7 @@ use overlay_api::{config::network::NetworkConfig, domains::INGRESS, wire::env::S
 use overlay_types::Subnet;
 
 use super::{
-    discovery,
+    access, discovery,
     discovery::Discovery,
     dns,
     dns::Scope,
@@ -146,14 +146,10 @@ fn restart_work(layout: &Layout, target: &Target) -> Work {
     }
 }
 
-/// Returns whether this is a worker host whose certificate has more permissions than it needs.
-pub(crate) fn is_overprivileged(layout: &Layout, Target { host, machine, credentials, .. }: &Target) -> bool {
-    let setting =
-        |name| machine.file(files::OVERLAYD_ENV).and_then(|settings| files::variable(settings, name));
-    // The store restricts worker certificates to the v3 keys under the default network prefix.
-    let uses_default_keys = !layout.store.is_network_v2
-        && setting("FLANNELD_ETCD_PREFIX").is_none_or(|prefix| prefix == hosts::NETWORK_PREFIX);
-    !host.is_store && !credentials.is_restricted() && uses_default_keys
+/// Returns whether this is a worker host whose certificate has more permissions than it needs, and which can
+/// work with a worker certificate.
+pub(crate) fn is_overprivileged(layout: &Layout, target: &Target) -> bool {
+    access::has_full_permissions(target) && access::obstacle(layout, target).is_none()
 }
 
 /// Returns the work that brings a host to its desired state, when the store has a quorum or does not exist
