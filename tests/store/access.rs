@@ -748,38 +748,49 @@ fn v2_authentication_also_protects_alarms_and_leadership_transfer() -> Result<()
 }
 
 #[test]
-fn only_users_of_the_protected_api_write_through_the_other() -> Result<()> {
+fn only_users_of_the_protected_api_use_the_other() -> Result<()> {
     let post = |path, json: &str| ("POST", path, json.to_owned());
-    let v2_writes = vec![
+    let v2_requests = vec![
         ("PUT", "/v2/keys/a?value=1", String::new()),
         ("POST", "/v2/keys/queue?value=1", String::new()),
+        ("GET", "/v2/keys/?recursive=true", String::new()),
+        ("GET", "/v2/keys/a?quorum=true", String::new()),
+        ("GET", "/v2/keys/a?wait=true&waitIndex=1", String::new()),
         ("DELETE", "/v2/keys/a", String::new()),
     ];
-    let v3_writes = vec![
+    let v3_requests = vec![
         post("/v3/kv/put", r#"{"key":"YQ=="}"#),
         post("/v3/kv/txn", r#"{"success":[{"requestPut":{"key":"Yg=="}}]}"#),
         post("/v3/lease/grant", r#"{"TTL":"600","ID":"7"}"#),
         post("/v3/lock/lock", r#"{"name":"bA==","lease":"7"}"#),
+        post("/v3/kv/range", r#"{"key":"YQ=="}"#),
+        post("/v3/kv/txn", r#"{"compare":[{"key":"YQ==","target":"VALUE","value":"MQ=="}]}"#),
+        post("/v3/lease/timetolive", r#"{"ID":"7","keys":true}"#),
+        post("/v3/lease/leases", "{}"),
+        post("/v3/election/leader", r#"{"name":"bA=="}"#),
+        post("/v3/maintenance/hashkv", "{}"),
+        post("/v3/auth/user/list", "{}"),
+        post("/v3/kv/compaction", r#"{"revision":"2"}"#),
         post("/v3/lease/revoke", r#"{"ID":"7"}"#),
         post("/v3/kv/deleterange", r#"{"key":"YQ=="}"#),
     ];
     let v2_user = ("PUT", "/v2/auth/users/ann", r#"{"user":"ann","password":"x"}"#.to_owned());
     let v3_user = post("/v3/auth/user/add", r#"{"name":"ann","password":"x"}"#);
 
-    for (protected, user, writes) in [(Api::V3, v3_user, v2_writes), (Api::V2, v2_user, v3_writes)] {
+    for (protected, user, requests) in [(Api::V3, v3_user, v2_requests), (Api::V2, v2_user, v3_requests)] {
         let cluster = start_single_member()?;
         let member = cluster.members[0].endpoint();
-        send_steps(&member, &[writes[0].clone(), user], &[])?;
+        send_steps(&member, &[requests[0].clone(), user], &[])?;
         send_steps(&member, &root_setup_steps(protected, "secret"), &[])?;
 
-        for write in writes {
+        for request in requests {
             for stranger in [None, Some("ann:wrong"), Some("bob:x")] {
                 let login = stranger.map(basic_login);
                 let headers: Vec<_> = login.iter().map(|login| ("Authorization", login.as_str())).collect();
-                let reply = send(&member, &write, &headers)?.text();
-                ensure!(reply.contains("so only they may write"), "{stranger:?}: {write:?}: {reply}");
+                let reply = send(&member, &request, &headers)?.text();
+                ensure!(reply.contains("so only they may use"), "{stranger:?}: {request:?}: {reply}");
             }
-            send_steps(&member, &[write], &[("Authorization", &basic_login("ann:x"))])?;
+            send_steps(&member, &[request], &[("Authorization", &basic_login("ann:x"))])?;
         }
     }
     Ok(())
@@ -805,7 +816,7 @@ fn mirror_warns_when_only_one_api_requires_authentication() -> Result<()> {
         send_steps(&member, std::slice::from_ref(&write), &[])?;
         send_steps(&member, &root_setup_steps(protected, "secret"), &[])?;
         send_steps(&member, &[write], &[("Authorization", &basic_login("root:secret"))])?;
-        let warning = format!("anyone can read the mirrored keys {warning}");
+        let warning = format!("any user can read and change the mirrored keys {warning}");
         cluster.members[0].process()?.wait_for_log(&warning, TIMEOUT)?;
     }
     Ok(())

@@ -107,7 +107,7 @@ fn permission_changes_apply_on_every_member() -> Result<()> {
     run_v2(&["set", "/other", "1"])?.ok()?;
     run_v3(1, &["user", "delete", "etcd", ROOT])?.ok()?;
     let refused = run_v2(&["set", "/other", "2"])?;
-    ensure!(refused.stderr.contains("so only they may write"), "{refused}");
+    ensure!(refused.stderr.contains("so only they may use the v2 API"), "{refused}");
     Ok(())
 }
 

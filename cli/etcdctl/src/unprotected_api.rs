@@ -1,6 +1,6 @@
 //! Prints a warning after `auth enable` if the store's other API is still unprotected. The v2 and v3 APIs
-//! have separate users, and authentication is enabled separately for each. Weft's store refuses the writes of
-//! strangers in the other API, but etcd does not.
+//! have separate users, and authentication is enabled separately for each. Weft's store admits only the users
+//! of the protected API to the other, but etcd admits everybody.
 
 use std::time::Duration;
 
@@ -25,10 +25,9 @@ async fn warning(enabled: Api, store: &Client) -> Option<&'static str> {
             let answer = store.v2().v2_users(&["enable"], UsersRequest::Get).await;
             let is_open = answer.is_ok_and(|answer| answer["enabled"] == false);
             is_open.then_some(
-                "warning: only v3 keys are protected now: anyone who can reach the client port can still \
-                 read every v2 key, and with etcd or Weft 0.7.0 also write it. Later releases let only v3 \
-                 users write v2 keys, and nobody if there are none, so a v2 client such as flanneld needs a \
-                 v3 user. To protect v2 keys too, first give overlayd a user \
+                "warning: only v3 keys are protected by roles now: every v3 user can still read and write \
+                 every v2 key, and a v2 client such as flanneld needs a v3 user. With etcd or Weft 0.8.0, \
+                 anyone can read them. To protect v2 keys too, first give overlayd a user \
                  (see the section on the v2 API in `cli help authentication`), and then run: export \
                  ETCDCTL_API=2; cli -u root user add root; cli -u root auth enable; cli -u root role revoke \
                  guest --path '/*' --readwrite",
@@ -37,10 +36,9 @@ async fn warning(enabled: Api, store: &Client) -> Option<&'static str> {
         Api::V2 => {
             let answer = store.auth_status(AuthStatusRequest {}).await;
             answer.is_ok_and(|answer| !answer.enabled).then_some(
-                "warning: only v2 keys are protected now: anyone who can reach the client port can still \
-                 read every v3 key, and with etcd or Weft 0.7.0 also write it. Later releases let only v2 \
-                 users write v3 keys, and nobody if there are none, so a v3 client such as a Kubernetes API \
-                 server needs a v2 user. \
+                "warning: only v2 keys are protected by roles now: every v2 user can still read and write \
+                 every v3 key, and a v3 client such as a Kubernetes API server needs a v2 user. With etcd or \
+                 Weft 0.8.0, anyone can read them. \
                  To protect v3 keys too, run: export ETCDCTL_API=3; cli --user root user add root; cli \
                  --user root auth enable",
             )

@@ -97,7 +97,7 @@ fn without_etcdctl_api_authentication_protects_the_v2_keys_and_closes_the_v3_api
 }
 
 #[test]
-fn an_api_with_keys_is_written_only_by_the_users_of_the_other() {
+fn an_api_with_keys_is_used_only_by_the_users_of_the_other() {
     let mut fixture = Fixture::new();
     fixture.output("set /coreos.com/network/subnets/a 1");
     fixture.store.api = "3";
@@ -105,9 +105,31 @@ fn an_api_with_keys_is_written_only_by_the_users_of_the_other() {
     assert!(fixture.run("auth enable").strip_auth_warning("v2"));
 
     fixture.store.api = "";
-    fixture.assert_fails("set /coreos.com/network/subnets/a 3", "only they may write v2 keys");
+    for line in ["set /coreos.com/network/subnets/a 3", "ls /coreos.com/network"] {
+        fixture.assert_fails(line, "only they may use the v2 API");
+    }
     fixture.output("-u root:secret set /coreos.com/network/subnets/a 2");
-    assert_eq!(fixture.output("get /coreos.com/network/subnets/a"), "2\n");
+    assert_eq!(fixture.output("-u root:secret get /coreos.com/network/subnets/a"), "2\n");
+    fixture.output("cluster-health");
+}
+
+#[test]
+fn a_v2_user_reads_and_watches_v3_keys_with_a_password() {
+    let mut fixture = Fixture::new();
+    fixture.output("put /a 1");
+    fixture.store.api = "2";
+    fixture.output("user add root:secret");
+    assert!(fixture.run("auth enable").strip_auth_warning("v3"));
+
+    fixture.store.api = "3";
+    for line in ["get /a", "watch /a --rev 1"] {
+        fixture.assert_fails(line, "only they may use the v3 API");
+    }
+    fixture.output("endpoint health");
+    assert_eq!(fixture.output("--user root:secret get /a"), "/a\n1\n");
+    let line = ["--user", "root:secret", "watch", "/a", "--rev", "1"];
+    let mut watch = RunningCommand::start(&fixture.link.path(), &fixture.store, &line);
+    assert_eq!(watch.lines(3), ["PUT", "/a", "1"]);
 }
 
 #[test]

@@ -291,7 +291,7 @@ impl CommandResult {
     /// Removes the warning about the unprotected `other` API, which `cli` prints after `auth enable` and
     /// etcdctl does not. Returns whether the warning was present.
     pub(crate) fn strip_auth_warning(&mut self, other: &str) -> bool {
-        let phrase = format!("still read every {other} key, and with etcd or Weft 0.7.0 also write it");
+        let phrase = format!("can still read and write every {other} key");
         let has_warning = self.stderr.starts_with("warning: only ")
             && self.stderr.contains(&phrase)
             && self.stderr.lines().count() == 1;

@@ -230,7 +230,39 @@ pub(super) async fn check_v2_writer(
     if has_no_keys(&shared.machine.read().tree) {
         return Err(ApiError::closed(Api::V2));
     }
+    require_v3_user(api, from, parts).await
+}
 
+/// How long a read lasts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadKind {
+    /// It returns what an API holds now, so every client may learn that the API is unused.
+    Once,
+    /// It also returns changes from other times.
+    Watch,
+}
+
+/// Checks that a client may read through the v2 API although only the v3 API has authentication enabled.
+///
+/// # Errors
+/// Fails if the client is no v3 user.
+pub(super) async fn check_v2_reader(
+    api: &ApiContext,
+    from: SocketAddr,
+    parts: &Parts,
+    kind: ReadKind,
+) -> Result<(), ApiError> {
+    let shared = api.handle.shared();
+    if shared.auth_required() != AuthEnabled::ONLY_V3 {
+        return Ok(());
+    }
+    if kind == ReadKind::Once && has_no_keys(&shared.machine.read().tree) {
+        return Ok(());
+    }
+    require_v3_user(api, from, parts).await
+}
+
+async fn require_v3_user(api: &ApiContext, from: SocketAddr, parts: &Parts) -> Result<(), ApiError> {
     let exists = |users: &Users, name: &str| users.check_user(name).is_ok();
     // Boxed, so that the future stays small when authentication is disabled.
     let is_user = Box::pin(is_v3_user(api, &Credentials::new(from, parts), exists)).await;
@@ -249,9 +281,31 @@ pub(super) async fn check_v3_writer(api: &ApiContext, credentials: &Credentials)
     if shared.machine.read().keyspace.is_empty() {
         return Err(ApiError::closed(Api::V3));
     }
+    require_v2_user(api, credentials).await
+}
 
-    // Boxed, so that the futures of writes stay small.
-    match Box::pin(api.authenticator.v2_client(shared, credentials)).await {
+/// The counterpart of [`check_v2_reader`], for v3 reads while only the v2 API has authentication enabled.
+///
+/// # Errors
+/// Fails if the client is no v2 user.
+pub(super) async fn check_v3_reader(
+    api: &ApiContext,
+    credentials: &Credentials,
+    kind: ReadKind,
+) -> Result<(), ApiError> {
+    let shared = api.handle.shared();
+    if shared.auth_required() != AuthEnabled::ONLY_V2 {
+        return Ok(());
+    }
+    if kind == ReadKind::Once && shared.machine.read().keyspace.is_untouched() {
+        return Ok(());
+    }
+    require_v2_user(api, credentials).await
+}
+
+async fn require_v2_user(api: &ApiContext, credentials: &Credentials) -> Result<(), ApiError> {
+    // Boxed, so that the future stays small when authentication is disabled.
+    match Box::pin(api.authenticator.v2_client(api.handle.shared(), credentials)).await {
         V2Client::User(_) => Ok(()),
         V2Client::Guest | V2Client::InvalidCredentials => Err(ApiError::needs_other_user(Api::V3)),
     }
@@ -337,6 +391,9 @@ pub(super) async fn check_route(
     (level, key): (AccessLevel, &str),
     parts: &Parts,
 ) -> Option<AccessScope> {
+    if level == AccessLevel::Root {
+        check_v2_reader(api, from, parts, ReadKind::Once).await.ok()?;
+    }
     if level.requirement(Api::V2, api.handle.shared().auth_required()) == AuthRequirement::Nothing {
         return Some(AccessScope::All);
     }

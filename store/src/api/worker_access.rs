@@ -116,6 +116,11 @@ impl<'a> WorkerKey<'a> {
     }
 }
 
+/// Returns whether a v3 read only tests that the member answers.
+pub fn is_health_check(key: &[u8], range_end: &[u8]) -> bool {
+    key == HEALTH && range_end.is_empty()
+}
+
 /// Checks a read or a watch of v3 keys.
 ///
 /// # Errors
@@ -128,8 +133,11 @@ pub fn check_read(key: &[u8], range_end: &[u8]) -> Result<(), WorkerRefusal> {
         starts(key) && (range_end.is_empty() || starts(range_end) || is_end)
     };
 
-    let is_health_check = key == HEALTH && range_end.is_empty();
-    if is_health_check || READABLE.into_iter().any(is_below) { Ok(()) } else { Err(WorkerRefusal::Read) }
+    if is_health_check(key, range_end) || READABLE.into_iter().any(is_below) {
+        Ok(())
+    } else {
+        Err(WorkerRefusal::Read)
+    }
 }
 
 /// Checks a read or a watch of a v2 key, with all that is below it.

@@ -223,6 +223,23 @@ impl Rpc {
     const fn also_for_workers(self) -> Rpc {
         Rpc { is_for_workers: true, ..self }
     }
+
+    /// Returns whether a client needs a v2 user to begin this call while only the v2 API has authentication
+    /// enabled. The handlers check watches, lease grants and ranges, because that depends on the request.
+    pub fn needs_other_user(&self) -> bool {
+        match self.level {
+            // The last three levels require the v2 root user instead.
+            AccessLevel::Anybody
+            | AccessLevel::Watcher
+            | AccessLevel::User
+            | AccessLevel::UserManager
+            | AccessLevel::Operator
+            | AccessLevel::RootOfBoth => false,
+            AccessLevel::KeyUser | AccessLevel::SelfOrRoot | AccessLevel::Root => {
+                !matches!(self.path, "/etcdserverpb.KV/Range" | "/etcdserverpb.Auth/AuthStatus")
+            }
+        }
+    }
 }
 
 /// All calls; the most frequent ones come first.

@@ -38,7 +38,7 @@ pub enum ApiErrorKind {
     Overloaded,
     /// The `CORRUPT` alarm is raised, so the member has not proposed the request.
     Corrupt,
-    /// The API refuses the write, because only the other one has authentication enabled.
+    /// The API refuses the request, because only the other one has authentication enabled.
     Closed,
     /// The member's disk is full, so it has not proposed the request.
     NoSpace,
@@ -120,14 +120,14 @@ impl ApiError {
         ApiError { kind: ApiErrorKind::Closed, ..ApiError::new(error_code::UNAUTHORIZED, cause) }
     }
 
-    /// Creates the error for a write to `api` by a client that is no user of the other API, while only that
+    /// Creates the error for a request to `api` by a client that is no user of the other API, while only that
     /// one has authentication enabled. `store-client` matches "the v2 API has users".
     pub fn needs_other_user(api: Api) -> ApiError {
         let (open, protected) = if api == Api::V2 { (2, 3) } else { (3, 2) };
         let cause = format!(
-            "etcdserver: permission denied: the v{protected} API has users, so only they may write v{open} \
-             keys: pass a v{protected} user's name and password, or add a v{protected} user with the common \
-             name of the client's certificate, or enable authentication for the v{open} API too"
+            "etcdserver: permission denied: the v{protected} API has users, so only they may use the \
+             v{open} API: pass a v{protected} user's name and password, or add a v{protected} user with the \
+             common name of the client's certificate, or enable authentication for the v{open} API too"
         );
         ApiError { kind: ApiErrorKind::Closed, ..ApiError::new(error_code::UNAUTHORIZED, cause) }
     }

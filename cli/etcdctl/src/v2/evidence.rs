@@ -8,7 +8,7 @@ use cli_common::connect::login::Api;
 pub(super) enum Presence {
     Present,
     Absent,
-    /// The store has denied the read, so the API has authentication enabled.
+    /// The store has denied the read, so this API or the other has authentication enabled.
     Hidden,
 }
 

@@ -77,7 +77,7 @@ fn is_auth_disabled(error: &Status) -> bool {
     error.code() == Code::Unimplemented || error.message().contains("authentication is not enabled")
 }
 
-/// Returns whether the store requests the credentials of the v2 root user, as it does when only v2
+/// Returns whether the store requests the credentials of a v2 user, as it does when only v2
 /// authentication is enabled. etcd would reject them as an invalid token, so they are sent only on request.
 pub(super) fn wants_v2_root(error: &Status) -> bool {
     error.code() == Code::PermissionDenied && error.message().contains("the v2 API has users")

@@ -206,17 +206,21 @@ async fn create(
     response_limit_bytes: usize,
 ) -> Result<Response<Created>, Status> {
     let (requests, mut received) = mpsc::channel(1);
-    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(request.into_inner())) };
+    // The metadata may hold the password of a v2 user.
+    let (metadata, extensions, create) = request.into_parts();
+    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     requests.try_send(create).map_err(|error| Status::internal(error.to_string()))?;
     // A member without a leader gets no events.
-    let request = require_leader(Request::new(stream::poll_fn(move |cx| received.poll_recv(cx))));
+    let messages = stream::poll_fn(move |cx| received.poll_recv(cx));
+    let request = require_leader(Request::from_parts(metadata, extensions, messages));
     let mut client = WatchClient::new(channel).max_decoding_message_size(response_limit_bytes);
     let mut responses = client.watch(request).await?.into_inner();
     let created = responses.message().await?;
     let created = created.ok_or_else(|| Status::unavailable("the server ended the stream"))?;
     let (code, message) = cancellation_error(&created);
-    if created.canceled && is_rejection(&message) {
-        return Err(Status::new(code, message));
+    let status = Status::new(code, message);
+    if created.canceled && (is_rejection(status.message()) || super::login::wants_v2_root(&status)) {
+        return Err(status);
     }
     Ok(Response::new((responses, requests, created)))
 }

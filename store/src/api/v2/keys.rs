@@ -19,7 +19,9 @@ use super::watch::V2Watch;
 use crate::api::admission::Admission;
 use crate::api::admission::memory::{Reservation, build_within_reservation, with_reservation};
 use crate::api::admission::slots::ConnectionState;
-use crate::api::authorize::{AccessScope, ConfirmError, is_file, restrict_v2_write};
+use crate::api::authorize::{
+    AccessScope, ConfirmError, ReadKind, check_v2_reader, is_file, restrict_v2_write,
+};
 use crate::api::body::{RequestBody, ResponseBody};
 use crate::api::clients::slow;
 use crate::api::context::ApiContext;
@@ -116,6 +118,15 @@ async fn try_serve(
     let name = metric_label(method, &request);
     *label = Some(name);
     api.handle.shared().metrics.http.received(name);
+
+    match &request {
+        V2Request::Get(_) | V2Request::QuorumGet(_) => {
+            check_v2_reader(api, from, parts, ReadKind::Once).await?;
+        }
+        V2Request::Watch { .. } => check_v2_reader(api, from, parts, ReadKind::Watch).await?,
+        // The route has checked a writer before it sent its form.
+        V2Request::Write { .. } => {}
+    }
 
     match request {
         V2Request::Get(get) => serve_get(api, (from, connection.id), &get).await,

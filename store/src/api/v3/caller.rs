@@ -21,7 +21,7 @@ use super::messages::{EncodedResponses, encode, to_json};
 use crate::api::admission::memory::{ClientMemory, Reservation, with_reservation};
 use crate::api::admission::permits::{CONNECTION_FULL, StreamLimit, StreamPermit};
 use crate::api::admission::slots::ConnectionState;
-use crate::api::authorize::{AccessCheck, check_v3_writer, worker_refusal};
+use crate::api::authorize::{AccessCheck, ReadKind, check_v3_reader, check_v3_writer, worker_refusal};
 use crate::api::context::ApiContext;
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::api::identity::Credentials;
@@ -92,6 +92,9 @@ impl Caller {
             json: None,
         };
         caller.check_access(rpc.level).await?;
+        if caller.shared().is_v2_auth_enabled() && rpc.needs_other_user() {
+            check_v3_reader(api, &caller.credentials, ReadKind::Once).await?;
+        }
         if needs_leader && caller.shared().leadership.borrow().0.leader == 0 {
             return Err(GrpcStatus::no_leader());
         }

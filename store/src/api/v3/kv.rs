@@ -12,8 +12,10 @@ use super::caller::Caller;
 use super::large::{Urgency, encode_planned, serialize_kv};
 use super::messages::UnaryResponse;
 use super::{range_stream, write_size};
+use crate::api::authorize::{ReadKind, check_v3_reader};
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::api::worker_access::{self, Subnets};
+use crate::auth::UserRefusal;
 use crate::auth::permission::KeyAccess;
 use crate::keyspace::v3::request::{V3Op, V3Response};
 use crate::keyspace::v3::response::UnloadedResponse;
@@ -27,6 +29,11 @@ pub(super) async fn range(caller: &Caller, request: RangeRequest) -> Result<Unar
     caller.check_worker(|_| worker_access::check_read(&request.key, &request.range_end))?;
     if !request.serializable {
         caller.linearize().await?;
+    }
+    if let Err(error) = check_v3_reader(&caller.api, &caller.credentials, ReadKind::Once).await {
+        // etcd's clients take a member for healthy if it denies this read with exactly etcd's message.
+        let is_health_check = worker_access::is_health_check(&request.key, &request.range_end);
+        return Err(if is_health_check { UserRefusal::Denied.into() } else { error.into() });
     }
 
     let started_at = now();

@@ -17,6 +17,7 @@ use super::messages::EncodedResponses;
 use super::requests::{CallRequests, decode_stream_request};
 use super::watch_events::EventsMessage;
 use crate::api::admission::permits::StreamPermit;
+use crate::api::authorize::{ReadKind, check_v3_reader};
 use crate::api::clients::OpenWatch;
 use crate::api::grpc_status::GrpcStatus;
 use crate::api::worker_access;
@@ -104,7 +105,9 @@ impl WatchCall {
             };
             match decode_stream_request(&self.caller, "watch", request)? {
                 Some(request) => {
-                    if let Some(refused) = self.submit(request) {
+                    let Caller { api, credentials, .. } = &self.caller;
+                    let as_v2_user = check_v3_reader(api, credentials, ReadKind::Watch).await;
+                    if let Some(refused) = self.submit(request, as_v2_user.map_err(GrpcStatus::from)) {
                         self.ahead = self.ahead.saturating_sub(1);
                         return self.caller.encode(&refused).await;
                     }
@@ -115,11 +118,11 @@ impl WatchCall {
     }
 
     /// Forwards a request to the watch thread. Returns an error response instead if the client is not
-    /// authorized.
-    fn submit(&self, request: WatchRequest) -> Option<WatchResponse> {
+    /// authorized. `as_v2_user` is the result of [`check_v3_reader`].
+    fn submit(&self, request: WatchRequest, as_v2_user: Result<(), GrpcStatus>) -> Option<WatchResponse> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
-                if let Err(refusal) = self.check(&create) {
+                if let Err(refusal) = self.check(&create, as_v2_user) {
                     return Some(refusal);
                 }
                 // Copy the keys, because they live as long as the watch and must not pin the whole receive
@@ -136,7 +139,11 @@ impl WatchCall {
         None
     }
 
-    fn check(&self, create: &WatchCreateRequest) -> Result<(), WatchResponse> {
+    fn check(
+        &self,
+        create: &WatchCreateRequest,
+        as_v2_user: Result<(), GrpcStatus>,
+    ) -> Result<(), WatchResponse> {
         // Authenticate before taking the lock, because authentication takes the same lock.
         let user = self.caller.current_user(self.has_user);
         let machine = self.caller.shared().machine.read();
@@ -145,17 +152,19 @@ impl WatchCall {
         let users = machine.keyspace.users();
         let checked = user.and_then(|user| users.check(&user, KeyAccess::Read, key, &create.range_end));
         let as_worker = self.caller.check_worker(|_| worker_access::check_read(key, &create.range_end));
-        as_worker.and(checked.map_err(GrpcStatus::from)).map_err(|GrpcStatus { code, message }| {
-            WatchResponse {
-                header: self.caller.header(machine.keyspace.revision()),
-                watch_id: NO_WATCH,
-                created: true,
-                canceled: true,
-                // Use Go's format, because Go clients compare this text.
-                cancel_reason: format!("rpc error: code = {} desc = {message}", code.name()),
-                ..WatchResponse::default()
-            }
-        })
+        as_worker.and(as_v2_user).and(checked.map_err(GrpcStatus::from)).map_err(
+            |GrpcStatus { code, message }| {
+                WatchResponse {
+                    header: self.caller.header(machine.keyspace.revision()),
+                    watch_id: NO_WATCH,
+                    created: true,
+                    canceled: true,
+                    // Use Go's format, because Go clients compare this text.
+                    cancel_reason: format!("rpc error: code = {} desc = {message}", code.name()),
+                    ..WatchResponse::default()
+                }
+            },
+        )
     }
 
     /// Encodes the response for a notification, or its first fragment.

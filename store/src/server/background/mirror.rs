@@ -120,8 +120,8 @@ impl Mirror {
         if let Some(api) = unauthenticated_api.filter(|_| unauthenticated_api != self.unauthenticated_api) {
             tracing::warn!(
                 prefix = self.prefix.as_str(),
-                "anyone can read the mirrored keys through the {api} API, which has authentication disabled, \
-                 and any user can change them: enable its authentication, or remove --mirror-overlay"
+                "any user can read and change the mirrored keys through the {api} API, which has \
+                 authentication disabled: enable its authentication, or remove --mirror-overlay"
             );
         }
         self.unauthenticated_api = unauthenticated_api;
