@@ -86,6 +86,7 @@ mod tests {
             ("endpoint status --endpoints a:1", None),
             ("overlay datapath", None),
             ("store clients --watch", Some(Scope::Everywhere)),
+            ("store usage /registry/", Some(Scope::Everywhere)),
             ("store dump dir", None),
             ("kv get a", None),
             ("backup save file", None),

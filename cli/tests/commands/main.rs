@@ -22,3 +22,4 @@ mod pki;
 mod printable;
 mod services;
 mod support;
+mod usage;

@@ -39,6 +39,7 @@ mod tls;
 pub mod trust;
 mod types;
 mod url;
+pub mod usage;
 mod users;
 pub mod v3;
 mod verifier;

@@ -19,6 +19,7 @@
 //! | `health`, `metrics`, `debug` | serve `/health`, `/metrics`, `/debug/vars` and `/config/local/log` |
 //! | `revocations` | serves `/weft/revoked` |
 //! | [`clients`] | records who uses the member, and serves `/weft/clients` |
+//! | `usage` | serves `/weft/usage` |
 //! | `parked` | serves waiting HTTP/1 watches outside hyper, to save memory |
 //! | `response`, `body`, `grpc_status` | build responses, track unsent data, and map errors to gRPC status codes |
 //!
@@ -60,6 +61,7 @@ mod route;
 pub(crate) mod stream;
 #[cfg(test)]
 mod testing;
+mod usage;
 mod v2;
 mod v3;
 pub mod worker_access;

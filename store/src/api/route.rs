@@ -15,7 +15,7 @@ use super::context::ApiContext;
 use super::response::{json, message, not_allowed, not_found, text};
 use super::v2::{keys, members, stats, users};
 use super::v3::{gateway, grpc};
-use super::{authorize, clients, debug, health, revocations};
+use super::{authorize, clients, debug, health, revocations, usage};
 use crate::auth::access::{AccessLevel, RouteAccess, find_route};
 use crate::client::escape_path;
 use crate::keyspace::v2::path;
@@ -137,6 +137,7 @@ async fn dispatch(
         "/config/local/log" => Box::pin(debug::log(api, from, body)).await,
         "/weft/revoked" => Box::pin(revocations::serve(api, from, (level, subpath), parts)).await,
         "/weft/clients" => Box::pin(clients::serve(api)).await,
+        "/weft/usage" => Box::pin(usage::serve(api, parts)).await,
         "/v2/machines" => members::machines(api),
         "/v2/members" => Box::pin(members::serve(api, from, (level, subpath), parts, body)).await,
         "/v2/stats/self" => Box::pin(stats::self_stats(api)).await,

@@ -209,6 +209,7 @@ pub static ROUTES: &[RouteAccess] = &[
     route("/weft/revoked", "GET,PUT", AccessLevel::Anybody, AccessLevel::Operator)
         .with_subpaths()
         .also_for_workers(),
+    route("/weft/usage", "GET", AccessLevel::Operator, AccessLevel::Operator),
 ];
 
 const fn unary(path: &'static str, json: &'static [&'static str], level: AccessLevel) -> Rpc {

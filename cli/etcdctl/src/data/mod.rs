@@ -5,3 +5,4 @@ pub mod backup;
 mod clients;
 pub mod migrate;
 pub mod store;
+mod usage;

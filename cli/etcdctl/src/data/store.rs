@@ -11,8 +11,9 @@ use clap::{Args, Subcommand};
 use cli_common::{connect::StoreArgs, exit::Exit, output::TextOrJson, store_binary::exec_store};
 
 use super::clients::{self, ClientsArgs};
+use super::usage::{self, UsageArgs};
 
-/// Inspect a store's clients or its data directory
+/// Inspect a store's clients, its size or its data directory
 #[derive(Debug, Args)]
 pub struct StoreCommandArgs {
     #[command(subcommand)]
@@ -24,6 +25,7 @@ impl StoreCommandArgs {
     pub fn store_mut(&mut self) -> Option<&mut StoreArgs> {
         match &mut self.command {
             StoreCommand::Clients(args) => Some(&mut args.store),
+            StoreCommand::Usage(args) => Some(&mut args.store),
             StoreCommand::Dump { .. } => None,
         }
     }
@@ -32,6 +34,7 @@ impl StoreCommandArgs {
 #[derive(Debug, Subcommand)]
 enum StoreCommand {
     Clients(ClientsArgs),
+    Usage(UsageArgs),
     /// Print all keys in a data directory with their remaining TTLs
     #[command(after_help = "\
 Examples:
@@ -62,6 +65,7 @@ Exit codes: 0 printed; 1 failed; 2 usage")]
 pub fn run(args: StoreCommandArgs, out: &mut dyn Write) -> Result<Exit> {
     match args.command {
         StoreCommand::Clients(args) => clients::run(&args, out),
+        StoreCommand::Usage(args) => usage::run(&args, out),
         StoreCommand::Dump { dir, wal_dir, output, hidden } => match dump(dir, wal_dir, output, hidden)? {},
     }
 }

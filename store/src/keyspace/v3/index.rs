@@ -68,6 +68,13 @@ impl KeyHistory {
         (!last.is_delete()).then_some(latest)
     }
 
+    /// Returns the revision and the encoded size of each change, oldest first. A deletion has no size.
+    pub(super) fn sizes(&self) -> impl Iterator<Item = (i64, Option<u64>)> {
+        self.versions
+            .iter()
+            .map(|version| (version.main, (!version.is_delete()).then_some(version.bytes.into())))
+    }
+
     /// Returns the put that a read sees just before the change `before`, if the key existed then, with the
     /// encoded size of its key-value pair.
     pub(super) fn visible_before(&self, before: Revision) -> Option<(Revision, usize)> {

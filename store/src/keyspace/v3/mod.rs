@@ -25,6 +25,7 @@
 //! | [`request`] | the replicated requests and their responses |
 //! | [`watch`] | which watches a change matches, and which notifications they get |
 //! | [`retention`] | automatic compaction |
+//! | [`usage`] | the sizes of the keys and their histories |
 //! | [`stored`] | the serialized form, for the disk and for snapshots |
 
 pub mod allowance;
@@ -42,6 +43,7 @@ pub mod request;
 pub mod response;
 pub mod retention;
 pub mod stored;
+pub mod usage;
 pub mod watch;
 pub mod write;
 
