@@ -1,7 +1,9 @@
 //! Renews a CA certificate, as `cfssl gencert -renewca` does. Certificates that the CA has already signed
 //! stay valid.
 
-use rcgen::{CertificateParams, IsCa, KeyIdMethod, SerialNumber};
+use std::time::Duration;
+
+use rcgen::{CertificateParams, CustomExtension, IsCa, KeyIdMethod, SerialNumber};
 use time::OffsetDateTime;
 use x509_parser::extensions::ParsedExtension;
 
@@ -13,8 +15,9 @@ use crate::{name, usage, x509};
 
 /// Renews a CA certificate, even an expired one, and returns it as PEM.
 ///
-/// The new certificate keeps the subject, key, key identifier and usages. Its validity period starts now and
-/// is as long as the old one. The file names are only used in error messages.
+/// The new certificate keeps the subject, key, key identifier and other extensions. Its validity period
+/// starts now and is as long as the old one, or `min_lifetime` if that is longer. The file names are only
+/// used in error messages.
 ///
 /// # Errors
 /// Fails like [`Authority::new`], except that the validity period is not checked. Also fails if part of the
@@ -25,6 +28,7 @@ pub fn renew(
     key_file: &str,
     key_pem: &[u8],
     serial: Serial,
+    min_lifetime: Duration,
     now: OffsetDateTime,
 ) -> Result<String, IssueError> {
     let old = Authority::read(file, cert_pem, key_file, key_pem)?;
@@ -35,7 +39,7 @@ pub fn renew(
         name::copy(cert.subject()).map_err(|why| IssueError::IssuerName { file: file.to_owned(), why })?;
     params.serial_number = Some(SerialNumber::from_slice(serial.as_bytes()));
     let span = old.not_after - old.not_before;
-    (params.not_before, params.not_after) = validity(BACKDATE, span.unsigned_abs(), now)?;
+    (params.not_before, params.not_after) = validity(BACKDATE, span.unsigned_abs().max(min_lifetime), now)?;
     for extension in cert.extensions() {
         match extension.parsed_extension() {
             ParsedExtension::BasicConstraints(constraints) => {
@@ -51,11 +55,16 @@ pub fn renew(
             ParsedExtension::AuthorityKeyIdentifier(_) => {
                 params.use_authority_key_identifier_extension = true;
             }
+            // kubeadm's CAs, for example, have an alternative name.
             _ => {
-                return Err(IssueError::OtherExtension {
-                    file: file.to_owned(),
-                    oid: extension.oid.to_id_string(),
-                });
+                let oid: Vec<u64> = extension
+                    .oid
+                    .iter()
+                    .ok_or_else(|| bad(format!("its extension {} cannot be copied", extension.oid)))?
+                    .collect();
+                let mut copy = CustomExtension::from_oid_content(&oid, extension.value.to_vec());
+                copy.set_criticality(extension.critical);
+                params.custom_extensions.push(copy);
             }
         }
     }

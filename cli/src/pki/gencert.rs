@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use pki::api::Envelope;
@@ -151,7 +152,15 @@ impl GencertArgs {
 
     fn renew(&self) -> anyhow::Result<Envelope> {
         let [(ca, ca_pem), (key, key_pem)] = self.signer.ca_files()?;
-        let cert = renew(&ca, &ca_pem, &key, &key_pem, Serial::random()?, OffsetDateTime::now_utc())?;
+        let cert = renew(
+            &ca,
+            &ca_pem,
+            &key,
+            &key_pem,
+            Serial::random()?,
+            Duration::ZERO,
+            OffsetDateTime::now_utc(),
+        )?;
         Ok(Envelope { cert: Some(cert), ..Envelope::default() })
     }
 }

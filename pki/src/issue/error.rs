@@ -70,17 +70,6 @@ pub enum IssueError {
         /// The reason why the name cannot be copied.
         why: &'static str,
     },
-    /// A renewed CA certificate would lack an extension.
-    #[error(
-        "{file}: this CA has the extension {oid}, which Weft cannot write: renew it with the program that \
-         created it"
-    )]
-    OtherExtension {
-        /// The file, as the caller named it.
-        file: String,
-        /// The extension's object identifier.
-        oid: String,
-    },
     /// A signing request is for a CA, which the profile does not allow.
     #[error(
         "{file}: the request is for a CA, but the profile does not allow that: sign it with a profile that \

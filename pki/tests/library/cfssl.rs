@@ -131,7 +131,16 @@ fn renewed_cfssl_ca_still_verifies_its_certificates() {
     // Renew the CA years after it has expired.
     let now = not_before(&ca.cert) + Duration::days(10 * 365);
     let serial = Serial::random().unwrap();
-    let renewed = renew("ca.pem", ca.cert.as_bytes(), "ca-key.pem", ca.key.as_bytes(), serial, now).unwrap();
+    let renewed = renew(
+        "ca.pem",
+        ca.cert.as_bytes(),
+        "ca-key.pem",
+        ca.key.as_bytes(),
+        serial,
+        std::time::Duration::ZERO,
+        now,
+    )
+    .unwrap();
     let old_der = der(&ca.cert);
     let new_der = der(&renewed);
     let [old, new] = [&old_der, &new_der].map(|der| X509Certificate::from_der(der).unwrap().1);

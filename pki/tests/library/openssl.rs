@@ -4,10 +4,12 @@
 use std::fs;
 use std::path::Path;
 
+use pki::cluster::EXPIRY;
 use pki::host::Host;
 use pki::issue::{Authority, IssueError};
 use pki::key::{Curve, KeyError, KeySpec, PrivateKey};
 use pki::profile::Profile;
+use pki::renew::renew;
 use pki::request::{CertRequest, Subject};
 use pki::serial::Serial;
 use pki::usage;
@@ -363,4 +365,28 @@ fn openssl_matches_hostnames_and_ip_addresses() {
     }
     let subject = openssl(dir, &["x509", "-in", "leaf.pem", "-noout", "-subject", "-nameopt", "utf8"]);
     assert!(subject.contains("上海"), "{subject}");
+}
+
+#[test]
+#[ignore = "needs openssl: tests/run"]
+fn renewed_ca_keeps_its_extensions_and_gets_the_minimum_lifetime() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let create = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=etcd-ca -days 10 \
+        -keyout ca-key.pem -out old.pem -addext subjectAltName=DNS:etcd-ca -addext \
+        nameConstraints=critical,excluded;DNS:example.org";
+    openssl(dir, &create.split(' ').collect::<Vec<_>>());
+    let [old, key] = ["old.pem", "ca-key.pem"].map(|name| fs::read(dir.join(name)).unwrap());
+    let authority = Authority::new("old.pem", &old, "ca-key.pem", &key, now()).unwrap();
+    let server = leaf(&authority, &www(), P256, &[], now()).issued.cert_pem;
+
+    let new = renew("old.pem", &old, "ca-key.pem", &key, Serial::random().unwrap(), EXPIRY, now()).unwrap();
+    write(dir, &[("new.pem", &new), ("server.pem", &server)]);
+
+    let extensions =
+        |file| openssl(dir, &["x509", "-in", file, "-noout", "-ext", "subjectAltName,nameConstraints"]);
+    assert_eq!(extensions("new.pem"), extensions("old.pem"));
+    let in_nine_years = (now() + time::Duration::days(9 * 365)).unix_timestamp().to_string();
+    let verified = openssl(dir, &["verify", "-attime", &in_nine_years, "-CAfile", "new.pem", "server.pem"]);
+    assert_eq!(verified.trim(), "server.pem: OK");
 }

@@ -1,5 +1,7 @@
 //! Tests which existing CRLs a CA agrees to extend.
 
+use std::time::Duration;
+
 use pki::issue::Authority;
 use pki::key::{Curve, KeySpec, RsaSize};
 use pki::renew::renew;
@@ -18,9 +20,16 @@ fn crl_is_extended_only_with_the_key_that_signed_it() {
         extend(&issuer.authority).unwrap();
 
         let key = issuer.key.as_bytes();
-        let renewed =
-            renew("ca.pem", issuer.cert.as_bytes(), "ca-key.pem", key, Serial::random().unwrap(), now)
-                .unwrap();
+        let renewed = renew(
+            "ca.pem",
+            issuer.cert.as_bytes(),
+            "ca-key.pem",
+            key,
+            Serial::random().unwrap(),
+            Duration::ZERO,
+            now,
+        )
+        .unwrap();
         extend(&Authority::new("ca.pem", renewed.as_bytes(), "ca-key.pem", key, now).unwrap()).unwrap();
 
         let error = extend(&ca(kind, now).authority).unwrap_err().to_string();

@@ -194,13 +194,21 @@ impl Authority {
         Ok(Self { signer, pem: String::from_utf8(pem).context(name)?, dir })
     }
 
-    /// Renews the CA's certificate for ten years with the same key, even if it has expired. Certificates that
-    /// it signed stay valid.
+    /// Renews the CA's certificate for at least ten years with the same key, even if it has expired.
+    /// Certificates that it signed stay valid.
     pub(crate) fn renew(dir: PathBuf, trusted: &str) -> Result<Self> {
         let [certificate, key] = ca_paths(&dir);
         let secret = disk::read(&key)?;
         let key_name = key.display().to_string();
-        let pem = renew::renew(files::CA, trusted.as_bytes(), &key_name, &secret, Serial::random()?, now())?;
+        let pem = renew::renew(
+            files::CA,
+            trusted.as_bytes(),
+            &key_name,
+            &secret,
+            Serial::random()?,
+            EXPIRY,
+            now(),
+        )?;
         disk::write_all(&[File { path: certificate, contents: pem, access: Access::Public }], true)?;
         Self::read(dir)
     }

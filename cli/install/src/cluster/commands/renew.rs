@@ -1,7 +1,7 @@
 //! `cli cluster renew`, which reissues the certificates, optionally with a new CA.
 
 use anyhow::{Result, ensure};
-use cli_common::{exit::Exit, hosts::Roster, output::with_causes};
+use cli_common::{exit::Exit, hosts::Roster, output::with_causes, section::plural};
 use cli_protocol::cluster::files;
 use pki::identity::HostId;
 
@@ -16,7 +16,7 @@ use crate::cluster::{
     authority::Authority,
     planning::{
         cluster_checks,
-        layout::{DesiredChange, Status},
+        layout::{DesiredChange, Layout, Status},
     },
     remote::Remote,
 };
@@ -53,14 +53,7 @@ pub(crate) async fn run<R: Remote>(
         }
         Ok(_) | Err(_) => None,
     };
-    let names: Vec<&str> = layout.targets.iter().map(|target| target.host.name.as_str()).collect();
-    let issuer_note = if rotates_ca { " from a new CA" } else { "" };
-    let expiry = layout.targets.iter().filter_map(|target| target.machine.days_until_expiry()).min();
-    let expiry = expiry.map_or(String::new(), |days| format!(". The current ones expire in {days} days"));
-    let text = format!(
-        "  {}: new certificates{issuer_note}, valid for ten years{expiry}. There is no downtime",
-        names.join(", ")
-    );
+    let text = describe(&layout, rotates_ca);
     if let Some(exit) = session.confirm(consent, &text, false)? {
         return Ok(exit);
     }
@@ -95,6 +88,20 @@ pub(crate) async fn run<R: Remote>(
     // Hosts whose certificates had expired may still be reconnecting, so only the store decides.
     cluster.has_failed |= health.code != Some(0) && cluster.read_store().await.is_err();
     Ok(cluster.finish())
+}
+
+/// Formats the plan.
+fn describe(layout: &Layout, rotates_ca: bool) -> String {
+    let names: Vec<&str> = layout.targets.iter().map(|target| target.host.name.as_str()).collect();
+    let issuer = if rotates_ca { "from a new CA" } else { "for them and for the CA, which keeps its key" };
+    let expiry = match layout.targets.iter().filter_map(|target| target.machine.days_until_expiry()).min() {
+        None => String::new(),
+        Some(..0) => ". A current one has expired".to_owned(),
+        Some(days) => {
+            format!(". The first of the current ones expires in {}", plural(days.unsigned_abs(), "day"))
+        }
+    };
+    format!("  {}: new certificates {issuer}. They are valid for ten years{expiry}", names.join(", "))
 }
 
 /// Rotates the CA: makes the hosts trust both CAs, reissues all certificates, and then removes the old CA.
