@@ -2,6 +2,7 @@
 //! real.
 
 mod by_hand;
+mod certificates;
 mod clouds;
 mod cni;
 mod cni_commands;

@@ -26,6 +26,8 @@ struct Problem {
     consequences: Vec<String>,
     /// Whether the text output shows this problem as a consequence of another one.
     is_explained: bool,
+    /// Whether something fails because of this problem, even if its code usually stands for a risk.
+    is_failure: bool,
 }
 
 /// A list of problems. It serializes as an array of messages; [`findings`] produces JSON with all fields.
@@ -41,7 +43,31 @@ impl Problems {
         line: String,
     ) {
         let subjects = subjects.into_iter().map(|subject| subject.to_string()).collect();
-        self.0.push(Problem { code, subjects, line, consequences: Vec::new(), is_explained: false });
+        self.0.push(Problem {
+            code,
+            subjects,
+            line,
+            consequences: Vec::new(),
+            is_explained: false,
+            is_failure: false,
+        });
+    }
+
+    /// Adds a problem that degrades the cluster, whatever its code.
+    pub(crate) fn add_failure(
+        &mut self,
+        code: Code,
+        subjects: impl IntoIterator<Item = impl ToString>,
+        line: String,
+    ) {
+        self.add(code, subjects, line);
+        if let Some(added) = self.0.last_mut() {
+            added.is_failure = true;
+        }
+    }
+
+    pub(crate) fn has_failure(&self) -> bool {
+        self.0.iter().any(|problem| problem.is_failure)
     }
 
     /// Adds problems given as `(subject, code, text)`. Subjects with the same code and text are merged into

@@ -62,12 +62,15 @@ pub(super) fn evaluate(
         }
     }
     let is_issuer = |ca: &Certificate| known.values().any(|(certificate, _)| certificate.signed_by(ca));
-    let authorities: Vec<(Certificate, BTreeSet<&str>)> = ca_certificates
+    let mut authorities: Vec<(Certificate, BTreeSet<&str>)> = ca_certificates
         .iter()
         .filter_map(|CertificateUse { by, der }| {
             Some((parse(der, now).filter(is_issuer)?, BTreeSet::from([by.as_str()])))
         })
         .collect();
+    // A file may have both the old and the renewed certificate of a CA, and clients then use the valid one.
+    let all: Vec<Certificate> = authorities.iter().map(|(ca, _)| ca.clone()).collect();
+    authorities.retain(|(ca, _)| !all.iter().any(|other| is_renewal_of(other, ca)));
     let expires_soon = |certificate: &Certificate| certificate.days_left < WARN_DAYS;
     // Any store client could have forged a host's report, so its certificate must not contribute names to the
     // renewal command.
@@ -105,7 +108,11 @@ pub(super) fn evaluate(
     };
     let mut problems = Problems::default();
     for (certificate, users) in &certificates {
-        if let Some(line) = line(certificate, users) {
+        let Some(line) = line(certificate, users) else { continue };
+        // Weft itself keeps trusting an expired CA, but other clients do not.
+        if certificate.status == Status::Expired {
+            problems.add_failure(Code::Certificate, users, line);
+        } else {
             problems.add(Code::Certificate, users, line);
         }
     }
@@ -118,6 +125,10 @@ pub(super) fn evaluate(
     };
     let in_use: Vec<InUse> = certificates.into_iter().map(in_use).collect();
     (!in_use.is_empty()).then_some(Certificates { in_use, problems })
+}
+
+fn is_renewal_of(new: &Certificate, old: &Certificate) -> bool {
+    new.subject == old.subject && old.signed_by(new) && new.days_left > old.days_left
 }
 
 fn parse(der: &[u8], now: OffsetDateTime) -> Option<Certificate> {

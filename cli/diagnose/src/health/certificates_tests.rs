@@ -95,7 +95,7 @@ fn expiring_certificate_is_reported_with_users_and_renewal_command() {
 }
 
 #[test]
-fn expiring_ca_is_replaced_first() {
+fn expiring_ca_is_renewed_first_and_keeps_its_key() {
     let certs = issued();
     let other = issued();
     let members = [used("member m1", &certs["server"])];
@@ -106,11 +106,33 @@ fn expiring_ca_is_replaced_first() {
         "a CA that signed nothing must not be counted: {text}"
     );
     assert!(text.contains("CN=Weft CA of ca.pem expires in 10 days"), "{text}");
-    assert_eq!(
-        text.matches("`cli pki init --hosts 10.0.0.1,10.0.0.2 --out DIR --force`").count(),
-        2,
-        "{text}"
-    );
+    assert_eq!(text.matches("`cli pki gencert -renewca ").count(), 1, "{text}");
+    let leaves = "after the CA is renewed, in the directory of ca-key.pem, run `cli pki init --hosts \
+        10.0.0.1,10.0.0.2 --out . --reuse-ca --force`";
+    assert!(text.contains(leaves), "{text}");
+}
+
+#[test]
+fn only_an_expired_certificate_or_ca_is_a_failure() {
+    let spec = |days: u64| ClusterSpec {
+        hosts: vec![Host::parse("10.0.0.1").unwrap()],
+        key: KeySpec::new("ecdsa", 256).unwrap(),
+        expiry: std::time::Duration::from_hours(days * 24),
+    };
+    let (ca, authority) = make_ca(&spec(100), VALID_FROM).unwrap();
+    let server = make_leaves(&spec(200), &authority, VALID_FROM).unwrap().remove(0).cert_pem;
+    let fails = |cas: &[&String], days| {
+        let uses = [used("member m1", server.as_bytes())];
+        let cas: Vec<_> = cas.iter().map(|pem| used("ca.pem", pem.as_bytes())).collect();
+        evaluate(&uses, &cas, &[], false, VALID_FROM + Duration::days(days)).unwrap().problems.has_failure()
+    };
+    assert!(!fails(&[&ca.cert_pem], 99));
+    assert!(fails(&[&ca.cert_pem], 101));
+
+    let (pem, key, serial) = (ca.cert_pem.as_bytes(), ca.key_pem.as_bytes(), Serial::random().unwrap());
+    let renewed = pki::renew::renew("", pem, "", key, serial, spec(300).expiry, VALID_FROM).unwrap();
+    assert!(!fails(&[&ca.cert_pem, &renewed], 101));
+    assert!(fails(&[&renewed], 201));
 }
 
 #[test]

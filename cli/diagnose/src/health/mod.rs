@@ -89,8 +89,9 @@ Examples:
   cli health --kube
   until cli health --store-only; do sleep 1; done
 
-Exit codes: 0 healthy; 1 degraded (a member, a host, a path or a service fails) or unhealthy (the store has \
-no quorum, or has an alarm); 2 usage. Risks such as an expiring certificate, an old backup or a slow disk \
+Exit codes: 0 healthy; 1 degraded (a member, a host, a path or a service fails, or a certificate has \
+expired) or unhealthy (the store has no quorum, or has an alarm); 2 usage. \
+Risks such as an expiring certificate, an old backup or a slow disk \
 are shown, but do not change the exit code without --strict; `cli help problems` explains the codes. With \
 --kube, healthy means that every Node has reported, and that no Node has a problem")]
 pub struct HealthArgs {

@@ -14,13 +14,19 @@ use pki::{
 };
 use weft_common::url::{self, HostPort};
 
+/// The advice for a CA. A new key would lock out every client whose certificate the old one has signed.
+const RENEW_CA: &str = "in the directory of ca-key.pem, run `cli pki gencert -renewca -ca=ca.pem \
+    -ca-key=ca-key.pem --out . --name ca-new --force`, and replace ca.pem with ca-new.pem there, on every \
+    host and for every client. All other certificates stay valid. The store and overlayd reload the file, \
+    but other clients, such as kube-apiserver, need a restart";
+
 /// The facts about a cluster that determine how its certificates are renewed.
 pub(super) struct Renewal {
     /// The members' names and addresses, in the format of `cli pki init --hosts`.
     hosts: String,
     /// The CAs in the CA file that have signed a certificate in use.
     authorities: Vec<Certificate>,
-    /// Whether one of the CAs expires soon and must be replaced first.
+    /// Whether one of the CAs expires soon and must be renewed first.
     is_ca_expiring: bool,
     /// Whether `cli cluster` manages this cluster.
     is_managed: bool,
@@ -60,15 +66,10 @@ impl Renewal {
         if is_ours && *is_managed {
             return "run `cli cluster renew` on the machine from which the cluster was installed".to_owned();
         }
-        if is_ours && *is_ca_expiring {
-            // A certificate becomes unusable when its CA expires.
-            return format!(
-                "replace the CA and all certificates that it signed: `cli pki init --hosts {hosts} --out \
-                 DIR --force`, then copy the files to the hosts as described in `cli help security` under \
-                 \"Replacing a compromised key manually\""
-            );
+        if authorities.contains(certificate) && certificate.self_signed {
+            return RENEW_CA.to_owned();
         }
-        let command = if is_ours {
+        let command = if is_issued_by_init(certificate) {
             format!("cli pki init --hosts {hosts} --out . --reuse-ca --force")
         } else if !authorities.iter().any(|ca| certificate.signed_by(ca)) {
             return format!(
@@ -80,9 +81,11 @@ impl Renewal {
         } else {
             return "get a new one with the same names from its CA, and replace the file with it".to_owned();
         };
-        let precondition =
-            if *is_ca_expiring { "after the CA is replaced" } else { "in the directory of ca-key.pem" };
-        format!("{precondition}, run `{command}`, and replace the old files with the new ones")
+        let order = if *is_ca_expiring { "after the CA is renewed, " } else { "" };
+        format!(
+            "{order}in the directory of ca-key.pem, run `{command}`, and replace the old files with \
+             the new ones"
+        )
     }
 }
 

@@ -44,8 +44,10 @@ pub(super) fn evaluate<'a>(
         return (Verdict::Unhealthy, "cluster is unhealthy".to_owned());
     }
 
+    let sections: Vec<&Problems> = sections.collect();
+    let has_failure = sections.iter().any(|problems| problems.has_failure());
     let mut others = Vec::new();
-    for (code, subjects) in sections.flat_map(Problems::causes) {
+    for (code, subjects) in sections.into_iter().flat_map(Problems::causes) {
         let is_silence = CAUSES.contains(&code) && subjects.iter().all(|host| silent.contains(host));
         if !is_silence && code.severity() != Severity::Warning {
             others.push(code);
@@ -65,7 +67,7 @@ pub(super) fn evaluate<'a>(
     let problems = count(others.len(), "problem");
     if others.is_empty() {
         (Verdict::Healthy, "cluster is healthy".to_owned())
-    } else if others.iter().all(|code| RISKS.contains(code)) {
+    } else if !has_failure && others.iter().all(|code| RISKS.contains(code)) {
         (Verdict::Healthy, format!("cluster is healthy, apart from {problems} above"))
     } else {
         (Verdict::Degraded, format!("cluster is degraded: {problems}"))

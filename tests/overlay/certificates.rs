@@ -1,0 +1,71 @@
+//! Tests that the advice of `cli health` about certificates keeps the store's other clients working. They use
+//! the tutorial's certificates, and etcd's own client stands for every program that uses Go's TLS.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use weft_tests::cluster::{Cluster, Server, set_clock};
+use weft_tests::command::{self, Output};
+use weft_tests::fabric::Fabric;
+use weft_tests::manual::block;
+use weft_tests::programs;
+use weft_tests::tutorial::{self, ENDPOINTS};
+use weft_tests::wait::{TIMEOUT, wait_for};
+
+/// Runs a script in the directory of the certificates, with `cli` in its `PATH`.
+fn shell(fabric: &Fabric, certs: &Path, script: &str) -> Result<Output> {
+    let mut bash = fabric.hosts[0].ns.command(programs::tool("bash")?)?;
+    let script = format!("set -e -o pipefail; PATH={}:$PATH; {script}", programs::directory()?.display());
+    command::run(bash.arg("-c").arg(script).current_dir(certs))
+}
+
+fn health(fabric: &Fabric, certs: &Path) -> Result<Output> {
+    let files = "--ca-file ca.pem --cert-file server.pem --key-file server-key.pem";
+    shell(fabric, certs, &format!("cli health --endpoints {ENDPOINTS} {files}"))
+}
+
+/// Writes a key with etcdctl, and the certificate of this name.
+fn put(fabric: &Fabric, certs: &Path, name: &str) -> Result<Output> {
+    let etcdctl = programs::tool("etcdctl")?;
+    let files = format!("--cacert ca.pem --cert {name}.pem --key {name}-key.pem");
+    shell(
+        fabric,
+        certs,
+        &format!("ETCDCTL_API=3 {} --endpoints {ENDPOINTS} {files} put k v", etcdctl.display()),
+    )
+}
+
+fn start<'f>(fabric: &'f Fabric, certs: &Path) -> Result<Cluster<'f>> {
+    let mut cluster = Cluster::on_fabric(fabric, Server::Weft, certs)?;
+    cluster.members.iter_mut().for_each(|member| member.push_flag("--client-cert-auth"));
+    cluster.start()?;
+    Ok(cluster)
+}
+
+#[test]
+fn expired_ca_fails_the_check_and_the_advice_repairs_it_without_a_restart() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let dir = tempfile::tempdir()?;
+    let certs = dir.path();
+    tutorial::make_certificates(certs)?;
+    // The CA was created just over five years ago.
+    let mut create_ca = Command::new(programs::ours("cli")?);
+    create_ca.args("pki gencert -initca -ca-key ca-key.pem --out . --force ca-csr.json".split(' '));
+    set_clock(&mut create_ca, -1830 * 86_400)?;
+    command::run(create_ca.current_dir(certs))?.ok()?;
+    let _cluster = start(&fabric, certs)?;
+
+    put(&fabric, certs, "server")?.exits(1)?;
+    let report = health(&fabric, certs)?;
+    let line = report.exits(1)?.lines().find(|line| line.contains("of ca.pem has expired"));
+    let advice = line.and_then(|line| line.split('`').nth(1)).with_context(|| report.to_string())?;
+    ensure!(advice == block("docs/reference/pki.md#renewing-the-ca", 0)?.command()?, "{advice}");
+
+    shell(&fabric, certs, &format!("{advice}; mv ca-new.pem ca.pem"))?.ok()?;
+    wait_for("a write", TIMEOUT, || put(&fabric, certs, "server")?.ok().map(drop))?;
+    let report = health(&fabric, certs)?;
+    ensure!(report.ok()?.contains("the first expires in 1824 days, no problems"), "{report}");
+    Ok(())
+}
