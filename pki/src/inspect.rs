@@ -134,6 +134,15 @@ impl Certificate {
         request_like(&self.der)
     }
 
+    /// Returns the subject key identifier in hexadecimal, by which the certificates of a CA refer to it.
+    pub fn key_id(&self) -> Option<String> {
+        let certificate = x509::certificate(&self.der).ok()?;
+        certificate.extensions().iter().find_map(|extension| match extension.parsed_extension() {
+            ParsedExtension::SubjectKeyIdentifier(id) => Some(hex::encode(id.0)),
+            _ => None,
+        })
+    }
+
     /// Whether `key` is this certificate's private key.
     pub fn belongs_to(&self, key: &Key) -> bool {
         self.public_key == key.public_key

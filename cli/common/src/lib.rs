@@ -6,6 +6,7 @@
 //! | [`output`], [`highlight`], [`section`], [`shortfall`] | print results, notes and errors |
 //! | [`replace`], [`run`], [`store_binary`] | replace files, and run other programs |
 //! | [`connect`], [`member`], [`kube`] | connect to the store or to the Kubernetes API |
+//! | [`known_clients`] | merge the members' tables of clients |
 //! | [`json`] | read JSON whose parts may be missing |
 //! | [`hosts`] | the inventory of a cluster's hosts, and the clusters that `cli` remembers |
 //! | [`network`], [`network_config`], [`protection`] | find a network in the store, edit its config, and acknowledge downgrades |
@@ -21,6 +22,7 @@ pub mod exit;
 pub mod highlight;
 pub mod hosts;
 pub mod json;
+pub mod known_clients;
 pub mod kube;
 pub mod member;
 pub mod network;

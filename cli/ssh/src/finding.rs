@@ -3,9 +3,10 @@
 use serde::Serialize;
 
 /// The names of the checks that `--ignore` accepts.
-pub const NAMES: [&str; 20] = [
+pub const NAMES: [&str; 21] = [
     "clones", "address", "system", "taken", "space", "clock", "ports", "length", "network", "version",
     "package", "store", "leaving", "login", "kernel", "docker", "rights", "backup", "names", "timer",
+    "clients",
 ];
 
 /// A problem or warning that a check has found.

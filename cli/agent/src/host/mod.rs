@@ -4,6 +4,7 @@
 
 mod adoption;
 mod aside;
+mod clients;
 mod containers;
 mod data;
 mod dns;
@@ -261,6 +262,7 @@ async fn handle_request(
         }
         Request::WithdrawNames(call) => call.respond(containers::withdraw_dns_records().await?),
         Request::ReadStore(call) => call.respond(store::read(call.endpoints.clone()).await?),
+        Request::ReadClients(call) => call.respond(clients::read(call.endpoints.clone()).await?),
         Request::ChangeStore(call) => {
             call.respond(store::change(call.endpoints.clone(), call.change.clone()).await?)
         }

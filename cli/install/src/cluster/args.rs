@@ -77,10 +77,12 @@ Installs the binaries from this binary's directory. Containers keep running. The
 Exit codes: 0 done, or nothing to do; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing was \
     changed")]
     Upgrade(MaintenanceArgs),
-    /// Renew the certificates of the CA and all hosts without downtime
+    /// Renew the certificates of the CA and all hosts
     #[command(after_help = "\
 The keys are kept, and the old certificates stay valid until they expire. If the CA's key is lost or \
-compromised, --new-ca creates a new CA. Certificates signed by the old CA are then rejected.
+compromised, --new-ca creates a new CA. Certificates signed by the old CA are then rejected, so the \
+command refuses while another client of the store, such as a Kubernetes API server, has one. --keep-old-ca \
+gives such clients time to switch, and --ignore clients locks them out.
 
 Exit codes: 0 done; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing was changed")]
     Renew(RenewArgs),
@@ -442,6 +444,10 @@ pub(crate) struct RenewArgs {
     /// Replace the CA. The old CA's key is not needed, but every host must be reachable
     #[arg(long)]
     pub(crate) new_ca: bool,
+    /// Keep trusting the old CA, so that the store's other clients can switch. A later `cli cluster renew`
+    /// ends that trust
+    #[arg(long, requires = "new_ca")]
+    pub(crate) keep_old_ca: bool,
     #[command(flatten)]
     pub(crate) maintenance: MaintenanceArgs,
 }

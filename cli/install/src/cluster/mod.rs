@@ -115,7 +115,7 @@ async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>)
             down::run(session, &maintenance.consent, *purge, lost).await
         }
         ClusterCommand::Upgrade(args) => upgrade::run(session, &args.consent).await,
-        ClusterCommand::Renew(args) => renew::run(session, &args.maintenance.consent, args.new_ca).await,
+        ClusterCommand::Renew(args) => renew::run(session, args).await,
         ClusterCommand::Backup { file, .. } => backup::run(session, file.as_deref()).await,
         ClusterCommand::Restore { file, restore_network_config, accepted, change } => {
             session.screen.shortfalls.accept(accepted);

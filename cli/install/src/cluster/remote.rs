@@ -1,11 +1,12 @@
 //! The [`Remote`] trait: everything that `cli cluster` commands can do to the hosts and the store. The
 //! commands have no other access, so tests can replace SSH with a simulated cluster.
 
-use std::{fmt, net::Ipv4Addr, path::Path};
+use std::{collections::BTreeMap, fmt, net::Ipv4Addr, path::Path};
 
 use anyhow::Result;
 use cli_common::{
     hosts::{Host, Roster},
+    known_clients::MemberTable,
     run::Output,
 };
 use cli_protocol::cluster::{
@@ -124,6 +125,13 @@ pub(crate) trait Remote {
 
     /// Reads the store at these client URLs, using the `admin.pem` of the host `through`.
     async fn read_store(&self, through: &InspectedHost, endpoints: &[String]) -> Result<StoreState>;
+
+    /// Reads the members' tables of clients, and returns them by the members' ids.
+    async fn read_clients(
+        &self,
+        through: &InspectedHost,
+        endpoints: &[String],
+    ) -> Result<BTreeMap<u64, MemberTable>>;
 
     /// Applies `change` to the store. Returns `false` if the change's precondition does not hold. After an
     /// error, the change may still have been applied.

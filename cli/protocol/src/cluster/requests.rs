@@ -1,8 +1,8 @@
 //! The requests that `cli cluster` sends to `cli host serve`, each with the type of its response.
 
-use std::{path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
-use cli_common::run::Output;
+use cli_common::{known_clients::MemberTable, run::Output};
 use overlay_api::containers::Name;
 
 use super::{
@@ -86,6 +86,8 @@ requests! {
     WithdrawNames -> ();
     /// Reads the store at these client URLs, with the host's `admin.pem`.
     ReadStore { endpoints: Vec<String> } -> StoreState;
+    /// Reads the members' tables of clients, and returns them by the members' ids.
+    ReadClients { endpoints: Vec<String> } -> BTreeMap<u64, MemberTable>;
     /// Changes the store. Returns whether the change's condition held.
     ChangeStore { endpoints: Vec<String>, change: StoreChange } -> bool;
     /// Saves the store's keys in a temporary file that lasts as long as the connection. Returns whether a

@@ -27,7 +27,7 @@ use pki::{
     serial::Serial,
 };
 use rustix::fs::{MemfdFlags, memfd_create};
-use store_client::{Client, Config, TlsFiles};
+use store_client::{Client, Config, TlsFiles, clients::TRANSIENT_UNIT};
 use time::OffsetDateTime;
 
 use crate::{
@@ -169,9 +169,12 @@ async fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateT
          cluster up` updates the file, or explains what to do",
         endpoints[0]
     );
-    let leaves = cluster::make_leaves(&spec, &authority, now)?;
-    let admin = leaves.iter().find(|leaf| leaf.name == "admin").context("there is no admin certificate")?;
-    Ok(vec![ca, PemFile::in_memory(&admin.cert_pem)?, PemFile::in_memory(&admin.key_pem)?])
+    // The unit tells the members that this certificate will not be used again.
+    let (mut request, profile) = cluster::leaf("admin", &spec);
+    request.subject.organizational_unit = Some(TRANSIENT_UNIT.to_owned());
+    let key = PrivateKey::generate(KEY)?;
+    let admin = authority.issue(&request, &profile, &key, Serial::random()?, now)?;
+    Ok(vec![ca, PemFile::in_memory(&admin.cert_pem)?, PemFile::in_memory(key.to_pem())?])
 }
 
 /// Returns the index of the first endpoint to present its certificate, and that certificate.

@@ -17,7 +17,7 @@ use cli_common::{
 use cli_protocol::cluster::{files, store_wire::StoreChange, wire::Service};
 use cli_ssh::finding::Finding;
 
-use super::session::Session;
+use super::{clients, session::Session};
 use crate::cluster::{
     apply::{steps, steps::Cluster},
     args::ConsentArgs,
@@ -99,6 +99,7 @@ pub(super) async fn run<R: Remote>(
         Ok(authority) => authority,
         Err(error) => return Ok(Next::Exit(session.abort(&format!(": {}.", with_causes(&error))))),
     };
+    Box::pin(name_clients(session, layout, &hosts)).await;
     if let Some(exit) = session.confirm(consent, &describe(&hosts, is_stopped), false)? {
         return Ok(Next::Exit(exit));
     }
@@ -109,6 +110,21 @@ pub(super) async fn run<R: Remote>(
         Box::pin(move_hosts(session, layout, &authority, &hosts)).await.context(UNFINISHED)?;
     }
     Ok(Next::InspectAgain)
+}
+
+/// Names the clients that use the old addresses of members. They cannot stop the move, because those
+/// addresses are gone already.
+async fn name_clients<R: Remote>(session: &Session<'_, R>, layout: &Layout, hosts: &[Move]) {
+    let members: Vec<&Move> =
+        hosts.iter().filter(|host| host.old.is_store && host.has_new_address()).collect();
+    if members.is_empty() {
+        return;
+    }
+
+    let clients = clients::read(session.remote, layout).await;
+    let users = members.iter().filter_map(|member| clients.check_move(&member.old.name, member.addresses()));
+    let findings: Vec<Finding> = users.chain(clients.doubts("still use an old address")).collect();
+    session.screen.print_findings(&findings);
 }
 
 /// Cancels the move of a host whose recorded public address still answers. SSH may just take another way to

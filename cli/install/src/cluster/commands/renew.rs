@@ -6,36 +6,71 @@ use cli_protocol::cluster::files;
 use pki::identity::HostId;
 
 use super::{
+    clients,
     maintenance::{begin, report_findings},
     session::Session,
     survey,
 };
 use crate::cluster::{
     apply::steps::Cluster,
-    args::ConsentArgs,
+    args::RenewArgs,
     authority::Authority,
     planning::{
+        clients::{Clients, list},
         cluster_checks,
         layout::{DesiredChange, Layout, Status},
     },
     remote::Remote,
 };
 
+const UNFINISHED: &str =
+    "the old CA is still trusted. Run the same command again when every host is reachable";
+
+/// What a run does with the CA.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    /// Renews its certificate with the same key.
+    Renew,
+    /// Begins a rotation, and stops while the hosts trust both CAs.
+    BeginRotation,
+    /// Completes a rotation, which an earlier run may have begun.
+    Rotate,
+}
+
 /// Issues new certificates for all keys. This does not need the store, which may be down because the
 /// certificates have expired.
-pub(crate) async fn run<R: Remote>(
-    session: &Session<'_, R>,
-    consent: &ConsentArgs,
-    new_ca: bool,
-) -> Result<Exit> {
+pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &RenewArgs) -> Result<Exit> {
+    let RenewArgs { new_ca, keep_old_ca, ref maintenance } = *args;
+    let consent = &maintenance.consent;
     let Some(mut layout) = survey::inspect(session, DesiredChange::default()).await? else {
         return Ok(Exit::Usage);
     };
     let trusted = layout.trusted().pem.clone();
     // Two trusted CAs mean that a CA rotation was interrupted.
     let is_mid_rotation = layout.trusted().count() > 1;
-    let rotates_ca = new_ca || is_mid_rotation;
-    let mut findings = if rotates_ca { cluster_checks::locked_out(&layout) } else { Vec::new() };
+    let step = if keep_old_ca {
+        Step::BeginRotation
+    } else if new_ca || is_mid_rotation {
+        Step::Rotate
+    } else {
+        Step::Renew
+    };
+    let key_dir = session.authorities.find_key_dir(&trusted, consent.ca.as_deref());
+
+    let clients = Box::pin(clients::read(session.remote, &layout)).await;
+    let mut findings = match step {
+        _ if trusted.is_empty() => Vec::new(),
+        Step::Renew => clients.check_renewal(days_until_expiry(&layout, &["ca"]).unwrap_or_default()),
+        Step::BeginRotation => Vec::from_iter(clients.doubts("have to switch too")),
+        Step::Rotate => {
+            let begun = layout.trusted().first().filter(|_| is_mid_rotation && key_dir.is_ok());
+            clients::overridden(session, clients.check_rotation(begun))
+        }
+    };
+    let is_seamless = step != Step::Rotate || findings.is_empty();
+    if step != Step::Renew {
+        findings.extend(cluster_checks::locked_out(&layout));
+    }
     if layout.status == Status::Stopped && layout.targets.is_empty() && !layout.survey.machines.is_empty() {
         findings.push(cluster_checks::no_quorum(&layout));
     }
@@ -46,33 +81,41 @@ pub(crate) async fn run<R: Remote>(
         session.screen.print("nothing to do: there is no cluster yet. `cli cluster up` creates one");
         return Ok(Exit::Success);
     }
-    let key_dir = match session.authorities.find_key_dir(&trusted, consent.ca.as_deref()) {
+    let key_dir = match key_dir {
         Ok(key_dir) if is_mid_rotation || !new_ca => Some(key_dir),
         Err(error) if !new_ca => {
             return Ok(session.abort(&format!(": {}. If it is lost, add --new-ca.", with_causes(&error))));
         }
         Ok(_) | Err(_) => None,
     };
-    let text = describe(&layout, rotates_ca);
+    let text = describe(&layout, step) + if is_seamless { ". There is no downtime" } else { "" };
     if let Some(exit) = session.confirm(consent, &text, false)? {
         return Ok(exit);
     }
     for target in &mut layout.targets {
         target.work.certificates = files::certificates_of(&target.host).to_vec();
+        // Clients that have not switched yet accept only the old CA's certificates from the members.
+        target.work.certificates.retain(|name| step != Step::BeginRotation || *name != "server");
     }
     let mut cluster = begin(session, &layout).await?;
     let authority = match key_dir {
-        Some(key_dir) if rotates_ca => Authority::open(key_dir, &trusted)?,
+        Some(key_dir) if step != Step::Renew => Authority::open(key_dir, &trusted)?,
         Some(key_dir) => Authority::renew(key_dir, &trusted)?,
         None => session.authorities.create(&layout.roster.hosts[0].host)?,
     };
-    if rotates_ca {
-        rotate_ca(&mut cluster, authority, &trusted, layout.status).await?;
-        if layout.status == Status::Working {
-            session.add_fingerprints(&cluster.targets);
+    match step {
+        Step::Renew => cluster.issue_certificates(&authority, |_| true).await?,
+        Step::BeginRotation => {
+            let both = add_ca(&mut cluster, authority, &trusted).await?;
+            session.screen.print(&describe_switch(&clients, &both));
         }
-    } else {
-        cluster.issue_certificates(&authority, |_| true).await?;
+        Step::Rotate => {
+            let both = add_ca(&mut cluster, authority, &trusted).await?;
+            remove_old_ca(&mut cluster, &both, layout.status).await?;
+        }
+    }
+    if step != Step::Renew && layout.status == Status::Working {
+        session.add_fingerprints(&cluster.targets);
     }
     session.screen.step(&format!(
         "{} of {} hosts have new certificates",
@@ -90,41 +133,72 @@ pub(crate) async fn run<R: Remote>(
     Ok(cluster.finish())
 }
 
-/// Formats the plan.
-fn describe(layout: &Layout, rotates_ca: bool) -> String {
-    let names: Vec<&str> = layout.targets.iter().map(|target| target.host.name.as_str()).collect();
-    let issuer = if rotates_ca { "from a new CA" } else { "for them and for the CA, which keeps its key" };
-    let expiry = match layout.targets.iter().filter_map(|target| target.machine.days_until_expiry()).min() {
-        None => String::new(),
-        Some(..0) => ". A current one has expired".to_owned(),
-        Some(days) => {
-            format!(". The first of the current ones expires in {}", plural(days.unsigned_abs(), "day"))
-        }
-    };
-    format!("  {}: new certificates {issuer}. They are valid for ten years{expiry}", names.join(", "))
+/// Returns the number of days until the first of the hosts' certificates with these names expires.
+fn days_until_expiry(layout: &Layout, names: &[&str]) -> Option<i64> {
+    let machines = layout.targets.iter().map(|target| &target.machine);
+    machines.flat_map(|machine| names.iter().filter_map(|name| machine.days_until_expiry(name))).min()
 }
 
-/// Rotates the CA: makes the hosts trust both CAs, reissues all certificates, and then removes the old CA.
-async fn rotate_ca<R: Remote>(
+/// Formats the plan.
+fn describe(layout: &Layout, step: Step) -> String {
+    let names: Vec<&str> = layout.targets.iter().map(|target| target.host.name.as_str()).collect();
+    let work = match step {
+        Step::Renew => "new certificates for ten years, also for the CA, which keeps its key",
+        Step::BeginRotation => "trust a new CA beside the old one, and get new client certificates from it",
+        Step::Rotate => {
+            "new certificates from a new CA, valid for ten years, and no more trust in the old CA"
+        }
+    };
+    let expiry = match days_until_expiry(layout, &["ca", "server", "admin", "overlay"]) {
+        None => String::new(),
+        Some(..0) => ". A current certificate has expired".to_owned(),
+        Some(days) => {
+            format!(". The first current certificate expires in {}", plural(days.unsigned_abs(), "day"))
+        }
+    };
+    format!("  {}: {work}{expiry}", names.join(", "))
+}
+
+/// Returns the steps that remain for the operator while the hosts trust both CAs.
+fn describe_switch(clients: &Clients, new_ca: &Authority) -> String {
+    let known = list(&clients.with_tls().collect::<Vec<_>>());
+    format!(
+        "The old CA is still trusted. Switch each of the store's other clients:{known}\n  \
+         1. Replace its CA file with a host's {}, which has both CAs.\n  \
+         2. Unless it uses a host's own files, give it a certificate with the same common name, \
+         signed with {}.\n  \
+         3. Restart it.\n\
+         Then end the trust in the old CA with `cli cluster renew`.",
+        files::CA,
+        new_ca.key_path().display()
+    )
+}
+
+/// Makes the hosts trust both CAs, and then issues their certificates from the new one.
+async fn add_ca<R: Remote>(
     cluster: &mut Cluster<'_, R>,
     new_ca: Authority,
     trusted: &str,
-    status: Status,
-) -> Result<()> {
-    const UNFINISHED: &str =
-        "the old CA is still trusted. Run the same command again when every host is reachable";
-    // Hosts trust both CAs until every host has its new certificates.
-    let new_ca_pem = new_ca.own_certificate().to_owned();
+) -> Result<Authority> {
     let both = new_ca.also_trusting(trusted);
     cluster.trust(&both.pem).await?;
     ensure!(cluster.unfinished.is_empty(), UNFINISHED);
     cluster.issue_certificates(&both, |_| true).await?;
     ensure!(cluster.unfinished.is_empty(), UNFINISHED);
-    cluster.trust(&new_ca_pem).await?;
-    ensure!(cluster.unfinished.is_empty(), UNFINISHED);
     cluster
         .screen
         .print(&format!("Keep a copy of {} where nobody else can read it.", both.key_path().display()));
+    Ok(both)
+}
+
+/// Makes the hosts trust only the new CA, from which each of them must have its certificates.
+async fn remove_old_ca<R: Remote>(
+    cluster: &mut Cluster<'_, R>,
+    new_ca: &Authority,
+    status: Status,
+) -> Result<()> {
+    cluster.trust(new_ca.own_certificate()).await?;
+    ensure!(cluster.unfinished.is_empty(), UNFINISHED);
     if status == Status::Working && cluster.targets.len() == cluster.roster.hosts.len() {
         let leaving_ids: Vec<HostId> = cluster.roster.leaving.iter().map(|leaver| leaver.entry.id).collect();
         let names = cluster.roster.unrevoked.clone();

@@ -16,7 +16,7 @@ use overlay_api::{config::network::NetworkConfig, wire::env::SubnetFile};
 use overlay_types::{Family, Subnet};
 
 use super::{
-    loss,
+    clients, loss,
     new_address::{self, Next},
     session::Session,
     survey,
@@ -231,6 +231,7 @@ pub(super) async fn plan<R: Remote>(
                 finding => finding,
             },
         );
+        findings.extend(Box::pin(clients::check_removals(session, &layout)).await);
     }
     let is_teardown = layout.roster.hosts.is_empty() && !layout.departures.is_empty();
     let can_restart = may_restart && departure.is_none() && !plan::is_empty(&layout);

@@ -3,6 +3,7 @@
 
 use std::{
     cell::{Cell, RefCell},
+    collections::BTreeMap,
     fs,
     future::poll_fn,
     net::Ipv4Addr,
@@ -17,6 +18,7 @@ use clap::{Args as _, FromArgMatches as _};
 use cli_common::{
     exit::Exit,
     hosts::{self, Host, locate::Inventory},
+    known_clients::MemberTable,
     output::with_causes,
     run::Output,
 };
@@ -254,6 +256,14 @@ impl Remote for SimulatedRemote {
 
     async fn read_store(&self, through: &InspectedHost, endpoints: &[String]) -> Result<StoreState> {
         self.run_on(through, |world, at| world.read_store(at, endpoints)).await
+    }
+
+    async fn read_clients(
+        &self,
+        through: &InspectedHost,
+        endpoints: &[String],
+    ) -> Result<BTreeMap<u64, MemberTable>> {
+        self.run_on(through, |world, at| world.read_clients(at, endpoints)).await
     }
 
     async fn change_store(

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | No current member's data is moved aside, no second store is bootstrapped, only hosts in the roster are installed, and every host list can be parsed | [`world`] |
 //! | A restore ends no protection, only a protection that a command line names is acknowledged, and hosts report exactly the other downgrades | [`world`] |
+//! | No command locks out a foreign client, unless it has `--ignore clients` or says that it cannot tell | [`clients`] |
 //! | Statements about certificates and members, and "nothing was changed", are true when they are printed | [`Simulation::step`] |
 //! | Once fault injection stops, following the printed advice produces a working cluster in a few commands | [`advice`], [`Simulation::assert_works`] |
 //!
@@ -18,6 +19,7 @@ mod admin;
 mod advice;
 mod changes;
 mod choices;
+mod clients;
 mod encryption;
 mod incidents;
 mod recovery;
@@ -93,6 +95,10 @@ impl Simulation {
                 self.world().named.insert(protection);
             }
         }
+        if let Some(client) = &mut self.world().foreign_client {
+            client.may_lose_access |= command_line.contains("--ignore clients");
+            client.was_missed = true;
+        }
         self.log.push(format!("{admin}$ {command_line}"));
         self.admins[admin].start(
             &self.world,
@@ -113,6 +119,7 @@ impl Simulation {
             assert!(matches!(exit, Exit::Success | Exit::Failure) || !command.has_changed_anything());
         }
         self.world().settle();
+        self.world().connect_foreign_client();
         exit
     }
 
@@ -120,6 +127,9 @@ impl Simulation {
     fn assert_output_is_accurate(&self, line: &str, command: &Command) {
         let mut world = self.world();
         assert!(!line.starts_with("Nothing was changed") || !command.has_changed_anything());
+        if let Some(client) = &mut world.foreign_client {
+            client.may_lose_access |= client.was_missed && line.contains("may lose access, because");
+        }
         if let Some(healthy) =
             line.strip_prefix("store: ").filter(|line| line.ends_with("members are healthy"))
         {

@@ -17,11 +17,11 @@ use super::{
     world::{Disk, SimulatedMachine, identity},
 };
 
-const MACHINES: u8 = 6;
+pub(super) const MACHINES: u8 = 6;
 /// The number of commands in one random history.
 const COMMANDS: usize = 10;
 
-fn seeds() -> Range<u64> {
+pub(super) fn seeds() -> Range<u64> {
     let Ok(range) = std::env::var("WEFT_SEEDS") else { return 0..20 };
     let (first, end) = range.split_once("..").expect("WEFT_SEEDS=FIRST..END");
     first.parse().unwrap()..end.parse().unwrap()
@@ -115,7 +115,7 @@ impl Simulation {
     }
 
     /// Interleaves random commands and faults, and then checks that the cluster recovers.
-    fn run_random_history(&mut self) {
+    pub(super) fn run_random_history(&mut self) {
         self.world().has_faults = true;
         for machine in self.world().machines.iter_mut().skip(1).step_by(2) {
             machine.has_docker = true;
@@ -324,6 +324,8 @@ impl Simulation {
     fn recover(&mut self, initial_up: &str, snapshots: &[(usize, Disk)]) {
         self.log.push("# the faults end".to_owned());
         self.world().has_faults = false;
+        // Only the operator can move a foreign client to a new CA, which the advice may require.
+        self.world().foreign_client = None;
         for machine in &mut self.world().machines {
             machine.is_on = true;
             machine.has_ssh = true;

@@ -31,6 +31,7 @@ use pki::{
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, json};
 
+use super::clients::ForeignClient;
 use crate::cluster::{
     planning::{credentials::certificates, journal::Journal, plan::VERSION},
     remote::Operation,
@@ -250,6 +251,7 @@ pub(super) struct World {
     /// A cache of signature checks, keyed by CA bundle and certificate.
     signatures: BTreeMap<(String, String), bool>,
     next_member: u64,
+    pub(super) foreign_client: Option<ForeignClient>,
 }
 
 pub(super) fn identity(pem: &str) -> Option<CertificateIdentity> {
@@ -289,6 +291,7 @@ impl World {
             removals: BTreeMap::new(),
             signatures: BTreeMap::new(),
             next_member: 0,
+            foreign_client: None,
         }
     }
 

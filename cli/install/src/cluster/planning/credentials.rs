@@ -30,6 +30,11 @@ impl TrustedCas {
         self.certificates.len()
     }
 
+    /// Returns the CA that signs new certificates.
+    pub(crate) fn first(&self) -> Option<&Certificate> {
+        self.certificates.first()
+    }
+
     /// Returns whether one of these CAs has signed the first certificate in `pem`.
     pub(super) fn has_signed(&self, pem: &str) -> bool {
         let first = certificates(pem).into_iter().next();

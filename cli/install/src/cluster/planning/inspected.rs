@@ -42,12 +42,10 @@ impl InspectedHost {
         self.facts.weft.needs_binaries()
     }
 
-    /// Returns the number of days until the first of the machine's certificates expires, including its CA's.
-    pub(crate) fn days_until_expiry(&self) -> Option<i64> {
+    /// Returns the number of days until the machine's certificate of this name expires.
+    pub(crate) fn days_until_expiry(&self, name: &str) -> Option<i64> {
         let now = OffsetDateTime::from_unix_timestamp(self.facts.unix_ms / 1000).ok()?;
-        let names = ["ca", "server", "admin", "overlay"].map(|name| files::certificate(name)[0].clone());
-        let pems = names.iter().filter_map(|name| self.facts.weft.files.get(name));
-        pems.filter_map(|pem| Some(certificate(pem, now)?.days_left)).min()
+        Some(certificate(self.file(&files::certificate(name)[0])?, now)?.days_left)
     }
 
     pub(crate) fn file(&self, path: &str) -> Option<&str> {

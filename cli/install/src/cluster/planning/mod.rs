@@ -12,6 +12,7 @@
 //! | Preflight checks | [`access`], [`checks`], [`cluster_checks`], [`logins`], [`ports`], [`releases`] |
 //! | Computing the remaining work on each host | [`plan`], [`target`], [`firewall`], [`docker`], [`dns`], [`discovery`], [`tunnel`], [`maintenance`] |
 //! | Taking over a cluster that was installed by hand | [`adoption`] |
+//! | Keeping the store's other clients working | [`clients`] |
 //! | Advice for the projects on a host that leaves | [`loss`] |
 
 pub(super) mod access;
@@ -19,6 +20,7 @@ pub(super) mod address;
 pub(super) mod adoption;
 pub(super) mod change;
 pub(super) mod checks;
+pub(super) mod clients;
 pub(super) mod cluster_checks;
 pub(super) mod credentials;
 pub(super) mod discovery;

@@ -16,7 +16,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use cli_common::{hosts::Host, run::Output};
+use cli_common::{hosts::Host, known_clients::MemberTable, run::Output};
 use cli_protocol::cluster::{
     adoption::{Daemon, ExistingStore, Installation, Switch},
     requests,
@@ -178,6 +178,15 @@ impl Remote for OverSsh<'_> {
 
     async fn read_store(&self, through: &InspectedHost, endpoints: &[String]) -> Result<StoreState> {
         let request = requests::ReadStore { endpoints: endpoints.to_vec() };
+        self.login(&through.ssh).await?.connection.request(request).await
+    }
+
+    async fn read_clients(
+        &self,
+        through: &InspectedHost,
+        endpoints: &[String],
+    ) -> Result<BTreeMap<u64, MemberTable>> {
+        let request = requests::ReadClients { endpoints: endpoints.to_vec() };
         self.login(&through.ssh).await?.connection.request(request).await
     }
 

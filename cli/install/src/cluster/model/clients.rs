@@ -1,0 +1,196 @@
+//! Simulates a foreign client of the store, such as a Kubernetes API server, and tests that no command locks
+//! it out unless the operator has accepted that.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::Result;
+use cli_common::{
+    exit::Exit::{Success, Unchanged},
+    known_clients::{
+        ClientRecord, MemberTable,
+        samples::{NOW_MS, record, table},
+    },
+};
+use cli_protocol::cluster::files;
+use pki::{issue, key::PrivateKey, profile::Profile, request::CertRequest, serial::Serial};
+use time::OffsetDateTime;
+
+use super::{
+    Simulation,
+    regressions::cluster,
+    seeded::{MACHINES, seeds},
+    world::{SimulatedMember, World, identity},
+};
+use crate::cluster::planning::credentials::certificates;
+
+/// How findings name the client.
+const NAME: &str = "at 10.91.0.200 (connected)";
+
+/// A client on another machine, which stays connected to every member that it can use.
+#[derive(Debug, Default)]
+pub(super) struct ForeignClient {
+    certificate: String,
+    /// The contents of its CA file.
+    trusted: String,
+    /// The ids of the members that have admitted it.
+    known_to: BTreeSet<u64>,
+    /// Whether the latest command has not found it in any table.
+    pub(super) was_missed: bool,
+    /// Whether a command had `--ignore clients`, or has missed it and said that it may have.
+    pub(super) may_lose_access: bool,
+}
+
+impl World {
+    /// Returns whether the foreign client and the member on this machine accept each other's certificates.
+    fn admits_foreign_client(&mut self, index: usize) -> bool {
+        let Some(client) = &self.foreign_client else { return false };
+        let (certificate, trusted) = (client.certificate.clone(), client.trusted.clone());
+        let server = self.machines[index].certificate("server").to_owned();
+        self.accepts(index, &certificate) && self.has_signed(&trusted, &server)
+    }
+
+    /// Connects the foreign client to the running members, and asserts that none that knows it refuses it.
+    pub(super) fn connect_foreign_client(&mut self) {
+        for member in self.store.members.clone() {
+            let Some(address) = self.running(&member).map(|machine| machine.address) else { continue };
+            let is_admitted = self.admits_foreign_client(self.index_of(address));
+            let Some(client) = &mut self.foreign_client else { return };
+            if is_admitted {
+                client.known_to.insert(member.id);
+            } else if client.known_to.contains(&member.id) {
+                assert!(client.may_lose_access, "{} has locked out the foreign client", member.name);
+            }
+        }
+    }
+
+    /// Returns the tables of the running members, unless the command cannot reach the store.
+    pub(super) fn read_clients(
+        &mut self,
+        through: usize,
+        endpoints: &[String],
+    ) -> Result<BTreeMap<u64, MemberTable>> {
+        let tables = self.read_store(through, endpoints).map(|_| self.client_tables());
+        if let Some(client) = &mut self.foreign_client {
+            client.was_missed =
+                !tables.iter().flat_map(BTreeMap::keys).any(|id| client.known_to.contains(id));
+        }
+        tables
+    }
+
+    fn client_tables(&self) -> BTreeMap<u64, MemberTable> {
+        let of_member = |member: &SimulatedMember| {
+            self.running(member)?;
+            let client = self.foreign_client.iter().filter(|client| client.known_to.contains(&member.id));
+            let entries: Vec<_> = client.map(ForeignClient::entry).collect();
+            Some((member.id, table(&entries)))
+        };
+        self.store.members.iter().filter_map(of_member).collect()
+    }
+}
+
+impl ForeignClient {
+    fn entry(&self) -> ClientRecord {
+        let mut entry = record("grpc-go", "api", [10, 91, 0, 200], NOW_MS);
+        entry.connections = 1;
+
+        let certificate = entry.id.certificate.as_mut().unwrap();
+        let own = &certificates(&self.certificate)[0];
+        let issuer = certificates(&self.trusted).into_iter().find(|ca| own.signed_by(ca));
+        certificate.issuer_key_id = issuer.unwrap().key_id();
+        certificate.revoked_by =
+            identity(&self.certificate).unwrap().revocations().map(|one| one.to_string()).collect();
+        entry
+    }
+}
+
+impl Simulation {
+    /// Starts the foreign client with a copy of web1's CA file and this certificate.
+    fn start_client(&mut self, certificate: String) {
+        let mut world = self.world();
+        let trusted = world.machines[0].file(files::CA).to_owned();
+        world.foreign_client = Some(ForeignClient { certificate, trusted, ..ForeignClient::default() });
+        world.connect_foreign_client();
+    }
+
+    /// Issues a certificate from the first CA in web1's CA file.
+    fn own_certificate(&self) -> String {
+        let trusted = self.world().machines[0].file(files::CA).to_owned();
+        let dir = self.admins[0].authorities().find_key_dir(&trusted, None).unwrap();
+        let (ca_key, now) = (std::fs::read(dir.join("ca-key.pem")).unwrap(), OffsetDateTime::now_utc());
+        let authority = issue::Authority::new("", trusted.as_bytes(), "", &ca_key, now).unwrap();
+
+        let request = CertRequest::parse("", br#"{"CN": "api"}"#).unwrap();
+        let key = PrivateKey::generate(request.key).unwrap();
+        authority.issue(&request, &Profile::default(), &key, Serial::random().unwrap(), now).unwrap().cert_pem
+    }
+
+    fn copy_of_admin_certificate(&self, index: usize) -> String {
+        self.world().machines[index].certificate("admin").to_owned()
+    }
+}
+
+/// The invariant is in `World::connect_foreign_client`.
+#[test]
+fn no_history_locks_out_a_foreign_client_without_the_flag() {
+    let mut refusals = 0;
+    for seed in seeds() {
+        let mut sim = Simulation::new(seed, MACHINES);
+        sim.expect(0, "up @1 @2 @3 @4", Success, "");
+        let certificate =
+            if seed % 2 == 0 { sim.own_certificate() } else { sim.copy_of_admin_certificate(1) };
+        sim.start_client(certificate);
+
+        sim.run_random_history();
+        refusals += sim.log.iter().filter(|line| line.contains("add --ignore clients")).count();
+    }
+    assert!(refusals > 0 || seeds().count() < 10, "no history has threatened the client");
+}
+
+#[test]
+fn ca_is_replaced_once_the_client_has_switched() {
+    let mut sim = cluster("@1 @2 @3 @4");
+    sim.expect(0, "renew", Success, "There is no downtime");
+    sim.start_client(sim.own_certificate());
+    sim.expect(0, "renew", Success, NAME);
+
+    sim.expect(0, "renew --new-ca", Unchanged, NAME);
+    sim.expect(0, "renew --new-ca --keep-old-ca", Success, NAME);
+    sim.expect(1, "renew", Unchanged, NAME);
+    sim.expect(1, "up", Success, "nothing to do");
+
+    sim.start_client(sim.own_certificate());
+    sim.expect(1, "renew", Success, "4 of 4 hosts have new certificates");
+    assert_eq!(certificates(sim.world().machines[0].file(files::CA)).len(), 1);
+    sim.assert_works();
+}
+
+#[test]
+fn flag_overrides_a_refusal_and_the_client_is_still_named() {
+    for command in ["renew --new-ca", "remove web2"] {
+        let mut sim = cluster("@1 @2 @3 @4");
+        sim.start_client(sim.copy_of_admin_certificate(1));
+        sim.expect(0, command, Unchanged, NAME);
+        sim.expect(0, &format!("{command} --ignore clients"), Success, NAME);
+        assert!(!sim.world().admits_foreign_client(0));
+    }
+}
+
+#[test]
+fn plans_name_the_clients_of_an_address_that_goes_away() {
+    let mut sim = cluster("@1 @2 @3");
+    sim.start_client(sim.own_certificate());
+    sim.world().machines[2].is_on = false;
+    sim.expect(0, "replace web3 @4", Success, "no member will run at 10.91.0.3");
+    sim.expect(0, "up @5 --store web5 --no-store web4", Success, "no member will run at 10.91.0.4");
+    sim.change_address(1);
+    sim.expect(0, "up @12", Success, "replace 10.91.0.2 with 10.91.0.12 in the endpoints");
+}
+
+#[test]
+fn plan_promises_nothing_while_a_member_is_down() {
+    let mut sim = cluster("@1 @2 @3");
+    sim.world().machines[2].disk.store = None;
+    let (_, output) = sim.run(0, "renew --new-ca");
+    assert!(output.contains("the table of clients cannot be read on web3"));
+    assert!(!output.contains("no downtime"));
+}
