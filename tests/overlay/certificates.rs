@@ -69,3 +69,34 @@ fn expired_ca_fails_the_check_and_the_advice_repairs_it_without_a_restart() -> R
     ensure!(report.ok()?.contains("the first expires in 1824 days, no problems"), "{report}");
     Ok(())
 }
+
+#[test]
+fn known_client_that_is_locked_out_fails_the_check_until_it_is_back() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let dir = tempfile::tempdir()?;
+    let certs = dir.path();
+    tutorial::make_certificates(certs)?;
+    let issue = |ca: &str| {
+        format!(
+            r#"echo '{{"CN": "api"}}' | cli pki gencert -ca {ca}.pem -ca-key {ca}-key.pem --out . --name api --force -"#
+        )
+    };
+    let add_ca = r#"echo '{"CN": "other CA"}' | cli pki gencert -initca --out . --name other -
+        cp ca.pem first.pem; cat other.pem >>ca.pem"#;
+    shell(&fabric, certs, &format!("{add_ca}; {}", issue("other")))?.ok()?;
+    let _cluster = start(&fabric, certs)?;
+    put(&fabric, certs, "api")?.ok()?;
+    health(&fabric, certs)?.ok()?;
+
+    fs::rename(certs.join("first.pem"), certs.join("ca.pem"))?;
+    wait_for("a refusal", TIMEOUT, || put(&fabric, certs, "api")?.exits(1).map(drop))?;
+    let report = health(&fabric, certs)?;
+    let line = report.exits(1)?.lines().find(|line| line.contains("[client-locked-out] grpc-go with CN=api"));
+    ensure!(line.is_some_and(|line| line.contains("(untrusted CA)")), "{report}");
+
+    shell(&fabric, certs, &issue("ca"))?.ok()?;
+    put(&fabric, certs, "api")?.ok()?;
+    let report = health(&fabric, certs)?;
+    ensure!(!report.ok()?.contains("[client-"), "{report}");
+    Ok(())
+}

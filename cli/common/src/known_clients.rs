@@ -112,6 +112,23 @@ impl KnownClient {
         self.certificate.as_ref()?.common_name.as_deref()
     }
 
+    /// Returns a printable name, such as `grpc-go with CN=etcd at 192.0.2.7`.
+    pub fn name(&self) -> String {
+        let program = match &self.program {
+            _ if self.is_proxy => "a proxy".into(),
+            Some(program) => name(program),
+            None => "a client".into(),
+        };
+        let certificate = match &self.certificate {
+            Some(certificate) => format!("with {}", distinguished_name(&certificate.subject)),
+            None => "without a certificate".to_owned(),
+        };
+        match &self.origin {
+            Origin::Address(address) => format!("{program} {certificate} at {address}"),
+            Origin::Local(member) => format!("{program} {certificate} on the host of {member}"),
+        }
+    }
+
     fn merge(mut self, other: Self) -> Self {
         self.members.extend(other.members);
         self.is_connected |= other.is_connected;
@@ -126,23 +143,10 @@ impl KnownClient {
 /// Formats a client as in `grpc-go with CN=etcd at 192.0.2.7 (connected)`.
 impl fmt::Display for KnownClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.program {
-            _ if self.is_proxy => write!(f, "a proxy")?,
-            Some(program) => write!(f, "{}", name(program))?,
-            None => write!(f, "a client")?,
-        }
-        match &self.certificate {
-            Some(certificate) => write!(f, " with {}", distinguished_name(&certificate.subject))?,
-            None => write!(f, " without a certificate")?,
-        }
-        match &self.origin {
-            Origin::Address(address) => write!(f, " at {address}")?,
-            Origin::Local(member) => write!(f, " on the host of {member}")?,
-        }
         if self.is_connected {
-            write!(f, " (connected)")
+            write!(f, "{} (connected)", self.name())
         } else {
-            write!(f, " (last seen {} ago)", rough(self.since_last_seen))
+            write!(f, "{} (last seen {} ago)", self.name(), rough(self.since_last_seen))
         }
     }
 }
@@ -215,6 +219,10 @@ fn clients_of(member: &str, table: &ClientTable) -> Vec<KnownClient> {
         .map(|record| ((record.id.address, &record.id.listener), record))
         .collect();
 
+    let admissions: BTreeMap<_, BTreeSet<_>> = grouped(
+        table.clients.iter().map(|record| ((record.id.address, &record.id.program), record.last_admitted_ms)),
+    );
+
     let mut clients = Vec::new();
     for record @ ClientRecord { id, .. } in &table.clients {
         let Some(last_seen_ms) = record.last_seen_ms else { continue };
@@ -227,8 +235,13 @@ fn clients_of(member: &str, table: &ClientTable) -> Vec<KnownClient> {
         }
 
         let mut refused = vec![record];
-        if !is_connected {
-            refused.extend(rejections.get(&(id.address, &id.listener)));
+        if !is_connected && let Some(rejection) = rejections.get(&(id.address, &id.listener)) {
+            // If this program has since connected from there, the rejection was probably its own, and is
+            // over.
+            let admitted_ms = admissions[&(id.address, &id.program)].last().copied().flatten();
+            if rejection.last_refusal.as_ref().map(|refusal| refusal.at_ms) > admitted_ms {
+                refused.push(rejection);
+            }
         }
         let refusals = refused.into_iter().filter_map(|record| {
             let Refusal { at_ms, reason, message } = record.last_refusal.clone()?;

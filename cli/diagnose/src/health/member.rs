@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use cli_common::{connect, hosts, output};
+use cli_common::{connect, hosts, known_clients::MemberTable, output};
 use store_client::{Alarm, Client, ClientError, Member};
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep};
@@ -63,6 +63,8 @@ pub(super) struct MemberCheck {
     pub(super) save_time_ms: Option<u64>,
     /// Whether the member admits clients without a certificate, although it has a client CA.
     pub(super) ignores_client_ca: bool,
+    /// The clients that the member has seen. Only an administrator may read them.
+    pub(super) clients: MemberTable,
     /// The release of Weft that the member runs, if it reports one.
     pub(super) release: Option<String>,
 }
@@ -214,6 +216,7 @@ async fn check_once(client: &Client, member: Member) -> MemberCheck {
         check.ahead_s = identity.date.and_then(|date| clocks::ahead_s(&date, now));
         check.release = client.release(&url).await.unwrap_or_default();
         check.tls_errors = tls_files::errors(client, &url).await;
+        check.clients = MemberTable::read(client, &url).await;
         if url.starts_with("https:") {
             check.ignores_client_ca = client.ignores_client_ca(&url).await.unwrap_or_default();
         }

@@ -6,8 +6,8 @@
 //!
 //! Further sections follow. [`overlay`] checks the network config and subnet leases. [`query`] collects
 //! reports from the hosts with leases, which [`nodes`], [`paths`] and [`encryption`] evaluate. The remaining
-//! sections come from [`certificates`], [`tls_files`], [`client_auth`], [`clocks`], [`disks`], [`backups`]
-//! and [`containers`].
+//! sections come from [`certificates`], [`tls_files`], [`client_auth`], [`refused_clients`], [`clocks`],
+//! [`disks`], [`backups`] and [`containers`].
 //!
 //! In the text output, [`outage`] groups the consequences of a silent host, and [`verdict`] writes the last
 //! line.
@@ -30,6 +30,7 @@ mod outage;
 mod overlay;
 mod paths;
 mod query;
+mod refused_clients;
 mod releases;
 mod renewal;
 mod report;
@@ -293,6 +294,7 @@ fn evaluate(
         certificates: certificates::evaluate(&uses, &ca_file, &urls, is_managed(), OffsetDateTime::now_utc()),
         tls_files: tls_files::evaluate(checks),
         client_auth: client_auth::evaluate(checks),
+        refused_clients: refused_clients::evaluate(checks),
         clocks: clocks::evaluate(clock_offsets),
         disks: disks::evaluate(checks.iter().filter_map(disk).collect()),
         ..sections

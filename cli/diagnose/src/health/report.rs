@@ -27,6 +27,7 @@ use super::{
     member::{MemberCheck, MemberHealth, is_skip_reason},
     nodes::{self, HostSection},
     overlay::{self, OverlayReport},
+    refused_clients::{self, RefusedClients},
     tls_files::{self, TlsFiles},
     verdict::Verdict,
 };
@@ -51,6 +52,8 @@ pub(super) struct ExtraSections {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) client_auth: Option<ClientAuth>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) refused_clients: Option<RefusedClients>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) clocks: Option<Clocks>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) disks: Option<Disks>,
@@ -69,6 +72,7 @@ impl ExtraSections {
             certificates,
             tls_files,
             client_auth,
+            refused_clients,
             clocks,
             disks,
             backups,
@@ -79,6 +83,7 @@ impl ExtraSections {
             certificates.as_ref().map(|section| &section.problems),
             tls_files.as_ref().map(|section| &section.problems),
             client_auth.as_ref().map(|section| &section.problems),
+            refused_clients.as_ref().map(|section| &section.problems),
             clocks.as_ref().map(|section| &section.problems),
             disks.as_ref().map(|section| &section.problems),
             backups.as_ref().map(|section| &section.problems),
@@ -107,6 +112,7 @@ impl ExtraSections {
             certificates,
             tls_files,
             client_auth,
+            refused_clients,
             clocks,
             disks,
             backups,
@@ -118,6 +124,7 @@ impl ExtraSections {
         certificates.iter().try_for_each(|certificates| certificates::print_text(out, certificates))?;
         tls_files.iter().try_for_each(|section| tls_files::print_text(out, section))?;
         client_auth.iter().try_for_each(|section| client_auth::print_text(out, section))?;
+        refused_clients.iter().try_for_each(|section| refused_clients::print_text(out, section))?;
         clocks.iter().try_for_each(|clocks| clocks::print_text(out, clocks))?;
         backups.iter().try_for_each(|backups| backups.print_text(out))?;
         volume_backups.iter().try_for_each(|section| section.print(out))?;

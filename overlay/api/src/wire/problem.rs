@@ -86,6 +86,12 @@ codes! {
             member with `--client-cert-auth`.",
     Clock Error "A host's clock is off by 10 seconds or more." => "Run `timedatectl set-ntp true` on that \
         host.",
+    ClientLockedOut Error "A client that the store has admitted before cannot connect any more, because of \
+        its certificate or its CA file." => "Give it a valid certificate and the store's current CA file, \
+            and restart it.",
+    ClientWasRefused Warning "The latest attempt of a known client has failed within the last eight days. It \
+        has not tried again since, its certificate is revoked, or its password is wrong." => "If the client \
+            still needs access, correct its files or its password.",
     Unread NotTested "`cli` could not read store keys or Kubernetes objects, or could not query the \
         hosts." => "Check the permissions of the user or certificate that `cli` uses, or increase \
             `--total-timeout`.",
