@@ -3,6 +3,8 @@
 //!
 //! With `WEFT_OLD_BIN_DIR`, the tutorial's daemons are those of an earlier release.
 
+mod api_server;
+
 use std::fs;
 use std::ops::Deref;
 
