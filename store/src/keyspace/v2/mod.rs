@@ -13,6 +13,7 @@
 //! | [`frozen`] | an immutable copy of a tree, or of a part of it |
 //! | [`event`] | events, and the history of recent events |
 //! | [`hash`] | a hash of all nodes, updated with each change |
+//! | `totals` | that hash, and the memory of all nodes |
 //! | [`ops`] | the operations: set, create, update, compare-and-swap, delete, expire |
 //! | [`watch`] | the watchers, and which events each of them gets |
 //! | [`users`] | the users, roles and permission checks of the v2 API |
@@ -28,6 +29,7 @@ pub mod hash;
 pub mod node;
 pub mod ops;
 pub mod path;
+mod totals;
 pub mod users;
 pub mod watch;
 
@@ -114,15 +116,14 @@ impl TreeErrorCode {
 /// The in-memory tree of v2 keys.
 ///
 /// Invariants: `expiries` holds exactly the nodes that have an expiry time; all ancestors of a node exist;
-/// the last event in `history`, if any, is at `index`; `sum` is the sum of the hashes of all nodes except the
-/// root.
+/// the last event in `history`, if any, is at `index`; `sum` covers all nodes except the root.
 #[derive(Debug)]
 pub struct Tree {
     root: Node,
     index: u64,
     /// Number of nodes without the root.
     len: usize,
-    sum: hash::TreeHash,
+    sum: totals::NodeTotals,
     /// The expiry time and path of each node that has a TTL, earliest first.
     expiries: BTreeSet<(i64, String)>,
     history: EventHistory,
@@ -141,7 +142,7 @@ impl Tree {
     /// users' keys).
     pub fn new() -> Tree {
         let mut root = Node::dir(0, None);
-        let mut sum = hash::TreeHash::default();
+        let mut sum = totals::NodeTotals::default();
         let mut dirty = DirtyPaths::default();
         for (name, path) in [("0", "/0"), ("1", "/1")] {
             let dir = Node::dir(0, None);
@@ -179,6 +180,12 @@ impl Tree {
     /// incrementally, so this takes constant time.
     pub fn digest(&self) -> Digest {
         self.sum.digest()
+    }
+
+    /// Returns the memory that all nodes take, in bytes. The history of events has a fixed limit, and is not
+    /// included.
+    pub fn memory(&self) -> usize {
+        self.sum.memory
     }
 
     /// Returns the history of recent events.

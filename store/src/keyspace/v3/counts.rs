@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use super::KeyBytes;
+use super::key_map::up_to;
 
 /// The target number of keys in a block. A block is split when it has twice as many.
 const BLOCK_KEYS: usize = if cfg!(test) { 2 } else { 512 };
@@ -20,10 +21,6 @@ pub(super) struct Block {
     pub(super) live_keys: usize,
     /// The last revision at which a key in the block was created or deleted.
     pub(super) changed: i64,
-}
-
-fn up_to(key: &[u8]) -> (Bound<&[u8]>, Bound<&[u8]>) {
-    (Bound::Unbounded, Bound::Included(key))
 }
 
 /// All blocks by their first keys. The first one begins with the empty key.

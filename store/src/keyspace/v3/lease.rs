@@ -15,6 +15,11 @@ use crate::keyspace::v2::hash::Hasher;
 /// The longest time to live, in seconds, as in etcd.
 pub const MAX_TTL_S: i64 = 9_000_000_000;
 const SECOND_NS: i64 = 1_000_000_000;
+/// The memory of a lease. It covers the first node of its set of keys, the archive's copy of its times, and
+/// the list of changes in which a new leader puts every lease.
+const LEASE_BYTES: usize = 512;
+/// The memory of one key in the set of a lease, whose nodes may be half empty.
+const ATTACHED_KEY_BYTES: usize = 40;
 
 /// The times of a lease, as they are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,6 +91,8 @@ pub struct V3Leases {
     by_expiry: BTreeSet<(i64, i64)>,
     /// The sum of the hashes of all leases.
     sum: u64,
+    /// The number of keys of all leases.
+    attached_keys: usize,
     /// The leases that were granted, renewed or removed since [`V3Leases::take_changed`].
     changed: BTreeSet<i64>,
     /// The time of the last lease checkpoint. It only tells a new leader what to propose and does not affect
@@ -102,6 +109,11 @@ impl V3Leases {
     /// Returns whether there are no leases.
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
+    }
+
+    /// Returns the memory that all leases take, in bytes.
+    pub(super) fn memory(&self) -> usize {
+        self.len() * LEASE_BYTES + self.attached_keys * ATTACHED_KEY_BYTES
     }
 
     pub fn get(&self, id: i64) -> Option<&V3Lease> {
@@ -199,6 +211,7 @@ impl V3Leases {
     fn set(&mut self, id: i64, lease: V3Lease) {
         self.by_expiry.insert((lease.ends_ns, id));
         self.sum = self.sum.wrapping_add(lease.hash(id));
+        self.attached_keys += lease.keys.len();
         self.by_id.insert(id, lease);
         self.changed.insert(id);
     }
@@ -208,6 +221,7 @@ impl V3Leases {
         let lease = self.by_id.remove(&id)?;
         self.by_expiry.remove(&(lease.ends_ns, id));
         self.sum = self.sum.wrapping_sub(lease.hash(id));
+        self.attached_keys -= lease.keys.len();
         self.changed.insert(id);
         Some(lease)
     }
@@ -215,13 +229,13 @@ impl V3Leases {
     /// Attaches a key to a lease. The ID 0 means no lease.
     pub(super) fn attach(&mut self, id: i64, key: &KeyBytes) {
         if let Some(lease) = self.by_id.get_mut(&id) {
-            lease.keys.insert(key.clone());
+            self.attached_keys += usize::from(lease.keys.insert(key.clone()));
         }
     }
 
     pub(super) fn detach(&mut self, id: i64, key: &KeyBytes) {
         if let Some(lease) = self.by_id.get_mut(&id) {
-            lease.keys.remove(key);
+            self.attached_keys -= usize::from(lease.keys.remove(key));
         }
     }
 }

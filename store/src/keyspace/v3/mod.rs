@@ -10,6 +10,8 @@
 //! | module | contents |
 //! |---|---|
 //! | [`index`] | the in-memory index of the revisions at which each key changed |
+//! | [`history`] | the revisions of one key |
+//! | `key_map` | the sorted map of the index |
 //! | `counts` | fast key counts for any range of the index |
 //! | [`records`] | the values of all revisions: the newest in memory, the rest in the on-disk archive |
 //! | [`lease`] | leases, their keys, and their expiry |
@@ -33,7 +35,9 @@ mod authorize;
 pub mod check;
 pub mod chunks;
 mod counts;
+pub mod history;
 pub mod index;
+mod key_map;
 pub mod lease;
 mod order;
 mod pruning;
@@ -191,6 +195,12 @@ impl Keyspace {
     /// Whether there is no key.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
+    }
+
+    /// Returns the memory that the keys, their history and the leases take, in bytes. The values are not
+    /// included, because they are kept in the archive. No delete increases this number.
+    pub fn memory(&self) -> usize {
+        self.index.memory() + self.leases.memory()
     }
 
     /// Whether nothing was ever written.

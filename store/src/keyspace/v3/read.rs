@@ -15,7 +15,8 @@ use etcd_proto::mvccpb::KeyValue;
 use prost::Message as _;
 
 use super::allowance::Allowance;
-use super::index::{KeyHistory, KeyRange, LatestVersion};
+use super::history::{KeyHistory, LatestVersion};
+use super::index::KeyRange;
 use super::order::{self, KeyNumbers};
 use super::records::{Archive, ArchiveError, KeyRecord, Revision};
 use super::write::header;

@@ -13,7 +13,7 @@ use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
 use super::Keyspace;
-pub use super::index::RecordHash;
+pub use super::history::RecordHash;
 pub use super::lease::LeaseTimes;
 use super::lease::V3Leases;
 use super::records::{Archive, ArchiveError, KeyRecord, RecentRecords, Revision, UnwrittenRecords};
@@ -212,15 +212,16 @@ impl KeyspaceRestorer {
         }
     }
 
-    /// Indexes a record; they may come in any order. The record itself is not kept: the caller stores it in
-    /// the keyspace's [`super::records::Records`].
+    /// Indexes a record. Any order is correct, but only the order of revisions is fast for a key with a long
+    /// history. The record itself is not kept: the caller stores it in the keyspace's
+    /// [`super::records::Records`].
     pub fn add(&mut self, at: Revision, record: &KeyRecord) {
         self.add_hashed(at, record, RecordHash::of(record));
     }
 
     /// Works like [`KeyspaceRestorer::add`] for a record whose hash another thread has computed.
     pub fn add_hashed(&mut self, at: Revision, record: &KeyRecord, hash: RecordHash) {
-        self.keyspace.index.restore(at, record, hash);
+        self.keyspace.index.push(at, record, hash);
         if record.kv.key == USERS_KEY && self.users.as_ref().is_none_or(|(last, _)| *last < at) {
             self.users = Some((at, record.kv.value.clone()));
         }

@@ -15,7 +15,8 @@ use etcd_proto::etcdserverpb::{
 };
 use etcd_proto::mvccpb::KeyValue;
 
-use super::index::{KeyRange, LatestVersion};
+use super::history::{LatestVersion, RecordHash};
+use super::index::KeyRange;
 use super::records::{ArchiveError, KeyRecord, Revision};
 use super::request::{V3Change, V3Op, V3Request, V3Response};
 use super::response::{RangeReads, empty_range};
@@ -167,7 +168,7 @@ impl Keyspace {
     /// Adds the record of a change.
     fn push(&mut self, at: Revision, record: KeyRecord) -> Arc<KeyRecord> {
         let Keyspace { index, records, leases, sum, .. } = self;
-        let (key, before, latest) = index.push(at, &record);
+        let (key, before, latest) = index.push(at, &record, RecordHash::of(&record));
         if let Some(before) = before {
             *sum = sum.wrapping_sub(before.hash);
             leases.detach(before.lease, &key);
