@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::MutexGuard;
 
-use super::frame::{FrameKind, FrameReader, HEADER_BYTES};
+use super::frame::{FrameKind, FrameReader};
 use super::segment::{Segment, segment_containing, select_for_merge, select_for_quota};
 use super::{
     DiskArchive, Durability, Error, READ_AHEAD_BYTES, SegmentWriter, Segments, TEMP_NAME, WriterState,
@@ -135,14 +135,10 @@ impl<D: Disk> DiskArchive<D> {
         for segment in &segments[range] {
             let corrupt_at =
                 |offset: u64| damaged(&segment.path, format!("the record at byte {offset} is damaged"));
-            let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, HEADER_BYTES);
-            for offset in segment.removals.iter().copied() {
-                let frame = reader.frame(offset).map_err(file_error(&segment.path))?;
-                let frame = frame
-                    .filter(|frame| frame.kind == FrameKind::Removed)
-                    .ok_or_else(|| corrupt_at(offset))?;
+            self.visit_frames(segment, &segment.removals, |frame| {
                 removed.extend(frame.revisions().filter(|at| segment_containing(older, *at).is_some()));
-            }
+                (frame.kind == FrameKind::Removed).then_some(())
+            })?;
             let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, READ_AHEAD_BYTES);
             for entry in segment.live(Revision { main: 0, sub: 0 }) {
                 let offset = entry.offset.into();

@@ -1,11 +1,10 @@
 //! Recovers the v3 keyspace at startup: finds the committed data in the segment files and rebuilds the
 //! in-memory index. This module changes nothing on disk.
 //!
-//! Each segment is read twice, and several segments are read at a time. The first pass verifies and indexes
-//! the frames. The second pass decodes and hashes the live records. In between, the segments are examined
-//! from newest to oldest, because a record's removal is listed after the record itself.
+//! Each segment is read twice. The first pass verifies and locates the frames, in several segments at a time.
+//! The removed records are then marked. The second pass decodes and hashes the live records on several
+//! threads, and adds them to the index in the order of their revisions.
 
-use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -13,21 +12,19 @@ use parking_lot::{Mutex, RwLock};
 use rayon::ThreadPoolBuilder;
 use rayon::prelude::*;
 
-use super::frame::{FrameKind, FrameReader, MAGIC};
+use super::frame::{ArchiveFrame, FrameKind, FrameReader, HEADER_BYTES, MAGIC};
 use super::locations::RecordLocation;
-use super::segment::{Segment, SegmentContent};
+use super::segment::{Segment, SegmentContent, segment_covering};
 use super::{
     DiskArchive, Durability, Error, READ_AHEAD_BYTES, TEMP_NAME, WriterState, apply_lease_changes, damaged,
     file_error, names, read,
 };
 use crate::keyspace::v3::Keyspace;
-use crate::keyspace::v3::records::Revision;
-use crate::keyspace::v3::stored::{
-    self, KeyspaceRestorer, KeyspaceSummary, LeaseChanges, RecordHash, StoredLeases,
-};
+use crate::keyspace::v3::records::{KeyRecord, Revision};
+use crate::keyspace::v3::stored::{self, KeyspaceRestorer, KeyspaceSummary, RecordHash, StoredLeases};
 use crate::storage::raft_log::disk::Disk;
 
-/// The maximum number of segments that are read at a time. More threads would mostly wait for the index.
+/// The maximum number of threads that read. More would mostly wait for the index.
 const MAX_THREADS: usize = 4;
 
 /// A keyspace that was found on disk.
@@ -55,11 +52,20 @@ pub struct ArchiveTail {
 /// The result of the first pass over a segment file.
 struct ScannedSegment<F> {
     segment: Segment<F>,
-    leases: StoredLeases,
-    removed: Vec<Revision>,
+    /// The offsets of the committed frames that change leases. Each segment begins with all leases, so only
+    /// those of the newest segment are loaded.
+    lease_frames: Vec<u64>,
     /// The size of the file. It exceeds the segment's length if there is data after the last commit.
     bytes: u64,
 }
+
+/// Live records that lie close together in one segment, and are fetched with one read.
+struct RecordBatch<'a, F> {
+    segment: &'a Segment<F>,
+    locations: Vec<RecordLocation>,
+}
+
+type HashedRecord = (Revision, KeyRecord, RecordHash);
 
 impl<D: Disk> DiskArchive<D> {
     /// Opens the keyspace in `dir`. Returns `None` if no batch was ever committed there.
@@ -80,11 +86,10 @@ impl<D: Disk> DiskArchive<D> {
 
         // The newest segment with a commit determines the summary and the leases, and only it may have a torn
         // tail.
-        let mut newest: Option<(KeyspaceRestorer, KeyspaceSummary, StoredLeases, Option<ArchiveTail>)> = None;
-        let mut removed: HashSet<Revision> = HashSet::new();
+        let mut newest: Option<(KeyspaceSummary, StoredLeases, Option<ArchiveTail>)> = None;
         let mut segments = Vec::new();
         for ((_, path), scanned) in files.into_iter().zip(scanned).rev() {
-            let Some(ScannedSegment { mut segment, leases, removed: more, bytes }) = scanned? else {
+            let Some(ScannedSegment { segment, lease_frames, bytes }) = scanned? else {
                 if newest.is_none() {
                     // The segment has no committed batch.
                     leftovers.push(path);
@@ -101,26 +106,18 @@ impl<D: Disk> DiskArchive<D> {
             if let (Some(_), Some(tail)) = (&newest, &tail) {
                 return Err(damaged(&path, format!("the record at byte {} is damaged", tail.offset)));
             }
-            newest.get_or_insert_with(|| {
-                let summary = segment.summary;
-                (KeyspaceRestorer::new(&summary, &leases), summary, leases, tail)
-            });
-            removed.extend(more);
-            for at in
-                segment.live(Revision { main: 0, sub: 0 }).map(RecordLocation::revision).collect::<Vec<_>>()
-            {
-                if removed.remove(&at) {
-                    segment.remove(at);
-                }
+            if newest.is_none() {
+                newest = Some((segment.summary, self.read_leases(&segment, &lease_frames)?, tail));
             }
             segments.push(segment);
         }
-        let Some((restorer, summary, leases, tail)) = newest else { return Ok(None) };
+        let Some((summary, leases, tail)) = newest else { return Ok(None) };
         segments.reverse();
+        self.mark_removed(&mut segments)?;
 
-        let restorer = Mutex::new(restorer);
-        segments.par_iter().try_for_each(|segment| self.index_records(segment, &restorer))?;
-        let keyspace = restorer.into_inner().finish();
+        let mut restorer = KeyspaceRestorer::new(&summary, &leases);
+        self.index_records(&segments, &mut restorer)?;
+        let keyspace = restorer.finish();
         let found = keyspace.digest();
         if found != summary.digest {
             let what = format!("its digest is {found}, but {} was written", summary.digest);
@@ -138,29 +135,83 @@ impl<D: Disk> DiskArchive<D> {
         Ok(Some(OpenedArchive { archive: self, keyspace, summary, tail }))
     }
 
-    /// Adds the live records of a segment to the keyspace's index.
-    fn index_records(
+    /// Returns the leases that result from the frames at `offsets`.
+    fn read_leases(&self, segment: &Segment<D::File>, offsets: &[u64]) -> Result<StoredLeases, Error> {
+        let mut leases = StoredLeases::new();
+        self.visit_frames(segment, offsets, |frame| {
+            apply_lease_changes(&mut leases, &frame.leases()?);
+            Some(())
+        })?;
+        Ok(leases)
+    }
+
+    /// Marks the records that any segment lists as removed. It holds only one frame of that list in memory.
+    fn mark_removed(&self, segments: &mut [Segment<D::File>]) -> Result<(), Error> {
+        for listing in 0..segments.len() {
+            let listing = segments[listing].clone();
+            self.visit_frames(&listing, &listing.removals, |frame| {
+                for at in frame.revisions() {
+                    if let Some(index) = segment_covering(segments, at) {
+                        segments[index].remove(at);
+                    }
+                }
+                Some(())
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Calls `visit` with each frame at `offsets`. It returns `None` if the frame is malformed.
+    pub(super) fn visit_frames(
         &self,
         segment: &Segment<D::File>,
-        restorer: &Mutex<KeyspaceRestorer>,
+        offsets: &[u64],
+        mut visit: impl FnMut(&ArchiveFrame<'_>) -> Option<()>,
     ) -> Result<(), Error> {
-        let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, READ_AHEAD_BYTES);
-        let mut locations = segment.live(Revision { main: 0, sub: 0 }).peekable();
-        while let Some(first) = locations.peek() {
-            // Hash a batch of records without the lock.
-            let end = first.offset as usize + READ_AHEAD_BYTES;
-            let mut batch = Vec::new();
-            while let Some(location) = locations.next_if(|location| (location.offset as usize) < end) {
-                let (at, record) = read(&mut reader, segment, location.offset.into())?;
-                batch.push((at, RecordHash::of(&record), record));
-            }
-
-            let mut restorer = restorer.lock();
-            for (at, hash, record) in &batch {
-                restorer.add_hashed(*at, record, *hash);
+        let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, HEADER_BYTES);
+        for &offset in offsets {
+            let frame = reader.frame(offset).map_err(file_error(&segment.path))?;
+            if frame.and_then(|frame| visit(&frame)).is_none() {
+                return Err(damaged(&segment.path, format!("the record at byte {offset} is damaged")));
             }
         }
         Ok(())
+    }
+
+    /// Adds the live records of all segments to the keyspace's index, oldest first. In any other order, each
+    /// record of a busy key would be inserted into the middle of its history, which takes quadratic time.
+    fn index_records(
+        &self,
+        segments: &[Segment<D::File>],
+        restorer: &mut KeyspaceRestorer,
+    ) -> Result<(), Error> {
+        let mut batches = segments.iter().flat_map(record_batches);
+        let mut hashed: Vec<Vec<HashedRecord>> = Vec::new();
+        loop {
+            let next: Vec<_> = batches.by_ref().take(2 * rayon::current_num_threads()).collect();
+            // One thread indexes the previous batches, while the others read the next ones.
+            let index = || {
+                for (at, record, hash) in hashed.into_iter().flatten() {
+                    restorer.add_hashed(at, &record, hash);
+                }
+            };
+            let read = || next.par_iter().map(|batch| self.read_batch(batch)).collect::<Result<_, _>>();
+            hashed = rayon::join(index, read).1?;
+            if next.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
+    fn read_batch(&self, batch: &RecordBatch<'_, D::File>) -> Result<Vec<HashedRecord>, Error> {
+        let segment = batch.segment;
+        let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, READ_AHEAD_BYTES);
+        let read_hashed = |location: &RecordLocation| {
+            let (at, record) = read(&mut reader, segment, location.offset.into())?;
+            let hash = RecordHash::of(&record);
+            Ok((at, record, hash))
+        };
+        batch.locations.iter().map(read_hashed).collect()
     }
 
     /// Reads a segment up to its last commit. Returns `None` if it has no commit.
@@ -179,10 +230,7 @@ impl<D: Disk> DiskArchive<D> {
         let mut committed: Option<(KeyspaceSummary, u64)> = None;
         let mut pending = SegmentContent::default();
         let mut committed_content = SegmentContent::default();
-        let mut leases = StoredLeases::new();
-        let mut changed = Vec::<LeaseChanges>::new();
-        let mut removed = Vec::new();
-        let mut committed_removals = 0;
+        let mut lease_frames = Vec::new();
         while let Some(frame) = reader.frame(offset).map_err(file_error(path))? {
             let parsed = match frame.kind {
                 FrameKind::Record => {
@@ -193,17 +241,14 @@ impl<D: Disk> DiskArchive<D> {
                 }
                 FrameKind::Removed => {
                     pending.removals.push(offset);
-                    removed.extend(frame.revisions());
                     Some(())
                 }
-                FrameKind::Leases => frame.leases().map(|changes| changed.push(changes)),
+                FrameKind::Leases => frame.leases().map(|_| lease_frames.push(offset)),
                 FrameKind::Commit => frame.summary().map(|summary| {
                     committed = Some((summary, frame.next));
                     committed_content.entries.append(&mut pending.entries);
                     committed_content.removals.append(&mut pending.removals);
                     committed_content.record_bytes += std::mem::take(&mut pending.record_bytes);
-                    changed.drain(..).for_each(|changes| apply_lease_changes(&mut leases, &changes));
-                    committed_removals = removed.len();
                 }),
             };
             if parsed.is_none() {
@@ -212,11 +257,21 @@ impl<D: Disk> DiskArchive<D> {
             offset = frame.next;
         }
         let Some((summary, length)) = committed else { return Ok(None) };
-        removed.truncate(committed_removals);
+        lease_frames.retain(|offset| *offset < length);
         let mut segment = Segment::new(numbers, path, file, summary);
         segment.extend(committed_content, length, summary);
-        Ok(Some(ScannedSegment { segment, leases, removed, bytes }))
+        Ok(Some(ScannedSegment { segment, lease_frames, bytes }))
     }
+}
+
+/// Divides the live records of a segment into batches, in order.
+fn record_batches<F>(segment: &Segment<F>) -> impl Iterator<Item = RecordBatch<'_, F>> {
+    let mut live = segment.live(Revision { main: 0, sub: 0 }).peekable();
+    std::iter::from_fn(move || {
+        let end = live.peek()?.offset as usize + READ_AHEAD_BYTES;
+        let locations = std::iter::from_fn(|| live.next_if(|location| (location.offset as usize) < end));
+        Some(RecordBatch { segment, locations: locations.collect() })
+    })
 }
 
 /// A segment's first and last number, and its path.
