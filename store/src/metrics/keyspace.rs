@@ -92,7 +92,7 @@ impl KeyspaceCounts {
     /// Counts an applied request. Renewals and expiries are counted only on the leader.
     #[expect(clippy::cast_precision_loss, reason = "every TTL fits in an f64 exactly")]
     pub(super) fn applied(&self, outcome: &V3Outcome, is_leader: bool) {
-        let changes = outcome.changes.len() as u64;
+        let changes = (outcome.changes.len() + outcome.unlisted_deletions) as u64;
         match &outcome.result {
             Ok(V3Response::Kv(response)) => self.count_response(&response.head),
             Ok(V3Response::Granted { ttl_s, .. }) => {

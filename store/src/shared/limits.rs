@@ -109,6 +109,8 @@ pub(crate) const WATCHER_BACKLOG_BYTES: usize = 4 << 20;
 
 /// Memory for v3 watches, with their keys: enough for about 200,000.
 pub(crate) const MAX_V3_WATCH_BYTES: usize = 128 << 20;
+/// The memory of the events of one revision. A watch that matches more is canceled.
+pub(crate) const MAX_REVISION_EVENT_BYTES: usize = 2 << 30;
 /// The maximum size of the changes queued for the watch thread. Beyond that, watches read from the history.
 pub(crate) const MAX_WATCH_INBOX_BYTES: usize = 32 << 20;
 /// The maximum size of the notifications queued for one v3 watch stream. Beyond that, its watches read from

@@ -18,6 +18,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::watch_outbox::{CHANGE_BYTES, StreamOutbox, WatchConnection};
 use super::watch_totals::WatchTotals;
+use crate::keyspace::v3::allowance::ResponseFormat;
 use crate::keyspace::v3::request::V3Change;
 use crate::keyspace::v3::watch::Notification;
 use crate::os::clock::time_until;
@@ -115,8 +116,9 @@ impl WatchInbox {
         }
     }
 
-    /// Records that a snapshot has replaced the state. Call this while holding the lock on the state.
-    pub(crate) fn on_state_replaced(&self, revision: i64) {
+    /// Makes the watches read the changes up to `revision` from the history, because a snapshot has replaced
+    /// the state, or a request has made too many. Call this while holding the lock on the state.
+    pub(crate) fn skip_to(&self, revision: i64) {
         {
             let mut inner = self.inner.lock();
             inner.revision = revision;
@@ -195,7 +197,16 @@ pub(crate) struct WatchStream {
 impl WatchStream {
     /// Opens a stream without watches on the given connection.
     pub(crate) fn open(inbox: &Arc<WatchInbox>, connection: &WatchConnection) -> WatchStream {
-        let outbox = StreamOutbox::new(connection, &inbox.totals);
+        WatchStream::open_in(ResponseFormat::PROTOBUF, inbox, connection)
+    }
+
+    /// Like [`WatchStream::open`], for a client that gets its events in `format`.
+    pub(crate) fn open_in(
+        format: ResponseFormat,
+        inbox: &Arc<WatchInbox>,
+        connection: &WatchConnection,
+    ) -> WatchStream {
+        let outbox = StreamOutbox::new(connection, format, &inbox.totals);
         let number = {
             let mut inner = inbox.inner.lock();
             if !inner.is_watched {

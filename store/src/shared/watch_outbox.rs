@@ -18,6 +18,7 @@ use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
 use super::limits::{MAX_NOTIFICATION_BYTES, SMALL_NOTIFICATION_BYTES, STREAM_NOTIFICATION_BYTES};
 use super::watch_totals::WatchTotals;
+use crate::keyspace::v3::allowance::{Allowance, ResponseFormat};
 use crate::keyspace::v3::watch::{Notification, NotificationContent, NotificationSink};
 use crate::os::host_memory;
 
@@ -57,6 +58,8 @@ impl fmt::Debug for OverdraftWait {
 #[derive(Debug)]
 pub(crate) struct StreamOutbox {
     connection: WatchConnection,
+    /// The memory that building one message of the stream may take.
+    allowance: Allowance,
     queue: Mutex<NotificationQueue>,
     /// Counts the notifications of all clients.
     totals: Arc<WatchTotals>,
@@ -131,13 +134,23 @@ impl NotificationSink for Arc<StreamOutbox> {
     fn send_backlog(&self, notification: Notification) -> bool {
         self.send_within(notification, BACKLOG_PERCENT)
     }
+
+    fn fits_one_message(&self, records: usize, bytes: usize) -> bool {
+        let mut allowance = self.allowance;
+        allowance.charge(records, bytes).is_ok()
+    }
 }
 
 impl StreamOutbox {
-    pub(super) fn new(connection: &WatchConnection, totals: &Arc<WatchTotals>) -> Arc<StreamOutbox> {
+    pub(super) fn new(
+        connection: &WatchConnection,
+        format: ResponseFormat,
+        totals: &Arc<WatchTotals>,
+    ) -> Arc<StreamOutbox> {
         totals.streams.fetch_add(1, Ordering::Relaxed);
         Arc::new(StreamOutbox {
             connection: connection.clone(),
+            allowance: Allowance::new(host_memory::response_limit(), format),
             queue: Mutex::default(),
             totals: Arc::clone(totals),
         })
@@ -263,7 +276,7 @@ mod tests {
         let totals = Arc::<WatchTotals>::default();
         let large = event(1 << 20);
         let open = |connection: &WatchConnection| {
-            let outbox = StreamOutbox::new(connection, &totals);
+            let outbox = StreamOutbox::new(connection, ResponseFormat::PROTOBUF, &totals);
             poll(&outbox);
             outbox
         };

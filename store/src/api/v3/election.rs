@@ -185,7 +185,7 @@ impl WatchedKeys {
                 NotificationContent::Refused(refused) => {
                     return Err(GrpcStatus::new(GrpcCode::ResourceExhausted, refused.to_string()));
                 }
-                NotificationContent::Canceled(_) => return Ok(None),
+                NotificationContent::Canceled(_) | NotificationContent::TooLarge(_) => return Ok(None),
                 NotificationContent::Created | NotificationContent::Progress => {}
             }
         }

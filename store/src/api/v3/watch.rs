@@ -31,6 +31,8 @@ const NO_WATCH: i64 = -1;
 /// How many requests are accepted while notifications are pending. Each request adds a notification that
 /// cannot be dropped.
 const REQUESTS_AHEAD: usize = 64;
+const TOO_LARGE: &str = "the events of one revision are too large for this member's memory, so the watch is \
+    canceled: read the keys again, and watch from the next revision";
 
 /// The state of one `Watch` call.
 struct WatchCall {
@@ -46,8 +48,6 @@ struct WatchCall {
     stream: WatchStream,
     /// The remaining fragments of a response that is split into several messages.
     parts: std::vec::IntoIter<EventsMessage>,
-    /// The format in which the client gets the responses.
-    format: ResponseFormat,
     /// One element for each open watch, for the table of clients.
     open: Vec<OpenWatch>,
     _permit: StreamPermit,
@@ -56,14 +56,14 @@ struct WatchCall {
 /// Serves a stream of watches.
 pub(super) fn watch(caller: &Caller, requests: CallRequests) -> Result<EncodedResponses, GrpcStatus> {
     let is_json = matches!(requests, CallRequests::Json(_));
+    let format = if is_json { ResponseFormat::JSON } else { ResponseFormat::PROTOBUF };
     let call = WatchCall {
-        format: if is_json { ResponseFormat::JSON } else { ResponseFormat::PROTOBUF },
         caller: caller.clone(),
         requests,
         has_ended: false,
         ahead: 0,
         has_user: caller.current_user(false).is_ok_and(|user| !user.is_empty()),
-        stream: WatchStream::open(&caller.shared().watches, &caller.connection.watches),
+        stream: WatchStream::open_in(format, &caller.shared().watches, &caller.connection.watches),
         parts: Vec::new().into_iter(),
         open: Vec::new(),
         _permit: caller.take_stream()?,
@@ -78,7 +78,7 @@ impl WatchCall {
     /// Waits for the next response and encodes it.
     async fn next(&mut self) -> Result<Bytes, GrpcStatus> {
         if let Some(part) = self.parts.next() {
-            return part.encode(&self.caller, self.format).await;
+            return part.encode(&self.caller).await;
         }
         loop {
             let can_read_ahead = !self.has_ended && self.ahead < REQUESTS_AHEAD;
@@ -187,12 +187,21 @@ impl WatchCall {
                 response.compact_revision = compacted;
                 self.open.pop();
             }
+            NotificationContent::TooLarge(revision) => {
+                self.caller.api.admission.log_limit(self.caller.from, TOO_LARGE);
+                response.canceled = true;
+                // Clients know from this field that they have missed events, and read the keys again. Without
+                // it, etcd's Go client ends the watch silently, and its caller resumes at the same revision.
+                response.compact_revision = revision + 1;
+                response.cancel_reason = format!("etcdserver: revision {revision}: {TOO_LARGE}");
+                self.open.pop();
+            }
             NotificationContent::Progress => {}
             NotificationContent::Events { events, options } => {
                 let max_bytes = self.caller.api.v3.max_request_bytes;
                 self.parts = EventsMessage::split(&response, events, options, max_bytes).into_iter();
                 if let Some(first) = self.parts.next() {
-                    return first.encode(&self.caller, self.format).await;
+                    return first.encode(&self.caller).await;
                 }
             }
         }

@@ -10,13 +10,13 @@ use etcd_proto::mvccpb::event::EventType;
 
 use super::caller::Caller;
 use super::large::encode_blocking;
-use crate::api::grpc_status::{GrpcCode, GrpcStatus};
-use crate::keyspace::v3::allowance::{Allowance, ResponseFormat};
+use crate::api::grpc_status::GrpcStatus;
 use crate::keyspace::v3::watch::{EventOptions, PrevKv, WatchEvent};
-use crate::os::host_memory;
 
 /// The maximum number of events that the task which serves the client converts before it has their memory.
 const INLINE_EVENTS: usize = 1024;
+/// The maximum number of events in a fragment. Small events take far more memory than their encoded size.
+const FRAGMENT_EVENTS: usize = 4096;
 
 /// One message with events, before it is built.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ impl EventsMessage {
         let mut bytes = 0;
         for event in events {
             let event_bytes = event.bytes(options);
-            if bytes > 0 && bytes + event_bytes >= max_bytes {
+            if bytes > 0 && bytes + event_bytes >= max_bytes || batch.len() == FRAGMENT_EVENTS {
                 messages.push(message(std::mem::take(&mut batch), true));
                 bytes = 0;
             }
@@ -64,8 +64,8 @@ impl EventsMessage {
     /// Builds and encodes the message. A large one waits until there is memory for it.
     ///
     /// # Errors
-    /// The message can never fit, a previous value cannot be read, or the member is stopping.
-    pub(super) async fn encode(self, caller: &Caller, format: ResponseFormat) -> Result<Bytes, GrpcStatus> {
+    /// A previous value cannot be read, or the member is stopping.
+    pub(super) async fn encode(self, caller: &Caller) -> Result<Bytes, GrpcStatus> {
         let is_loaded =
             |event: &Arc<WatchEvent>| event.loaded_bytes(self.options) == event.bytes(self.options);
         if self.events.len() <= INLINE_EVENTS && self.events.iter().all(is_loaded) {
@@ -73,12 +73,6 @@ impl EventsMessage {
         }
 
         let bytes = self.events.iter().map(|event| event.bytes(self.options)).sum();
-        let records = self.events.len() * (1 + usize::from(self.options.prev_kv));
-        let fits = Allowance::new(host_memory::response_limit(), format).charge(records, bytes);
-        if fits.is_err() {
-            return Err(self.too_large(bytes));
-        }
-
         let owned_caller = caller.clone();
         let encode = Arc::new(move || owned_caller.serialize(&self.build(&owned_caller)?));
         // Boxed, so that the futures of streams stay small.
@@ -101,16 +95,6 @@ impl EventsMessage {
             events.push(mvccpb::Event { r#type: kind as i32, kv: Some(change.kv().clone()), prev_kv });
         }
         Ok(WatchResponse { events, ..self.head.clone() })
-    }
-
-    /// Returns the error that ends the stream. Its code makes etcd's clients report it instead of resuming.
-    fn too_large(&self, bytes: usize) -> GrpcStatus {
-        let revision = self.events.last().map_or(0, |event| event.change.at.main);
-        let text = format!(
-            "etcdserver: the events of revision {revision} have {bytes} bytes, which is too large for this \
-             member's memory: watch with `fragment`, or read the keys and watch from the next revision"
-        );
-        GrpcStatus::new(GrpcCode::ResourceExhausted, text)
     }
 }
 

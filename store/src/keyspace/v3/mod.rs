@@ -14,6 +14,8 @@
 //! | `key_map` | the sorted map of the index |
 //! | `counts` | fast key counts for any range of the index |
 //! | [`records`] | the values of all revisions: the newest in memory, the rest in the on-disk archive |
+//! | `recent` | the records in memory |
+//! | [`changes`] | reads of the history, for watches |
 //! | [`lease`] | leases, their keys, and their expiry |
 //! | [`read`] | range reads at any revision |
 //! | `order` | the filters, sort order and limit of a range |
@@ -32,6 +34,7 @@
 
 pub mod allowance;
 mod authorize;
+pub mod changes;
 pub mod check;
 pub mod chunks;
 mod counts;
@@ -42,6 +45,7 @@ pub mod lease;
 mod order;
 mod pruning;
 pub mod read;
+mod recent;
 pub mod records;
 pub mod request;
 pub mod response;
@@ -66,6 +70,7 @@ use self::pruning::PruningState;
 use self::records::{ArchiveError, Records, Revision};
 use self::request::{V3Change, V3Request, V3Response};
 use self::watch::PrevKv;
+use self::write::ChangeList;
 use crate::auth::{self, Users};
 use crate::keyspace::v2::Digest;
 use crate::keyspace::v2::hash::Hasher;
@@ -141,6 +146,9 @@ pub struct V3Outcome {
     pub result: Result<V3Response, V3Refusal>,
     /// The changes that the request made, in order, for watchers.
     pub changes: Vec<V3Change>,
+    /// The number of deletions that `changes` lacks, because there were too many. Unless it is 0, watchers
+    /// must read all changes of the request from the history.
+    pub unlisted_deletions: usize,
 }
 
 /// The v3 key-value store: an MVCC index, the records that it points to, the leases and the users.
@@ -235,12 +243,13 @@ impl Keyspace {
     /// # Errors
     /// Returns [`ArchiveError`] if a record that the request needs cannot be read; the member must stop.
     pub fn apply(&mut self, request: V3Request) -> Result<V3Outcome, ArchiveError> {
-        let mut changes = Vec::new();
-        match self.execute(request, &mut changes) {
-            Ok(response) => Ok(V3Outcome { result: Ok(response), changes }),
-            Err(V3Error::Refused(refusal)) => Ok(V3Outcome { result: Err(refusal), changes }),
-            Err(V3Error::Archive(error)) => Err(error),
-        }
+        let mut changes = ChangeList::default();
+        let result = match self.execute(request, &mut changes) {
+            Ok(response) => Ok(response),
+            Err(V3Error::Refused(refusal)) => Err(refusal),
+            Err(V3Error::Archive(error)) => return Err(error),
+        };
+        Ok(V3Outcome { result, changes: changes.listed, unlisted_deletions: changes.unlisted_deletions })
     }
 
     /// Returns a hash of the current keys, the leases, and the current and compacted revisions. This takes
@@ -298,32 +307,6 @@ impl Keyspace {
             records.remove(revision);
         });
         had_work.then_some(removed)
-    }
-
-    /// Returns the changes from revision `from` on, for a watch that starts in the past. The result has at
-    /// most `limit` changes, plus the rest of the last revision.
-    ///
-    /// # Errors
-    /// Returns [`V3Error`]: the revision was compacted, or a record cannot be read.
-    pub fn changes_since(&self, from: i64, limit: usize) -> Result<Vec<V3Change>, V3Error> {
-        Ok(self.changes_within(from, limit, usize::MAX)?.0)
-    }
-
-    /// Works like [`Keyspace::changes_since`], but also stops after `max_bytes` of keys and values. Returns
-    /// the changes, and whether they have reached a limit.
-    fn changes_within(
-        &self,
-        from: i64,
-        limit: usize,
-        max_bytes: usize,
-    ) -> Result<(Vec<V3Change>, bool), V3Error> {
-        if from < self.compacted {
-            return Err(V3Refusal::Compacted.into());
-        }
-        let found = self.records.since(Revision { main: from, sub: 0 }, limit, max_bytes)?;
-        let bytes: usize = found.iter().map(|(_, record)| records::bytes_of(record)).sum();
-        let is_limited = found.len() >= limit || bytes >= max_bytes;
-        Ok((found.into_iter().map(V3Change::from).collect(), is_limited))
     }
 
     /// Returns the value that a key had before its change at `revision`, or `None` if it had none or the

@@ -10,11 +10,14 @@
 //! because the Raft log already has every change. Without an archive, as in tests and the simulation, all
 //! records stay in memory.
 
-use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use etcd_proto::mvccpb::KeyValue;
+
+use super::KeyBytes;
+pub use super::recent::RecentRecords;
 
 /// The memory overhead of a record, excluding its key and value.
 const RECORD_OVERHEAD_BYTES: usize = 256;
@@ -30,6 +33,9 @@ pub struct Revision {
 }
 
 impl Revision {
+    /// The position that no change precedes.
+    pub const FIRST: Revision = Revision { main: 0, sub: 0 };
+
     /// Returns the position that follows all changes up to the revision `main`.
     pub fn after(main: i64) -> Revision {
         Revision { main: main + 1, sub: 0 }
@@ -43,6 +49,24 @@ pub struct KeyRecord {
     pub kv: KeyValue,
     /// Whether the key was deleted.
     pub is_delete: bool,
+}
+
+impl KeyRecord {
+    /// Returns the record of the deletion of `key` at the revision `main`.
+    pub(super) fn deletion(key: &[u8], main: i64) -> KeyRecord {
+        let kv = KeyValue { key: Bytes::copy_from_slice(key), mod_revision: main, ..KeyValue::default() };
+        KeyRecord { kv, is_delete: true }
+    }
+
+    /// Returns the size of the key and the value.
+    pub(super) fn bytes(&self) -> usize {
+        self.kv.key.len() + self.kv.value.len()
+    }
+
+    /// Returns the approximate memory that the record takes.
+    pub(super) fn memory(&self) -> usize {
+        self.bytes() + RECORD_OVERHEAD_BYTES
+    }
 }
 
 /// An error in reading or writing the archive.
@@ -86,9 +110,6 @@ pub trait Archive: Debug + Send + Sync {
     fn view(&self) -> Arc<dyn Archive>;
 }
 
-/// Records that are not in the archive yet.
-pub type RecentRecords = BTreeMap<Revision, Arc<KeyRecord>>;
-
 /// The changes that must be written to the archive, atomically.
 #[derive(Debug, Clone, Default)]
 pub struct UnwrittenRecords {
@@ -106,13 +127,6 @@ pub struct Records {
     /// The last result of [`Records::take_unwritten`], until it is written.
     writing: UnwrittenRecords,
     archive: Option<Arc<dyn Archive>>,
-    /// Bytes of keys and values in `recent` and in `writing`.
-    bytes: usize,
-    writing_bytes: usize,
-}
-
-pub(super) fn bytes_of(record: &KeyRecord) -> usize {
-    record.kv.key.len() + record.kv.value.len()
 }
 
 impl Records {
@@ -128,23 +142,23 @@ impl Records {
 
     /// Loads stored records into memory, for a keyspace without an archive.
     pub fn load(&mut self, records: RecentRecords) {
-        self.bytes += records.values().map(|record| bytes_of(record)).sum::<usize>();
-        self.recent.extend(records);
+        self.recent.append(records);
     }
 
     /// Adds the record of a new change.
-    pub(super) fn push(&mut self, at: Revision, record: KeyRecord) -> Arc<KeyRecord> {
-        self.bytes += bytes_of(&record);
-        let record = Arc::new(record);
-        self.recent.insert(at, Arc::clone(&record));
-        record
+    pub(super) fn push(&mut self, at: Revision, record: Arc<KeyRecord>) {
+        self.recent.insert(at, record);
+    }
+
+    /// Adds a new deletion in a form that takes little memory.
+    pub(super) fn push_deletion(&mut self, at: Revision, key: KeyBytes) {
+        self.recent.push_deletion(at, key);
     }
 
     /// Removes a record that is no longer readable, or schedules its removal from the archive.
     pub(super) fn remove(&mut self, at: Revision) {
-        if let Some(record) = self.recent.remove(&at) {
-            self.bytes -= bytes_of(&record);
-        } else if self.archive.is_some() {
+        let was_recent = self.recent.remove(at);
+        if !was_recent && self.archive.is_some() {
             self.removed.push(at);
         }
     }
@@ -163,7 +177,7 @@ impl Records {
 
     /// The record of a revision if it is in memory.
     pub(super) fn in_memory(&self, at: Revision) -> Option<Arc<KeyRecord>> {
-        self.recent.get(&at).or_else(|| self.writing.added.get(&at)).cloned()
+        self.recent.get(at).or_else(|| self.writing.added.get(at))
     }
 
     /// All records in memory, oldest first.
@@ -181,56 +195,48 @@ impl Records {
         self.archive.as_ref().map(|archive| archive.view())
     }
 
-    /// Returns the records from `from` on, in order. It stops at the end of the revision that reaches `limit`
-    /// records, or `max_bytes` of keys and values.
+    /// Calls `visit` with each record from the position `from` on, in order, until it returns `false`.
     ///
     /// # Errors
     /// Fails if the archive cannot be read.
-    pub fn since(
+    pub(super) fn scan(
         &self,
         from: Revision,
-        limit: usize,
-        max_bytes: usize,
-    ) -> Result<Vec<(Revision, Arc<KeyRecord>)>, ArchiveError> {
-        let mut found: Vec<(Revision, Arc<KeyRecord>)> = Vec::new();
-        let mut bytes = 0;
-        let is_enough = |found: &[(Revision, Arc<KeyRecord>)], bytes: usize, next: Revision| {
-            (found.len() >= limit || bytes >= max_bytes)
-                && found.last().is_some_and(|(last, _)| last.main != next.main)
-        };
-        // Records that are being written may be in the archive already.
-        let in_memory = || self.writing.added.range(from..).chain(self.recent.range(from..));
-        let first_in_memory = in_memory().next().map(|(at, _)| *at);
+        mut visit: impl FnMut(Revision, Arc<KeyRecord>) -> bool,
+    ) -> Result<(), ArchiveError> {
+        let mut in_memory = self.writing.added.iter_from(from).chain(self.recent.iter_from(from)).peekable();
+        let first_in_memory = in_memory.peek().map(|(at, _)| *at);
+        let mut wants_more = true;
         if let Some(archive) = &self.archive {
             archive.scan(from, &mut |at, record| {
-                let more = first_in_memory.is_none_or(|first_in_memory| at < first_in_memory)
-                    && !is_enough(&found, bytes, at);
-                if more {
-                    bytes += bytes_of(&record);
-                    found.push((at, Arc::new(record)));
+                // Records that are being written may be in the archive already.
+                if first_in_memory.is_some_and(|first_in_memory| at >= first_in_memory) {
+                    return false;
                 }
-                more
+                wants_more = visit(at, Arc::new(record));
+                wants_more
             })?;
         }
-        for (at, record) in in_memory() {
-            if is_enough(&found, bytes, *at) {
-                break;
-            }
-            bytes += bytes_of(record);
-            found.push((*at, Arc::clone(record)));
+        while wants_more && let Some((at, record)) = in_memory.next() {
+            wants_more = visit(at, record);
         }
-        Ok(found)
+        Ok(())
     }
 
     /// Bytes of keys and values that are not in the archive yet.
     pub fn unwritten_bytes(&self) -> usize {
-        self.bytes
+        self.recent.bytes() + self.writing.added.bytes()
+    }
+
+    /// Returns the approximate memory use of the records that are not in the archive yet.
+    pub fn unwritten_memory(&self) -> usize {
+        self.recent.memory() + self.writing.added.memory()
     }
 
     /// Returns the approximate memory use of the records that [`Records::take_unwritten`] has not returned
     /// yet.
     pub fn recent_memory(&self) -> usize {
-        self.bytes.saturating_sub(self.writing_bytes) + self.recent.len() * RECORD_OVERHEAD_BYTES
+        self.recent.memory()
     }
 
     /// Returns the changes that are not in the archive yet. The records stay readable here until
@@ -244,19 +250,17 @@ impl Records {
         } else {
             let UnwrittenRecords { added, removed: pending_removals } = &mut self.writing;
             let added = Arc::make_mut(added);
-            added.extend(recent);
-            for record in removed.iter().filter_map(|at| added.remove(at)) {
-                self.bytes -= bytes_of(&record);
+            added.append(recent);
+            for at in &removed {
+                added.remove(*at);
             }
             Arc::make_mut(pending_removals).extend(removed);
         }
-        self.writing_bytes = self.bytes;
         self.writing.clone()
     }
 
     /// Drops the last result of [`Records::take_unwritten`], which is in the archive now.
     pub fn forget_written(&mut self) {
         self.writing = UnwrittenRecords::default();
-        self.bytes -= std::mem::take(&mut self.writing_bytes);
     }
 }

@@ -158,12 +158,6 @@ pub struct V3Change {
     pub record: Arc<KeyRecord>,
 }
 
-impl From<(Revision, Arc<KeyRecord>)> for V3Change {
-    fn from((at, record): (Revision, Arc<KeyRecord>)) -> V3Change {
-        V3Change { at, record }
-    }
-}
-
 impl V3Change {
     /// The key with its new value; for a delete, only the key and the revision.
     pub fn kv(&self) -> &KeyValue {

@@ -148,10 +148,10 @@ impl FrozenKeyspace {
     ) -> Result<(), E> {
         let is_retained = |at: &Revision| self.removed.binary_search(at).is_err();
         let in_memory = || self.in_memory.iter().flat_map(|records| records.iter());
-        let first_in_memory = in_memory().next().map(|(at, _)| *at);
+        let first_in_memory = in_memory().next().map(|(at, _)| at);
         let mut result = Ok(());
         if let Some(archive) = &self.archive {
-            archive.scan(Revision { main: 0, sub: 0 }, &mut |at, record| {
+            archive.scan(Revision::FIRST, &mut |at, record| {
                 // Records that were being written may be both in the archive and in memory.
                 let more = first_in_memory.is_none_or(|first_in_memory| at < first_in_memory);
                 if more && is_retained(&at) {
@@ -161,7 +161,7 @@ impl FrozenKeyspace {
             })?;
         }
         result?;
-        in_memory().filter(|(at, _)| is_retained(at)).try_for_each(|(at, record)| visit(*at, record))
+        in_memory().filter(|(at, _)| is_retained(at)).try_for_each(|(at, record)| visit(at, &record))
     }
 }
 

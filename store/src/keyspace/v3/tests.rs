@@ -85,13 +85,49 @@ impl MemoryArchive {
         let unwritten = keyspace.records_mut().take_unwritten();
         let mut records = self.0.lock().unwrap();
         for (at, record) in unwritten.added.iter() {
-            records.insert(*at, (**record).clone());
+            records.insert(at, (*record).clone());
         }
         for at in unwritten.removed.iter() {
             records.remove(at);
         }
         drop(records);
         keyspace.records_mut().forget_written();
+    }
+}
+
+/// A delete is the way out of a full store, so it must need almost no memory.
+#[test]
+fn a_delete_of_many_keys_takes_little_memory_and_loses_no_change() {
+    const KEYS: usize = 60_000;
+    let delete_all = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
+    for delete in [V3Op::DeleteRange(delete_all), V3Op::RevokeLease(7)] {
+        let archive = MemoryArchive::default();
+        let mut keyspace = Keyspace::default();
+        keyspace.records_mut().set_archive(Arc::new(archive.clone()));
+        apply(&mut keyspace, V3Op::GrantLease(GrantLease { id: 7, ttl_s: 60 }));
+        let keys: Vec<String> = (0..KEYS).map(|number| format!("k{number:05}")).collect();
+        for key in &keys {
+            apply(&mut keyspace, V3Op::Put(PutRequest { lease: 7, ..put(key, "v") }));
+        }
+        archive.write(&mut keyspace);
+        let memory = keyspace.memory();
+
+        let outcome = apply(&mut keyspace, delete);
+        assert_eq!(outcome.changes.len() + outcome.unlisted_deletions, KEYS);
+        assert!(keyspace.is_empty());
+        assert!(keyspace.memory() <= memory);
+        assert!(keyspace.records().unwritten_memory() <= changes::LARGE_REVISION_BYTES + 16 * KEYS);
+
+        let revision = keyspace.revision();
+        let in_memory = keyspace.changes_since(revision, usize::MAX).unwrap();
+        assert!(in_memory.iter().map(|change| &*change.kv().key).eq(keys.iter().map(String::as_bytes)));
+        archive.write(&mut keyspace);
+        assert!(keyspace.changes_since(revision, usize::MAX).unwrap() == in_memory, "the archive differs");
+
+        apply(&mut keyspace, V3Op::RevokeLease(7));
+        keyspace.bump_revision(1).unwrap();
+        while keyspace.prune(1000).is_some() {}
+        assert_eq!(keyspace.memory(), 0);
     }
 }
 

@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
 use etcd_proto::etcdserverpb::response_op::Response as TxnAnswer;
@@ -15,6 +14,7 @@ use etcd_proto::etcdserverpb::{
 };
 use etcd_proto::mvccpb::KeyValue;
 
+use super::changes::LARGE_REVISION_BYTES;
 use super::history::{LatestVersion, RecordHash};
 use super::index::KeyRange;
 use super::records::{ArchiveError, KeyRecord, Revision};
@@ -23,12 +23,24 @@ use super::response::{RangeReads, empty_range};
 use super::stored::{USERS_KEY, users_record};
 use super::{KeyBytes, Keyspace, V3Error, V3Refusal};
 
+/// The number of keys that a delete looks up at a time, so that it needs no list of all of them.
+const DELETE_BATCH_KEYS: usize = if cfg!(test) { 2 } else { 1024 };
+
+/// The changes that one request has made. The size of the request limits its puts, but not its deletions.
+#[derive(Debug, Default)]
+pub(super) struct ChangeList {
+    pub(super) listed: Vec<V3Change>,
+    /// The memory of the deletions in `listed`.
+    deletion_bytes: usize,
+    pub(super) unlisted_deletions: usize,
+}
+
 impl Keyspace {
     /// Executes a request and appends its changes to `changes`.
     pub(super) fn execute(
         &mut self,
         request: V3Request,
-        changes: &mut Vec<V3Change>,
+        changes: &mut ChangeList,
     ) -> Result<V3Response, V3Error> {
         let V3Request { now_ns, op, user } = request;
         let Some(op) = op else { return Ok(V3Response::Done) };
@@ -122,7 +134,7 @@ impl Keyspace {
     }
 
     /// Revokes a lease and deletes its keys, in one revision.
-    fn revoke_lease(&mut self, id: i64, changes: &mut Vec<V3Change>) -> Result<(), ArchiveError> {
+    fn revoke_lease(&mut self, id: i64, changes: &mut ChangeList) -> Result<(), ArchiveError> {
         let Some(lease) = self.leases.take(id) else { return Ok(()) };
         self.write(changes, |write| {
             lease.keys().for_each(|key| write.delete(key));
@@ -133,7 +145,7 @@ impl Keyspace {
     /// Runs a put, a delete or a transaction, and returns its response.
     fn write_kv(
         &mut self,
-        changes: &mut Vec<V3Change>,
+        changes: &mut ChangeList,
         run: impl FnOnce(&mut RevisionWriter<'_>) -> Result<TxnAnswer, ArchiveError>,
     ) -> Result<V3Response, V3Error> {
         let (head, reads) =
@@ -144,14 +156,13 @@ impl Keyspace {
     /// Runs `make_changes` with the next revision, which is used up only if something changes.
     fn write<T>(
         &mut self,
-        changes: &mut Vec<V3Change>,
+        changes: &mut ChangeList,
         make_changes: impl FnOnce(&mut RevisionWriter<'_>) -> Result<T, ArchiveError>,
     ) -> Result<T, ArchiveError> {
-        let before = changes.len();
         let reads = RangeReads::default();
         let mut write = RevisionWriter { main: self.revision + 1, sub: 0, keyspace: self, changes, reads };
         let result = make_changes(&mut write);
-        if changes.len() > before {
+        if write.sub > 0 {
             self.revision += 1;
         }
         result
@@ -162,13 +173,14 @@ impl Keyspace {
     fn put_users(&mut self) {
         let before = self.latest(USERS_KEY).map(|before| (before.created, before.version));
         let (at, record) = users_record(&self.users, self.revision, before);
-        self.push(at, record);
+        self.index_change(at, &record);
+        self.records.push(at, Arc::new(record));
     }
 
-    /// Adds the record of a change.
-    fn push(&mut self, at: Revision, record: KeyRecord) -> Arc<KeyRecord> {
-        let Keyspace { index, records, leases, sum, .. } = self;
-        let (key, before, latest) = index.push(at, &record, RecordHash::of(&record));
+    /// Adds a change to the index and to the leases. Returns the shared key.
+    fn index_change(&mut self, at: Revision, record: &KeyRecord) -> KeyBytes {
+        let Keyspace { index, leases, sum, .. } = self;
+        let (key, before, latest) = index.push(at, record, RecordHash::of(record));
         if let Some(before) = before {
             *sum = sum.wrapping_sub(before.hash);
             leases.detach(before.lease, &key);
@@ -177,7 +189,7 @@ impl Keyspace {
             *sum = sum.wrapping_add(latest.hash);
             leases.attach(latest.lease, &key);
         }
-        records.push(at, record)
+        key
     }
 
     fn latest(&self, key: &[u8]) -> Option<LatestVersion> {
@@ -317,7 +329,7 @@ pub(super) fn header(revision: i64) -> ResponseHeader {
 /// Writes the changes of one revision and assigns their sub-revisions.
 struct RevisionWriter<'a> {
     keyspace: &'a mut Keyspace,
-    changes: &'a mut Vec<V3Change>,
+    changes: &'a mut ChangeList,
     reads: RangeReads,
     main: i64,
     sub: u32,
@@ -357,20 +369,38 @@ impl RevisionWriter<'_> {
 
     fn delete_range(&mut self, delete: &DeleteRangeRequest) -> DeleteRangeResponse {
         self.reads.add_delete(delete, self.next_change());
-        let range = self.keyspace.index.range(KeyRange::new(&delete.key, &delete.range_end));
-        let existing = range.filter(|(_, history)| history.latest().is_some());
-        let found: Vec<KeyBytes> = existing.map(|(key, _)| KeyBytes::clone(key)).collect();
-        for key in &found {
-            self.delete(key);
+        let first_sub = self.sub;
+        let mut from = KeyBytes::from(&*delete.key);
+        loop {
+            let range = self.keyspace.index.range(KeyRange::new(&from, &delete.range_end));
+            let existing = range.filter(|(_, history)| history.latest().is_some()).take(DELETE_BATCH_KEYS);
+            let mut batch: Vec<KeyBytes> = existing.map(|(key, _)| KeyBytes::clone(key)).collect();
+            for key in &batch {
+                self.delete(key);
+            }
+            if batch.len() < DELETE_BATCH_KEYS {
+                break;
+            }
+            // This key no longer exists, so the next batch begins after it.
+            from = batch.swap_remove(DELETE_BATCH_KEYS - 1);
         }
-        let deleted = i64::try_from(found.len()).unwrap_or(i64::MAX);
+        let deleted = i64::from(self.sub - first_sub);
         DeleteRangeResponse { header: Some(header(self.revision())), deleted, prev_kvs: Vec::new() }
     }
 
     fn delete(&mut self, key: &KeyBytes) {
-        let kv =
-            KeyValue { key: Bytes::copy_from_slice(key), mod_revision: self.main, ..KeyValue::default() };
-        self.push(KeyRecord { kv, is_delete: true });
+        let record = KeyRecord::deletion(key, self.main);
+        if self.changes.deletion_bytes < LARGE_REVISION_BYTES {
+            self.changes.deletion_bytes += record.memory();
+            self.push(record);
+            return;
+        }
+
+        let at = self.next_change();
+        self.sub += 1;
+        let key = self.keyspace.index_change(at, &record);
+        self.keyspace.records.push_deletion(at, key);
+        self.changes.unlisted_deletions += 1;
     }
 
     fn txn(
@@ -410,7 +440,9 @@ impl RevisionWriter<'_> {
     fn push(&mut self, record: KeyRecord) {
         let at = self.next_change();
         self.sub += 1;
-        let record = self.keyspace.push(at, record);
-        self.changes.push(V3Change { at, record });
+        self.keyspace.index_change(at, &record);
+        let record = Arc::new(record);
+        self.keyspace.records.push(at, Arc::clone(&record));
+        self.changes.listed.push(V3Change { at, record });
     }
 }

@@ -221,7 +221,9 @@ impl PrefixWatch {
             while let Poll::Ready(notification) = self.stream.poll_next(cx) {
                 if matches!(
                     notification.content,
-                    NotificationContent::Canceled(_) | NotificationContent::Refused(_)
+                    NotificationContent::Canceled(_)
+                        | NotificationContent::TooLarge(_)
+                        | NotificationContent::Refused(_)
                 ) {
                     return Poll::Ready(false);
                 }

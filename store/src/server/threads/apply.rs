@@ -105,7 +105,7 @@ impl Applier {
                         members_changed = true;
                     }
                     // Notify watchers under the lock, before any client can read a later state.
-                    publish(&self.shared, effect);
+                    publish(&self.shared, effect, machine.keyspace.revision());
                 }
 
                 if let Some(name) = applied.name {
@@ -241,8 +241,8 @@ fn request_write(
 }
 
 /// Sends an applied command's events to the watchers, updates the metrics and the revocation list, and logs
-/// alarms.
-fn publish(shared: &SharedState, effect: &CommandEffect) {
+/// alarms. `revision` is that of the v3 keyspace after the command.
+fn publish(shared: &SharedState, effect: &CommandEffect, revision: i64) {
     let outcomes = effect.outcomes();
     if !outcomes.is_empty() {
         let mut hub = shared.hub.lock();
@@ -254,7 +254,11 @@ fn publish(shared: &SharedState, effect: &CommandEffect) {
     match effect {
         CommandEffect::V3(outcome) => {
             shared.metrics.count_applied(outcome, shared.leadership.borrow().0.is_leader);
-            shared.watches.put_changes(&outcome.changes);
+            if outcome.unlisted_deletions == 0 {
+                shared.watches.put_changes(&outcome.changes);
+            } else {
+                shared.watches.skip_to(revision);
+            }
         }
         CommandEffect::Expired(expired) => shared.stats.count_expired(expired.len()),
         CommandEffect::Checked(Comparison::Differs(mismatch)) => {

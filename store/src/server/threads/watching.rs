@@ -13,7 +13,7 @@ use crate::keyspace::v3::request::V3Change;
 use crate::keyspace::v3::watch::Watches;
 use crate::os::clock::now;
 use crate::os::host_memory;
-use crate::shared::limits::MAX_V3_WATCH_BYTES;
+use crate::shared::limits::{MAX_REVISION_EVENT_BYTES, MAX_V3_WATCH_BYTES};
 use crate::shared::watch_inbox::{InboxItem, StreamRequest, WatchInbox};
 use crate::shared::watch_outbox::StreamOutbox;
 use crate::state_machine::Machine;
@@ -28,7 +28,8 @@ const MAX_HISTORY_BATCH: usize = 256;
 /// # Errors
 /// Returns [`ArchiveError`]; the member must stop.
 pub(in crate::server) fn run(inbox: &WatchInbox, machine: &RwLock<Machine>) -> Result<(), ArchiveError> {
-    let mut watches = Watches::new(rand::random(), host_memory::cap_budget(MAX_V3_WATCH_BYTES));
+    let mut watches = Watches::new(rand::random(), host_memory::cap_budget(MAX_V3_WATCH_BYTES))
+        .with_max_revision_bytes(host_memory::cap_budget(MAX_REVISION_EVENT_BYTES));
     let mut streams = 0usize;
     let period = inbox.progress_interval().unwrap_or(YEAR);
     let next_deadline = || now() + period;

@@ -47,7 +47,7 @@ impl TestWatchThread {
             if notify {
                 self.inbox.put_changes(&outcome.changes);
             } else {
-                self.inbox.on_state_replaced(machine.keyspace.revision());
+                self.inbox.skip_to(machine.keyspace.revision());
             }
         }
         self.inbox.wake();

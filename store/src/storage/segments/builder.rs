@@ -10,7 +10,7 @@ use crate::keyspace::v3::Keyspace;
 use crate::keyspace::v3::records::{KeyRecord, RecentRecords, Revision};
 use crate::keyspace::v3::stored::{KeyspaceSummary, LeaseChanges};
 
-/// The size of buffered keys and values at which a batch is written.
+/// The memory of the buffered records at which a batch is written.
 const BATCH_BYTES: usize = 4 << 20;
 
 /// Builds an on-disk archive from a stream of records.
@@ -19,14 +19,12 @@ pub struct ArchiveBuilder {
     /// The thread that writes the previous batch.
     writing: Option<JoinHandle<Result<(), Error>>>,
     records: RecentRecords,
-    /// The size of the keys and values in `records`.
-    bytes: usize,
 }
 
 impl ArchiveBuilder {
     /// Creates a builder that writes to `archive`, which must be empty.
     pub fn new(archive: DiskArchive) -> ArchiveBuilder {
-        ArchiveBuilder { archive: Arc::new(archive), writing: None, records: RecentRecords::new(), bytes: 0 }
+        ArchiveBuilder { archive: Arc::new(archive), writing: None, records: RecentRecords::new() }
     }
 
     /// Adds a record. Records must be added in revision order.
@@ -34,9 +32,8 @@ impl ArchiveBuilder {
     /// # Errors
     /// Returns [`Error`]; the snapshot has to be read again.
     pub fn add(&mut self, at: Revision, record: KeyRecord) -> Result<(), Error> {
-        self.bytes += record.kv.key.len() + record.kv.value.len();
         self.records.insert(at, Arc::new(record));
-        if self.bytes < BATCH_BYTES {
+        if self.records.memory() < BATCH_BYTES {
             return Ok(());
         }
         // Index 0 marks the archive as incomplete, in case the member restarts before it is finished.
@@ -54,7 +51,6 @@ impl ArchiveBuilder {
         self.wait_for_write()?;
 
         let added = std::mem::take(&mut self.records);
-        self.bytes = 0;
         let archive = Arc::clone(&self.archive);
         let write = move || {
             archive.write(&ArchiveBatch { summary: &summary, added: &added, removed: &[], leases: &leases })

@@ -140,7 +140,7 @@ impl<D: Disk> DiskArchive<D> {
                 (frame.kind == FrameKind::Removed).then_some(())
             })?;
             let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, READ_AHEAD_BYTES);
-            for entry in segment.live(Revision { main: 0, sub: 0 }) {
+            for entry in segment.live(Revision::FIRST) {
                 let offset = entry.offset.into();
                 let frame = reader.frame(offset).map_err(file_error(&segment.path))?;
                 let frame = frame

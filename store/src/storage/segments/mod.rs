@@ -316,10 +316,7 @@ impl<D: Disk> DiskArchive<D> {
     fn check_space(&self, batch: &ArchiveBatch<'_>) -> Result<(), Error> {
         let Some(free) = (self.free_bytes)(&self.dir) else { return Ok(()) };
         // The estimate allows 96 bytes of overhead per record. A removed revision is encoded in 12 bytes.
-        let record_bytes = |record_bytes: &Arc<KeyRecord>| {
-            (record_bytes.kv.key.len() + record_bytes.kv.value.len() + 96) as u64
-        };
-        let bytes = batch.added.values().map(record_bytes).sum::<u64>() + 12 * batch.removed.len() as u64;
+        let bytes = (batch.added.bytes() + 96 * batch.added.len() + 12 * batch.removed.len()) as u64;
         // Small batches get more leeway, because deletes and compactions free space.
         let needed =
             bytes + if bytes <= WRITE_CHUNK_BYTES as u64 { LOG_RESERVE_BYTES / 2 } else { LOG_RESERVE_BYTES };
@@ -361,8 +358,8 @@ impl<D: Disk> DiskArchive<D> {
         while !removed.is_empty() {
             removed = output.removed(removed)?;
         }
-        for (at, record) in batch.added {
-            output.record(*at, |frames| frames.record(*at, record))?;
+        for (at, record) in batch.added.iter() {
+            output.record(at, |frames| frames.record(at, &record))?;
         }
         output.commit(batch.summary)
     }

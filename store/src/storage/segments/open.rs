@@ -266,7 +266,7 @@ impl<D: Disk> DiskArchive<D> {
 
 /// Divides the live records of a segment into batches, in order.
 fn record_batches<F>(segment: &Segment<F>) -> impl Iterator<Item = RecordBatch<'_, F>> {
-    let mut live = segment.live(Revision { main: 0, sub: 0 }).peekable();
+    let mut live = segment.live(Revision::FIRST).peekable();
     std::iter::from_fn(move || {
         let end = live.peek()?.offset as usize + READ_AHEAD_BYTES;
         let locations = std::iter::from_fn(|| live.next_if(|location| (location.offset as usize) < end));

@@ -13,8 +13,10 @@
 //! ```
 //!
 //! Each watch gets every change from its first revision on, exactly once and in order. The changes of one
-//! revision come together.
+//! revision come together. A watch is canceled at a revision whose events cannot fit into memory.
 
+mod catch_up;
+mod large;
 mod matches;
 mod notification;
 mod ranges;
@@ -29,6 +31,7 @@ use etcd_proto::etcdserverpb::WatchCreateRequest;
 use etcd_proto::etcdserverpb::watch_create_request::FilterType;
 use slab::Slab;
 
+use self::large::LargeRead;
 use self::matches::{MAX_MATCHES, Matches};
 pub use self::notification::{
     EventOptions, NO_ID, Notification, NotificationContent, NotificationSink, PrevKv, WatchEvent,
@@ -36,19 +39,14 @@ pub use self::notification::{
 };
 use self::ranges::{IntervalTree, Span};
 use self::schedule::{CatchUpSchedule, Reader};
+use super::changes::LARGE_REVISION_BYTES;
 use super::records::ArchiveError;
 use super::request::V3Change;
-use super::{Keyspace, V3Error};
 
 /// Once a notification reaches this size, later revisions go into the next one.
 const NOTIFICATION_BYTES: usize = 12 << 10;
 /// The memory overhead of a watch, excluding its keys.
 const WATCH_BYTES: usize = 512;
-/// The size of the keys and values after which a read from the history ends. A much larger read would not fit
-/// into a stream's queue, and would have to be repeated.
-const READ_BYTES: usize = 1 << 20;
-/// The number of events, summed over all watches, after which a read from the history ends.
-const READ_EVENTS: usize = 1 << 16;
 /// The size of the previous values that are loaded for one batch of changes, and shared by all its watches.
 const PREV_KV_BYTES: usize = 2 << 20;
 
@@ -76,6 +74,21 @@ pub struct Watches<S> {
     connection_bytes: BTreeMap<u64, usize>,
     /// This is [`MAX_MATCHES`], except in tests.
     max_matches: usize,
+    /// The read of a large revision. No other watch catches up until it has ended.
+    large_read: Option<LargeRead>,
+    /// This is [`LARGE_REVISION_BYTES`], except in tests.
+    large_revision_bytes: usize,
+    /// The memory that the events of one large revision may take.
+    max_revision_bytes: usize,
+}
+
+/// The reason why a watch has not got all events of a batch, with the first revision that it lacks.
+#[derive(Debug, Clone, Copy)]
+enum Unsent {
+    /// The stream's queue is full.
+    Blocked(i64),
+    /// No message can carry the events of the revision.
+    TooLarge(i64),
 }
 
 #[derive(Debug)]
@@ -163,7 +176,16 @@ impl<S: NotificationSink> Watches<S> {
             max_bytes,
             connection_bytes: BTreeMap::new(),
             max_matches: MAX_MATCHES,
+            large_read: None,
+            large_revision_bytes: LARGE_REVISION_BYTES,
+            max_revision_bytes: usize::MAX,
         }
+    }
+
+    /// Limits the memory that the events of one revision may take. A watch that matches more is canceled.
+    #[must_use]
+    pub fn with_max_revision_bytes(self, max_revision_bytes: usize) -> Watches<S> {
+        Watches { max_revision_bytes, ..self }
     }
 
     /// Whether there are no watches.
@@ -179,11 +201,6 @@ impl<S: NotificationSink> Watches<S> {
     /// Returns the number of watches that are not synced.
     pub fn unsynced(&self) -> usize {
         self.unsynced
-    }
-
-    /// Returns whether [`Watches::catch_up`] has work to do.
-    pub fn needs_catch_up(&self) -> bool {
-        !self.catching_up.is_empty()
     }
 
     /// Adds a stream. Its ID must not be in use.
@@ -272,10 +289,18 @@ impl<S: NotificationSink> Watches<S> {
     }
 
     pub fn cancel(&mut self, stream: u64, id: i64) {
-        let revision = self.revision;
-        let Some(stream_watches) = self.streams.get_mut(&stream) else { return };
-        let Some(slot) = stream_watches.watches.remove(&id) else { return };
-        stream_watches.sink.send(Notification { id, revision, content: NotificationContent::Canceled(0) });
+        let Some(stream_watches) = self.streams.get(&stream) else { return };
+        let Some(&slot) = stream_watches.watches.get(&id) else { return };
+        self.end(slot, NotificationContent::Canceled(0));
+    }
+
+    /// Removes a watch, and tells its client why with a last notification.
+    fn end(&mut self, slot: usize, content: NotificationContent) {
+        let V3Watch { stream, id, .. } = self.all[slot];
+        if let Some(stream_watches) = self.streams.get_mut(&stream) {
+            stream_watches.watches.remove(&id);
+            stream_watches.sink.send(Notification { id, revision: self.revision, content });
+        }
         self.remove(slot);
     }
 
@@ -348,7 +373,7 @@ impl<S: NotificationSink> Watches<S> {
     }
 
     /// Dispatches newly applied changes, which must be complete revisions, to the synced watches. `prev_kv`
-    /// works like [`Keyspace::prev_kv_within`].
+    /// works like [`super::Keyspace::prev_kv_within`].
     ///
     /// # Errors
     /// Returns the first error from `prev_kv`.
@@ -393,64 +418,6 @@ impl<S: NotificationSink> Watches<S> {
         }
     }
 
-    /// Reads history for the watch whose turn it is, and for all watches that can share the read. It reads
-    /// at most `limit` changes, plus the rest of the last revision.
-    ///
-    /// # Errors
-    /// Fails if the archive cannot be read.
-    pub fn catch_up(&mut self, keyspace: &Keyspace, limit: usize) -> Result<(), ArchiveError> {
-        let Some(slot) = self.catching_up.next_turn() else { return Ok(()) };
-        let from = self.all[slot].next;
-        let (mut changes, is_limited) = match keyspace.changes_within(from, limit, READ_BYTES) {
-            Ok(read) => read,
-            Err(V3Error::Archive(error)) => return Err(error),
-            Err(V3Error::Refused(_)) => {
-                self.cancel_compacted(keyspace.compacted());
-                return Ok(());
-            }
-        };
-        let read = changes.len();
-        let limits = [READ_EVENTS, self.max_matches];
-        // A watch that is further behind must get the earlier changes first.
-        let matches = Matches::find(&self.catching_up_ranges, &mut changes, limits, |slot, change| {
-            self.all[slot].next >= from && self.all[slot].wants(change)
-        });
-        let has_more = is_limited || changes.len() < read;
-        let until = changes.last().filter(|_| has_more).map_or(keyspace.revision(), |last| last.at.main);
-        self.send_events(&matches, changes, Some(until), |change, max_bytes| {
-            keyspace.prev_kv_within(change, max_bytes)
-        })?;
-        let is_current = until >= keyspace.revision();
-        let next = until + 1;
-        for slot in self.catching_up.waiting_for(from..next) {
-            if matches.is_postponed(slot) {
-                continue;
-            }
-            if is_current {
-                self.set_state(slot, WatchState::Synced, next);
-            } else {
-                self.catching_up.advance(slot, std::mem::replace(&mut self.all[slot].next, next), next);
-            }
-        }
-        Ok(())
-    }
-
-    /// Cancels the watches whose next revision has been compacted.
-    fn cancel_compacted(&mut self, compacted: i64) {
-        for slot in self.catching_up.waiting_for(0..compacted) {
-            let V3Watch { stream, id, .. } = self.all[slot];
-            if let Some(stream_watches) = self.streams.get_mut(&stream) {
-                stream_watches.watches.remove(&id);
-                stream_watches.sink.send(Notification {
-                    id,
-                    revision: self.revision,
-                    content: NotificationContent::Canceled(compacted),
-                });
-            }
-            self.remove(slot);
-        }
-    }
-
     /// Sends changes to the watches that they match. `until` is the last revision read, if it is not that of
     /// the last change.
     fn send_events(
@@ -476,21 +443,22 @@ impl<S: NotificationSink> Watches<S> {
         for watch_matches in matches.pairs.chunk_by(|(one, _), (other, _)| one == other) {
             let slot = watch_matches[0].0;
             let events = watch_matches.iter().map(|&(_, at)| Arc::clone(&events[at]));
-            if let Err(revision) = self.send_to_watch(slot, events, until) {
-                self.set_state(slot, WatchState::Blocked, revision);
+            match self.send_to_watch(slot, events, until) {
+                Ok(()) => {}
+                Err(Unsent::Blocked(revision)) => self.set_state(slot, WatchState::Blocked, revision),
+                Err(Unsent::TooLarge(revision)) => self.end(slot, NotificationContent::TooLarge(revision)),
             }
         }
         Ok(())
     }
 
-    /// Sends events to one watch, in as many notifications as needed. If the queue is full, returns the first
-    /// revision that was not sent.
+    /// Sends events to one watch, in as many notifications as needed.
     fn send_to_watch(
         &mut self,
         slot: usize,
         events: impl Iterator<Item = Arc<WatchEvent>>,
         until: Option<i64>,
-    ) -> Result<(), i64> {
+    ) -> Result<(), Unsent> {
         let watch = &mut self.all[slot];
         watch.is_idle = false;
         let V3Watch { id, options, .. } = *watch;
@@ -503,7 +471,7 @@ impl<S: NotificationSink> Watches<S> {
             let content = NotificationContent::Events { events, options };
             let notification = Notification { id, revision: until.unwrap_or(last), content };
             let is_sent = if is_backlog { sink.send_backlog(notification) } else { sink.send(notification) };
-            if is_sent { Ok(()) } else { Err(first) }
+            if is_sent { Ok(()) } else { Err(Unsent::Blocked(first)) }
         };
         let mut batch = Vec::<Arc<WatchEvent>>::new();
         let mut bytes = 0;
@@ -514,8 +482,15 @@ impl<S: NotificationSink> Watches<S> {
                 send(std::mem::take(&mut batch), None)?;
                 bytes = 0;
             }
+
+            let revision = event.change.at.main;
             bytes += event.bytes(options);
             batch.push(event);
+            if !options.fragment && !sink.fits_one_message(options.records(batch.len()), bytes) {
+                batch.retain(|event| event.change.at.main != revision);
+                send(batch, None)?;
+                return Err(Unsent::TooLarge(revision));
+            }
         }
         send(batch, until)
     }
@@ -560,6 +535,9 @@ impl<S: NotificationSink> Watches<S> {
     /// Removes a watch that is already out of its stream's list.
     fn remove(&mut self, slot: usize) {
         let watch = self.all.remove(slot);
+        if let Some(read) = &mut self.large_read {
+            read.remove(slot);
+        }
         self.bytes -= watch.bytes;
         self.unsynced -= usize::from(watch.state != WatchState::Synced);
         match watch.state {

@@ -65,6 +65,8 @@ pub enum NotificationContent {
     /// The watch was canceled. The number is the compaction revision if a compaction was the cause, and
     /// otherwise 0.
     Canceled(i64),
+    /// The watch was canceled, because its events of this revision do not fit into the member's memory.
+    TooLarge(i64),
     /// There are no further events up to the notification's revision.
     Progress,
     /// Keys have changed, in this order.
@@ -85,6 +87,13 @@ pub struct EventOptions {
     pub fragment: bool,
 }
 
+impl EventOptions {
+    /// Returns the number of key-value pairs that a message with this many events can have.
+    pub fn records(self, events: usize) -> usize {
+        events * (1 + usize::from(self.prev_kv))
+    }
+}
+
 /// Receives the notifications for one client's stream.
 pub trait NotificationSink {
     /// Queues a notification. Returns `false` if the queue is too full for its events, in which case
@@ -96,6 +105,11 @@ pub trait NotificationSink {
     /// reject these events earlier, so that they leave space for the watches that are up to date.
     fn send_backlog(&self, notification: Notification) -> bool {
         self.send(notification)
+    }
+
+    /// Whether a message can be built from a number of key-value pairs that have `bytes` together.
+    fn fits_one_message(&self, _records: usize, _bytes: usize) -> bool {
+        true
     }
 
     /// The connection that the stream belongs to.

@@ -9,7 +9,9 @@ use std::rc::Rc;
 use etcd_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
 use proptest::prelude::*;
 
+use super::catch_up::{READ_BYTES, READ_EVENTS};
 use super::*;
+use crate::keyspace::v3::Keyspace;
 use crate::keyspace::v3::request::{V3Op, V3Request};
 
 /// A fake client's queue. It holds up to `capacity` event notifications, and is drained only when the test
@@ -110,6 +112,14 @@ impl WatchedKeyspace {
         progress.map(|notification| (notification.id, notification.revision)).collect()
     }
 
+    /// Returns the revision at which a watch was canceled because its events were too large, if any.
+    fn too_large_revision(&self, id: i64) -> Option<i64> {
+        self.received.iter().find_map(|notification| match notification.content {
+            NotificationContent::TooLarge(revision) if notification.id == id => Some(revision),
+            _ => None,
+        })
+    }
+
     /// Returns the revision and key of each event that a watch has received.
     fn received_events(&self, id: i64) -> Vec<(i64, Bytes)> {
         let mut delivered = Vec::new();
@@ -134,7 +144,7 @@ fn request(key: &str, end: &str, start_revision: i64) -> WatchCreateRequest {
 #[derive(Debug, Clone)]
 enum WatchStep {
     Put { key: u8, is_dispatched: bool },
-    Delete { from: u8, to: u8 },
+    Delete { from: u8, to: u8, is_dispatched: bool },
     Create { from: u8, to: u8, back: i64 },
     Drain,
     Read,
@@ -144,7 +154,8 @@ fn step() -> impl Strategy<Value = WatchStep> {
     prop_oneof![
         6 => (0u8..6, prop::bool::weighted(0.9))
             .prop_map(|(key, is_dispatched)| WatchStep::Put { key, is_dispatched }),
-        1 => (0u8..6, 0u8..6).prop_map(|(from, to)| WatchStep::Delete { from, to }),
+        2 => (0u8..6, 0u8..7, prop::bool::ANY)
+            .prop_map(|(from, to, is_dispatched)| WatchStep::Delete { from, to, is_dispatched }),
         2 => (0u8..6, 0u8..7, 0i64..9).prop_map(|(from, to, back)| WatchStep::Create { from, to, back }),
         1 => Just(WatchStep::Drain),
         2 => Just(WatchStep::Read),
@@ -157,10 +168,15 @@ proptest! {
         steps in prop::collection::vec(step(), 1..150),
         room in 1usize..6,
         max_matches in prop_oneof![0usize..4, Just(MAX_MATCHES)],
+        // A change takes 257 bytes as a record, and 385 as an event.
+        large_revision_bytes in prop_oneof![0usize..1000, Just(LARGE_REVISION_BYTES)],
+        max_revision_bytes in prop_oneof![385usize..1600, Just(usize::MAX)],
     ) {
         let name = |key: u8| Bytes::from(vec![b'a' + key]);
         let mut world = WatchedKeyspace::new(room);
         world.watches.max_matches = max_matches;
+        world.watches.large_revision_bytes = large_revision_bytes;
+        world.watches.max_revision_bytes = max_revision_bytes;
         let mut created = Vec::new();
         for step in steps {
             match step {
@@ -168,9 +184,9 @@ proptest! {
                     let put = PutRequest { key: name(key), ..PutRequest::default() };
                     world.apply(V3Op::Put(put), is_dispatched);
                 }
-                WatchStep::Delete { from, to } => {
+                WatchStep::Delete { from, to, is_dispatched } => {
                     let delete = DeleteRangeRequest { key: name(from), range_end: name(to), prev_kv: false };
-                    world.apply(V3Op::DeleteRange(delete), true);
+                    world.apply(V3Op::DeleteRange(delete), is_dispatched);
                 }
                 WatchStep::Create { from, to, back } if from < to => {
                     let start = (world.keyspace.revision() + 2 - back).max(0);
@@ -192,13 +208,20 @@ proptest! {
         }
         world.finish();
         for (id, (from, to, revision)) in created.into_iter().enumerate() {
-            let wanted: Vec<(i64, Bytes)> = world
+            let id = i64::try_from(id).unwrap();
+            let mut wanted: Vec<(i64, Bytes)> = world
                 .changes
                 .iter()
                 .filter(|change| change.at.main >= revision && (&from..&to).contains(&&change.kv().key))
                 .map(|change| (change.at.main, change.kv().key.clone()))
                 .collect();
-            prop_assert_eq!(world.received_events(i64::try_from(id).unwrap()), wanted);
+            // Only its own events can cancel a watch, and it gets all earlier ones.
+            if let Some(too_large) = world.too_large_revision(id) {
+                let events = wanted.iter().filter(|(revision, _)| *revision == too_large).count();
+                prop_assert!(events * 385 > max_revision_bytes);
+                wanted.retain(|(revision, _)| *revision < too_large);
+            }
+            prop_assert_eq!(world.received_events(id), wanted);
         }
     }
 }

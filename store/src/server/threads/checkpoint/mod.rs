@@ -234,7 +234,7 @@ impl<S: StateStore> CheckpointWriter<S> {
             let mut current = shared.machine.write();
             // Watchers may have missed events. Ending their watches makes them reread.
             shared.hub.lock().clear();
-            shared.watches.on_state_replaced(machine.keyspace.revision());
+            shared.watches.skip_to(machine.keyspace.revision());
             std::mem::replace(&mut *current, machine)
         };
         let _ = swapped.send(());

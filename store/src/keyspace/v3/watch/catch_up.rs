@@ -1,0 +1,134 @@
+//! Serves the watches that are behind, by reading the keyspace's history.
+
+use super::large::LargeRead;
+use super::matches::Matches;
+use super::{NotificationContent, NotificationSink, WatchState, Watches};
+use crate::keyspace::v3::changes::{HistoryRead, ReadLimit};
+use crate::keyspace::v3::records::ArchiveError;
+use crate::keyspace::v3::request::V3Change;
+use crate::keyspace::v3::{Keyspace, V3Error};
+
+/// The size of the keys and values after which a read from the history ends. A much larger read would not fit
+/// into a stream's queue, and would have to be repeated.
+pub(super) const READ_BYTES: usize = 1 << 20;
+/// The number of events, summed over all watches, after which a read from the history ends.
+pub(super) const READ_EVENTS: usize = 1 << 16;
+
+impl<S: NotificationSink> Watches<S> {
+    /// Returns whether [`Watches::catch_up`] has work to do.
+    pub fn needs_catch_up(&self) -> bool {
+        !self.catching_up.is_empty() || self.large_read.is_some()
+    }
+
+    /// Reads history for the watch whose turn it is, and for all watches that can share the read. It reads
+    /// at most `limit` changes, plus the rest of the last revision unless that is large.
+    ///
+    /// # Errors
+    /// Fails if the archive cannot be read.
+    pub fn catch_up(&mut self, keyspace: &Keyspace, limit: usize) -> Result<(), ArchiveError> {
+        let limit = ReadLimit { changes: limit, bytes: READ_BYTES };
+        if let Some(read) = self.large_read.take() {
+            return self.continue_large_read(read, keyspace, limit);
+        }
+
+        let Some(slot) = self.catching_up.next_turn() else { return Ok(()) };
+        let from = self.all[slot].next;
+        match keyspace.read_revisions(from, limit, self.large_revision_bytes) {
+            Ok(HistoryRead::Revisions { changes, has_more }) => {
+                self.send_revisions(keyspace, from, changes, has_more)?;
+            }
+            Ok(HistoryRead::Large(revision)) => {
+                let slots = self.catching_up.waiting_for(from..revision + 1);
+                self.large_read = Some(LargeRead::new(revision, slots, self.max_revision_bytes));
+            }
+            Err(V3Error::Refused(_)) => {
+                let compacted = keyspace.compacted();
+                for slot in self.catching_up.waiting_for(0..compacted) {
+                    self.end(slot, NotificationContent::Canceled(compacted));
+                }
+            }
+            Err(V3Error::Archive(error)) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Sends the whole revisions that were read from the revision `from` on.
+    fn send_revisions(
+        &mut self,
+        keyspace: &Keyspace,
+        from: i64,
+        mut changes: Vec<V3Change>,
+        has_more: bool,
+    ) -> Result<(), ArchiveError> {
+        let read = changes.len();
+        let limits = [READ_EVENTS, self.max_matches];
+        // A watch that is further behind must get the earlier changes first.
+        let matches = Matches::find(&self.catching_up_ranges, &mut changes, limits, |slot, change| {
+            self.all[slot].next >= from && self.all[slot].wants(change)
+        });
+        let has_more = has_more || changes.len() < read;
+        let until = changes.last().filter(|_| has_more).map_or(keyspace.revision(), |last| last.at.main);
+        self.send_events(&matches, changes, Some(until), |change, max_bytes| {
+            keyspace.prev_kv_within(change, max_bytes)
+        })?;
+
+        for slot in self.catching_up.waiting_for(from..until + 1) {
+            if !matches.is_postponed(slot) {
+                self.advance(slot, until, keyspace);
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the next piece of a large revision, and sends its events after the last one.
+    fn continue_large_read(
+        &mut self,
+        mut read: LargeRead,
+        keyspace: &Keyspace,
+        limit: ReadLimit,
+    ) -> Result<(), ArchiveError> {
+        let revision = read.next.main;
+        // After a compaction, the next turn of these watches cancels them.
+        if revision < keyspace.compacted() || !read.has_readers() {
+            return Ok(());
+        }
+
+        let piece = keyspace.read_piece(read.next, limit)?;
+        if !piece.is_empty() {
+            let wants = |slot: usize, change: &V3Change| self.all[slot].wants(change);
+            for slot in read.add(piece, &self.catching_up_ranges, wants) {
+                self.end(slot, NotificationContent::TooLarge(revision));
+            }
+            self.large_read = Some(read);
+            return Ok(());
+        }
+
+        let (readers, mut changes) = read.finish();
+        let is_reader = |slot: usize| readers.binary_search(&slot).is_ok();
+        let limits = [usize::MAX, self.max_matches];
+        let matches = Matches::find(&self.catching_up_ranges, &mut changes, limits, |slot, change| {
+            is_reader(slot) && self.all[slot].wants(change)
+        });
+        self.send_events(&matches, changes, Some(revision), |change, max_bytes| {
+            keyspace.prev_kv_within(change, max_bytes)
+        })?;
+
+        for slot in self.catching_up.waiting_for(0..revision + 1) {
+            if is_reader(slot) && !matches.is_postponed(slot) {
+                self.advance(slot, revision, keyspace);
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that a watch which is catching up has got all changes up to the revision `until`.
+    fn advance(&mut self, slot: usize, until: i64, keyspace: &Keyspace) {
+        let next = until + 1;
+        if until >= keyspace.revision() {
+            self.set_state(slot, WatchState::Synced, next);
+        } else {
+            let previous = std::mem::replace(&mut self.all[slot].next, next);
+            self.catching_up.advance(slot, previous, next);
+        }
+    }
+}
