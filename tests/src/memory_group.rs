@@ -3,10 +3,13 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result};
 
 use crate::wait::{TIMEOUT, wait_for};
+
+static NEXT_NUMBER: AtomicU32 = AtomicU32::new(0);
 
 /// A cgroup with a memory limit. Dropping it removes the cgroup, once its processes have exited.
 #[derive(Debug)]
@@ -27,7 +30,8 @@ impl MemoryGroup {
                 .context("enabling the memory controller")?;
             (root, "memory.max")
         };
-        let group = parent.join(format!("weft-test-{}", std::process::id()));
+        let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
+        let group = parent.join(format!("weft-test-{}-{number}", std::process::id()));
         fs::create_dir_all(&group).with_context(|| format!("{}", group.display()))?;
         let group = Self(group);
         fs::write(group.0.join(file), bytes.to_string())?;

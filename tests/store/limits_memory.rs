@@ -1,6 +1,8 @@
 //! Tests that no small request takes a member beyond its memory, however much data it asks for. Each member
 //! runs in a cgroup that is smaller than its data, so the kernel kills it if it exceeds its budgets.
 
+mod data;
+
 use std::thread;
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -143,11 +145,18 @@ impl Client<'_> {
     fn watch(self, fragment: bool) -> Result<Streaming<WatchResponse>> {
         let RangeRequest { key, range_end, .. } = below("large");
         let create = WatchCreateRequest { key, range_end, prev_kv: true, fragment, ..Default::default() };
-        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        self.watch_all([create])
+    }
+
+    /// Creates watches on one stream.
+    fn watch_all<const N: usize>(self, creates: [WatchCreateRequest; N]) -> Result<Streaming<WatchResponse>> {
+        let request = |create| WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         self.run(async |client| {
-            let requests = stream::iter([request]).chain(stream::pending());
+            let requests = stream::iter(creates.map(request)).chain(stream::pending());
             let mut responses = WatchClient::new(client.channel()).watch(requests).await?.into_inner();
-            ensure!(responses.message().await?.is_some_and(|response| response.created));
+            for _ in 0..N {
+                ensure!(responses.message().await?.is_some_and(|response| response.created));
+            }
             Ok(responses)
         })?
     }
@@ -268,8 +277,8 @@ fn every_v3_request_is_answered_or_refused_without_effect() -> Result<()> {
     ensure!(refusal.message().ends_with("nothing was written"), "{refusal}");
     ensure!(u64::try_from(delete(false)??.get_ref().deleted)? == LARGE_KEYS);
 
-    let refusal = client.run(async |_| whole.message().await)?.err().context("the events have arrived")?;
-    ensure!(refusal.code() == Code::ResourceExhausted && refusal.message().contains(TOO_LARGE), "{refusal}");
+    let last = client.run(async |_| whole.message().await)??.context("the stream has ended")?;
+    ensure!(last.canceled && last.events.is_empty() && last.cancel_reason.contains(TOO_LARGE), "{last:?}");
     for number in 0..LARGE_KEYS {
         let part = client.run(async |_| fragments.message().await)??.context("the watch has ended")?;
         let sizes: Vec<_> =

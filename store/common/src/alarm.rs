@@ -6,6 +6,11 @@
 pub const OVER_QUOTA: &str =
     "the v3 keyspace is larger than --quota-backend-bytes: compact it, then run `etcdctl defrag --cluster`";
 
+/// The text of the alarm for data that has reached a member's limit in memory. All members then refuse the
+/// writes that would add to it. Members recognize the alarm by this text, so it must not change.
+pub const MEMORY_FULL: &str = "no space: the data has filled a member's memory: delete keys and compact the \
+    v3 history, or restart that member with more memory";
+
 /// The text of an alarm raised by a client, which stays until a client disarms it. With
 /// `NOSPACE`, it has the same effect as [`OVER_QUOTA`]. Members recognize the alarm by this
 /// text, so it must not change.
@@ -30,6 +35,7 @@ pub enum AlarmCause {
     Client,
     Corrupt,
     OverQuota,
+    MemoryFull,
     DiskFull,
     Other,
 }
@@ -43,6 +49,7 @@ impl AlarmCause {
             (Self::Client, is_raised_by_client(text)),
             (Self::Corrupt, kind.contains("CORRUPT")),
             (Self::OverQuota, text == OVER_QUOTA),
+            (Self::MemoryFull, text == MEMORY_FULL),
             (Self::DiskFull, kind.contains("NOSPACE") || text.contains(DISK_FULL)),
         ];
         causes.into_iter().find_map(|(cause, applies)| applies.then_some(cause)).unwrap_or(Self::Other)

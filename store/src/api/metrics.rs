@@ -90,6 +90,13 @@ fn maintenance(page: &mut Page, api: &ApiContext) {
     let shared = api.handle.shared();
     let free = *shared.disk.free.lock();
     page.add("weft_store_disk_free_bytes", "Free space on this member's disk.", free.map(|free| ("", free)));
+    page.value(
+        "weft_store_data_memory_bytes",
+        "Memory of the keys, their history and the leases.",
+        shared.memory.used(),
+    );
+    let help = "Memory of the data at which writes that add to it are refused.";
+    page.value("weft_store_data_memory_limit_bytes", help, shared.memory.limit());
     let latency = shared.log.write_latency(now()).map(|time| ("", time.as_secs_f64()));
     page.add("weft_store_disk_write_seconds", "Time that this member's disk takes to sync a write.", latency);
     page.value("weft_store_time_seconds", "This member's clock, Unix time.", unix_seconds(wall_clock()));

@@ -11,19 +11,30 @@ use raft::eraftpb::EntryType;
 
 use super::replay;
 use crate::consensus::raft_node::LogAlignment;
+use crate::keyspace::v3::stored::UnsavedChanges;
 use crate::state_machine::Machine;
 use crate::state_machine::membership::ClusterApi;
 use crate::storage::damage::ADVICE;
 use crate::storage::raft_log::LogStore;
 use crate::storage::segments::files::KeyspaceDirs;
-use crate::storage::segments::{ArchiveTail, DiskArchive, OpenedArchive};
+use crate::storage::segments::{self, ArchiveBatch, ArchiveTail, DiskArchive, OpenedArchive};
+
+/// Where the replay keeps the records that it adds.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Replayed {
+    /// They stay in memory, and nothing is changed on disk.
+    InMemory,
+    /// They are written to the archive whenever they take this many bytes of memory, as in a running member.
+    WrittenAt(usize),
+}
 
 /// Loads the v3 keyspace into `machine` and catches it up to the machine's applied index. `alignment`
-/// describes how the log relates to the applied state. Nothing is changed on disk.
+/// describes how the log relates to the applied state.
 pub(crate) fn open(
     keyspace_dirs: &KeyspaceDirs,
     log: &impl LogStore,
     alignment: LogAlignment,
+    replayed: Replayed,
     machine: &mut Machine,
 ) -> anyhow::Result<Arc<DiskArchive>> {
     let applied = machine.applied.index;
@@ -45,7 +56,7 @@ pub(crate) fn open(
     machine.keyspace.records_mut().set_archive(Arc::clone(&archive) as _);
     // The log has no v3 requests until all members support v3.
     if machine.membership.api() == ClusterApi::V3 {
-        catch_up(log, machine)?;
+        catch_up(log, keyspace_dirs, &archive, replayed, machine)?;
     }
     machine.keyspace_index = machine.keyspace_index.max(applied);
     Ok(archive)
@@ -93,10 +104,115 @@ fn check_no_gap(
     Ok(())
 }
 
-fn catch_up(log: &impl LogStore, machine: &mut Machine) -> anyhow::Result<()> {
+/// Replays the entries that the keyspace lacks. After a power loss, these can be all entries since the last
+/// sync, whose records need not fit into memory.
+fn catch_up(
+    log: &impl LogStore,
+    keyspace_dirs: &KeyspaceDirs,
+    archive: &DiskArchive,
+    mut replayed: Replayed,
+    machine: &mut Machine,
+) -> anyhow::Result<()> {
     replay::for_each(log, machine.keyspace_index, machine.applied.index, |entry| {
         let data: &[u8] = if entry.entry_type == EntryType::EntryNormal { &entry.data } else { &[] };
         let caught_up = machine.catch_up(entry.index, data);
-        caught_up.with_context(|| format!("raft entry {}, for the v3 keyspace", entry.index))
+        caught_up.with_context(|| format!("raft entry {}, for the v3 keyspace", entry.index))?;
+        // Besides freeing memory, this is required before a write: a batch that records a compaction must
+        // list every record that the compaction removed.
+        machine.keyspace.prune(usize::MAX);
+
+        if let Replayed::WrittenAt(max_bytes) = replayed
+            && machine.keyspace.records().unwritten_memory() >= max_bytes
+            && let Err(error) = write_changes(keyspace_dirs, archive, machine)
+        {
+            // A member must be able to start on a full disk.
+            tracing::warn!(%error, "cannot write the replayed v3 changes; they stay in memory for now");
+            replayed = Replayed::InMemory;
+        }
+        Ok(())
     })
+}
+
+fn write_changes(
+    keyspace_dirs: &KeyspaceDirs,
+    archive: &DiskArchive,
+    machine: &mut Machine,
+) -> Result<(), segments::Error> {
+    if archive.summary().is_none() {
+        keyspace_dirs.prepare(archive.dir())?;
+    }
+
+    let UnsavedChanges { summary, records, leases } = machine.keyspace.take_changes(machine.keyspace_index);
+    let batch =
+        ArchiveBatch { summary: &summary, added: &records.added, removed: &records.removed, leases: &leases };
+    let written = archive.write(&batch);
+    match written {
+        Ok(()) => machine.keyspace.records_mut().forget_written(),
+        Err(_) => machine.keyspace.keep_unsaved(leases),
+    }
+    written
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use etcd_proto::etcdserverpb::{CompactionRequest, PutRequest};
+    use raft::eraftpb::Entry;
+
+    use super::*;
+    use crate::keyspace::v3::request::{GrantLease, V3Op, V3Request};
+    use crate::state_machine::Position;
+    use crate::state_machine::membership::Membership;
+    use crate::storage::raft_log::mem::MemLog;
+    use crate::wire::command::{Command, CommandWithId, RequestId};
+
+    fn entry(index: u64) -> Entry {
+        let number = index.cast_signed();
+        let op = match index % 10 {
+            0 => V3Op::Compact(CompactionRequest { revision: number / 2, physical: false }),
+            1 => V3Op::GrantLease(GrantLease { id: number, ttl_s: 60 }),
+            key => {
+                let key = key.to_string().into();
+                V3Op::Put(PutRequest { key, value: vec![7; 1000].into(), ..PutRequest::default() })
+            }
+        };
+        let command = Command::V3(Box::new(V3Request::internal(0, op)));
+        let data = CommandWithId { id: RequestId { member: 0, number: 0 }, command }.encode();
+        Entry { index, term: 1, data: data.into(), ..Entry::default() }
+    }
+
+    #[test]
+    fn a_long_replay_is_written_as_it_goes_and_opens_again() {
+        const MAX_BYTES: usize = 10_000;
+        let dir = tempfile::tempdir().unwrap();
+        let dirs = KeyspaceDirs::new(dir.path());
+        let mut log = MemLog::new(Position::default());
+        log.append((1..=200).map(entry).collect(), None, true).unwrap();
+
+        let replay = |replayed: Replayed| {
+            let mut machine = Machine::bootstrap(Membership::bootstrap(Vec::new()));
+            machine.applied = Position { index: 200, term: 1 };
+            let archive = match dirs.open(200).unwrap() {
+                Some(OpenedArchive { archive, keyspace, summary, .. }) => {
+                    machine.set_keyspace(keyspace, summary.index);
+                    Arc::new(archive)
+                }
+                None => Arc::new(dirs.initial_archive()),
+            };
+            machine.keyspace.records_mut().set_archive(Arc::clone(&archive) as _);
+            catch_up(&log, &dirs, &archive, replayed, &mut machine).unwrap();
+            let keyspace = machine.keyspace;
+            let changes = keyspace.changes_since(keyspace.compacted(), usize::MAX).unwrap();
+            (keyspace.records().unwritten_memory(), (keyspace.digest(), changes))
+        };
+
+        let (memory, expected) = replay(Replayed::InMemory);
+        assert!(memory > MAX_BYTES);
+        assert!(dirs.open(200).unwrap().is_none());
+        for replayed in [Replayed::WrittenAt(MAX_BYTES), Replayed::InMemory] {
+            let (memory, state) = replay(replayed);
+            assert!(memory < MAX_BYTES, "{replayed:?}");
+            assert!(state == expected, "{replayed:?}");
+        }
+    }
 }

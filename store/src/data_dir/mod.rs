@@ -24,7 +24,7 @@ use crate::consensus::raft_node::{self, LogAlignment, LogMismatch, RaftNodeError
 use crate::etcd_files::etcd_dir;
 use crate::keyspace::v2::Tree;
 use crate::os::dirs::{lock_dir, make_dirs, sync_dir};
-use crate::os::private;
+use crate::os::{host_memory, private};
 use crate::peers::JoinedCluster;
 use crate::shared::disk_space::{self, DiskSpaceMonitor};
 use crate::state_machine::membership::{Member, Membership};
@@ -132,7 +132,8 @@ pub(crate) fn open(config: &Config, joined: Option<JoinedCluster>) -> anyhow::Re
             );
         }
         let alignment = check_log_matches_state(&log, &state, machine.applied)?;
-        let archive = keyspace::open(&keyspace_dirs, &log, alignment, &mut machine)?;
+        let replayed = keyspace::Replayed::WrittenAt(host_memory::unwritten_limit());
+        let archive = keyspace::open(&keyspace_dirs, &log, alignment, replayed, &mut machine)?;
         state.accept();
         keyspace_dirs.remove_others(archive.dir());
         let marker = Marker::forced_new_cluster(&member_dir);

@@ -117,7 +117,7 @@ fn read_once(member_dir: &Path, log_dir: &Path) -> anyhow::Result<OfflineData> {
         return Ok(OfflineData { machine, lost_log: Some(log_dir.to_owned()) });
     }
     let alignment = raft_node::check_log(&log, machine.applied)?;
-    keyspace::open(&keyspace_dirs, &log, alignment, &mut machine)?;
+    keyspace::open(&keyspace_dirs, &log, alignment, keyspace::Replayed::InMemory, &mut machine)?;
     if alignment == LogAlignment::Continues {
         replay::apply_all(&log, &mut machine)?;
     }

@@ -30,6 +30,24 @@ pub(crate) fn response_limit() -> usize {
     cap_budget(2 << 30).saturating_mul(2)
 }
 
+/// Returns the memory that the data of both keyspaces may take.
+pub(crate) fn data_limit() -> usize {
+    if bytes() == 0 { usize::MAX } else { usize::try_from(data_limit_of(bytes())).unwrap_or(usize::MAX) }
+}
+
+/// A member holds its data twice while it installs a snapshot. Both copies together leave a quarter of the
+/// memory for everything else, and more than that of a small member's.
+fn data_limit_of(memory: u64) -> u64 {
+    const MIN_RESERVE: u64 = 64 << 20;
+    let reserve = (memory / 4).max(MIN_RESERVE);
+    (memory.saturating_sub(reserve) / 2).max(memory / 8)
+}
+
+/// Returns the memory of unwritten v3 records at which applying waits for the disk.
+pub(crate) fn unwritten_limit() -> usize {
+    cap_budget(256 << 20) / 2
+}
+
 /// Returns the lowest memory limit of a process's cgroups and their ancestors. `groups` is the content of
 /// `/proc/PID/cgroup`.
 fn lowest_cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
@@ -53,6 +71,13 @@ fn lowest_cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_data_fits_into_memory_twice() {
+        for (memory_mib, limit_mib) in [(64, 8), (128, 32), (256, 96), (512, 192), (8192, 3072)] {
+            assert_eq!(data_limit_of(memory_mib << 20), limit_mib << 20);
+        }
+    }
 
     #[test]
     fn lowest_limit_of_all_cgroups_applies() {

@@ -8,10 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
+use weft_common::alarm::AlarmCause;
 
 use crate::keyspace::v2::TreeOp;
 use crate::keyspace::v3;
-use crate::state_machine::{AlarmKind, Alarms, OVER_QUOTA, is_quota_alarm, is_raised_by_client};
+use crate::state_machine::{AlarmKind, Alarms, MEMORY_FULL, OVER_QUOTA, is_raised_by_client};
 use crate::wire::command::Command;
 
 /// The state of the disk alarm, shared by all threads.
@@ -117,24 +118,27 @@ impl DiskStatus {
         }
     }
 
-    /// The command that raises or clears this member's replicated alarm, if `alarms` is out of date.
-    pub fn pending_alarm(&self, me: u64, alarms: &Alarms) -> Option<Command> {
+    /// The command that raises or clears this member's replicated alarm, if `alarms` is out of date. A
+    /// member has one `NOSPACE` alarm, which also reports that the data has filled its memory.
+    pub fn pending_alarm(&self, me: u64, alarms: &Alarms, is_memory_full: bool) -> Option<Command> {
         let kind = AlarmKind::NoSpace;
         let mut local_alarm = self.alarm();
+        // Only the memory and the quota concern the other members' clients, so the memory comes first.
+        if is_memory_full {
+            local_alarm = Some(MEMORY_FULL.into());
+        }
         if local_alarm.is_none() && self.is_over_quota.load(Ordering::Relaxed) {
             local_alarm = Some(OVER_QUOTA.into());
         }
 
+        let cause = |text: &str| AlarmCause::of(&kind.to_string(), text);
         let (raise, text) = match (local_alarm, alarms.get(me, kind)) {
             (Some(text), None) => (true, text.to_string()),
             // Only a client may clear a client's alarm. A full disk still rejects writes on this member, and
             // is replicated once the client has disarmed its alarm.
             (_, Some(replicated)) if is_raised_by_client(replicated) => return None,
-            // The cause has changed between a full disk and the quota. Clear the alarm, so that the next call
-            // raises it with the new cause.
-            (Some(text), Some(replicated)) if is_quota_alarm(&text) != is_quota_alarm(replicated) => {
-                (false, String::new())
-            }
+            // The cause has changed. Clear the alarm, so that the next call raises it with the new cause.
+            (Some(text), Some(replicated)) if cause(&text) != cause(replicated) => (false, String::new()),
             (None, Some(_)) => (false, String::new()),
             _ => return None,
         };
@@ -176,9 +180,9 @@ mod tests {
         let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
         let me = member.id;
         let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
-        assert_eq!(status.pending_alarm(me, &machine.alarms), None);
+        assert_eq!(status.pending_alarm(me, &machine.alarms, false), None);
         status.reasons.lock().low = Some("full".into());
-        let raise = status.pending_alarm(me, &machine.alarms).unwrap();
+        let raise = status.pending_alarm(me, &machine.alarms, false).unwrap();
         assert!(status.refuses(&Command::Sync { now_ns: 1 }).is_some());
         let publish = Command::Publish { member: me, name: String::new(), client_urls: Vec::new() };
         assert_eq!(status.refuses(&publish), None);
@@ -190,29 +194,39 @@ mod tests {
         };
         let alarms = apply(raise.clone());
         assert_eq!(alarms.get(me, AlarmKind::NoSpace), Some("full"));
-        assert_eq!(status.pending_alarm(me, &alarms), None);
+        assert_eq!(status.pending_alarm(me, &alarms, false), None);
         status.reasons.lock().low = None;
         assert_eq!(status.refuses(&raise), None);
-        let alarms = apply(status.pending_alarm(me, &alarms).unwrap());
+        let alarms = apply(status.pending_alarm(me, &alarms, false).unwrap());
         assert!(alarms.is_empty());
-        assert_eq!(status.pending_alarm(me, &alarms), None);
+        assert_eq!(status.pending_alarm(me, &alarms, false), None);
 
         // An exceeded quota is replicated too, but v2 clients are still served.
         status.set_over_quota(true);
-        let alarms = apply(status.pending_alarm(me, &alarms).unwrap());
+        let alarms = apply(status.pending_alarm(me, &alarms, false).unwrap());
         assert!(alarms.is_over_quota() && !status.is_low());
         assert_eq!(status.refuses(&Command::Sync { now_ns: 1 }), None);
         // A full disk takes precedence over the quota in the replicated alarm.
         status.reasons.lock().low = Some("full".into());
-        let alarms = apply(status.pending_alarm(me, &alarms).unwrap());
-        let alarms = apply(status.pending_alarm(me, &alarms).unwrap());
-        assert!(alarms.is_disk_full(me) && status.pending_alarm(me, &alarms).is_none());
+        let alarms = apply(status.pending_alarm(me, &alarms, false).unwrap());
+        let alarms = apply(status.pending_alarm(me, &alarms, false).unwrap());
+        assert!(alarms.is_disk_full(me) && status.pending_alarm(me, &alarms, false).is_none());
         status.reasons.lock().low = None;
-        let alarms = apply(status.pending_alarm(me, &alarms).unwrap());
-        let alarms = apply(status.pending_alarm(me, &alarms).unwrap());
+        let alarms = apply(status.pending_alarm(me, &alarms, false).unwrap());
+        let alarms = apply(status.pending_alarm(me, &alarms, false).unwrap());
         assert!(alarms.is_over_quota());
         status.set_over_quota(false);
-        assert!(apply(status.pending_alarm(me, &alarms).unwrap()).is_empty());
+        assert!(apply(status.pending_alarm(me, &alarms, false).unwrap()).is_empty());
+
+        // A full memory replaces a full disk in the replicated alarm, and is cleared in the same way.
+        status.set_low(Some("full".into()));
+        let alarms = apply(raise.clone());
+        let alarms = apply(status.pending_alarm(me, &alarms, true).unwrap());
+        let alarms = apply(status.pending_alarm(me, &alarms, true).unwrap());
+        assert_eq!(alarms.get(me, AlarmKind::NoSpace), Some(MEMORY_FULL));
+        assert_eq!(status.pending_alarm(me, &alarms, true), None);
+        status.set_low(None);
+        assert!(apply(status.pending_alarm(me, &alarms, false).unwrap()).is_empty());
 
         // A client's alarm outlasts a full disk.
         for text in [RAISED_BY_CLIENT, RAISED_WITHOUT_MEMBER] {
@@ -221,9 +235,9 @@ mod tests {
             let alarms = apply(by_client(true));
             for low in [None, Some("full".into())] {
                 status.set_low(low);
-                assert_eq!(status.pending_alarm(me, &alarms), None);
+                assert_eq!(status.pending_alarm(me, &alarms, false), None);
             }
-            assert_eq!(status.pending_alarm(me, &apply(by_client(false))).as_ref(), Some(&raise));
+            assert_eq!(status.pending_alarm(me, &apply(by_client(false)), false).as_ref(), Some(&raise));
         }
     }
 

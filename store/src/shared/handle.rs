@@ -17,7 +17,7 @@ use crate::keyspace::v3;
 use crate::keyspace::v3::request::V3Op;
 use crate::os::clock::now;
 use crate::shared::inputs::Input;
-use crate::state_machine::{CommandResponse, MemberChange, MemberRefusal};
+use crate::state_machine::{CommandResponse, MEMORY_FULL, MemberChange, MemberRefusal};
 use crate::wire::command::{Command, CommandWithId, RequestId};
 use crate::wire::v2::ApiError;
 use crate::wire::v2_request::Get;
@@ -189,6 +189,9 @@ impl MemberHandle {
     ) -> Result<PendingCommand<'_>, ApiError> {
         if let Some(why) = self.shared.disk.refuses(&command) {
             return Err(ApiError::no_space(&*why));
+        }
+        if self.shared.memory.refuses_growth() && self.shared.machine.read().may_grow(&command) {
+            return Err(ApiError::no_space(MEMORY_FULL));
         }
 
         let begun = now();

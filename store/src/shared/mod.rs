@@ -1,7 +1,8 @@
 //! The state that the threads of a member share with its client and peer ports.
 //!
 //! Request handlers propose commands and read keys through the [`handle`], within the [`limits`].
-//! [`disk_space`] measures the free space. [`disk_status`] holds the disk alarm. [`event_queue`] queues the
+//! [`disk_space`] measures the free space. [`disk_status`] holds the disk alarm, and [`memory_status`] the
+//! alarm for data that fills the memory. [`event_queue`] queues the
 //! events for v2 watches, and [`watch_inbox`] and [`watch_outbox`] those for v3 watches. [`stats`] and
 //! [`watch_totals`] hold counters. [`inputs`] defines the messages to the Raft thread, and [`read_group`]
 //! batches linearizable reads into one such message.
@@ -12,6 +13,7 @@ pub mod event_queue;
 pub mod handle;
 pub mod inputs;
 pub(crate) mod limits;
+pub mod memory_status;
 pub mod read_group;
 pub mod stats;
 pub mod watch_inbox;
@@ -30,6 +32,7 @@ use tokio::sync::{oneshot, watch};
 use self::disk_status::DiskStatus;
 use self::event_queue::EventSender;
 use self::inputs::{InlineRounds, Input, ReceivedState};
+use self::memory_status::MemoryStatus;
 use self::stats::StoreStats;
 use self::watch_inbox::WatchInbox;
 use crate::auth::access::AuthEnabled;
@@ -47,6 +50,7 @@ use crate::storage::raft_log::progress::AppendProgress;
 use crate::storage::segments::{self, ArchiveSize, DiskArchive};
 use crate::storage::snapshot::Snapshot;
 use crate::tls::RevocationList;
+use crate::wire::command::Command;
 use crate::wire::version::EtcdVersion;
 
 /// A copy of the membership in the applied state.
@@ -128,6 +132,8 @@ pub struct SharedState {
     pub revoked: Arc<RevocationList>,
     /// The disk alarm.
     pub disk: Arc<DiskStatus>,
+    /// The memory alarm.
+    pub memory: MemoryStatus,
     /// The progress of writing the Raft log to disk.
     pub log: Arc<AppendProgress>,
     /// How far the leader's clock is ahead of this member's, in nanoseconds.
@@ -178,6 +184,7 @@ impl SharedState {
             leadership: watch::Sender::new((Leadership::default(), now())),
             revoked: Arc::default(),
             disk: Arc::default(),
+            memory: MemoryStatus::default(),
             log: Arc::default(),
             leader_ahead_ns: AtomicI64::default(),
             checkpoint_error: Mutex::default(),
@@ -237,6 +244,7 @@ impl SharedState {
     /// Copies the values that other threads read without the lock of `machine`.
     pub fn publish_state(&self, machine: &Machine) {
         self.set_unwritten_bytes(machine.keyspace.records().unwritten_bytes());
+        self.memory.update(self.member_id, machine);
         self.api.store(machine.membership.api() as u8, Ordering::Release);
         self.is_v3_auth_enabled.store(machine.keyspace.users().is_enabled, Ordering::Release);
         self.token_secret.store(machine.keyspace.users().token_secret() as u8, Ordering::Release);
@@ -248,6 +256,11 @@ impl SharedState {
         self.lease_checkpoint.store(machine.keyspace.leases().checkpoint().unwrap_or(0), Ordering::Release);
         self.next_expiry.store(machine.tree.next_expiry().unwrap_or(i64::MAX), Ordering::Release);
         self.applied.store(machine.applied.index, Ordering::SeqCst);
+    }
+
+    /// Returns the command that raises or clears this member's `NOSPACE` alarm, if `machine` is out of date.
+    pub fn pending_space_alarm(&self, machine: &Machine) -> Option<Command> {
+        self.disk.pending_alarm(self.member_id, &machine.alarms, self.memory.is_full())
     }
 
     /// Returns the size of the v3 keyspace on disk and the part in use, including unwritten changes. The size

@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-pub use weft_common::alarm::{OVER_QUOTA, RAISED_BY_CLIENT, RAISED_WITHOUT_MEMBER, is_raised_by_client};
+pub use weft_common::alarm::{
+    MEMORY_FULL, OVER_QUOTA, RAISED_BY_CLIENT, RAISED_WITHOUT_MEMBER, is_raised_by_client,
+};
 
 use crate::wire::command::AlarmKind;
 
@@ -46,7 +48,12 @@ impl Alarms {
 
     /// Whether a member's disk is full.
     pub fn is_disk_full(&self, member: u64) -> bool {
-        self.get(member, AlarmKind::NoSpace).is_some_and(|text| !is_quota_alarm(text))
+        self.get(member, AlarmKind::NoSpace).is_some_and(|text| !is_quota_alarm(text) && text != MEMORY_FULL)
+    }
+
+    /// Whether the data has filled the memory of any member other than `me`.
+    pub fn is_other_memory_full(&self, me: u64) -> bool {
+        self.iter().any(|(member, _, text)| member != me && text == MEMORY_FULL)
     }
 
     /// Raises an alarm. If it is raised already, it keeps its text. A text longer than [`MAX_TEXT_BYTES`] is
@@ -73,7 +80,7 @@ impl Alarms {
 }
 
 /// Returns whether a `NOSPACE` alarm with this text affects only the v3 keyspace.
-pub fn is_quota_alarm(text: &str) -> bool {
+fn is_quota_alarm(text: &str) -> bool {
     text == OVER_QUOTA || is_raised_by_client(text)
 }
 
@@ -110,6 +117,10 @@ mod tests {
         let mut alarms = Alarms::default();
         alarms.raise(1, AlarmKind::NoSpace, "full".to_owned());
         assert!(alarms.is_disk_full(1) && !alarms.is_disk_full(2) && !alarms.is_over_quota());
+        alarms.raise(2, AlarmKind::NoSpace, MEMORY_FULL.to_owned());
+        assert!(!alarms.is_disk_full(2) && !alarms.is_over_quota());
+        assert!(alarms.is_other_memory_full(1) && !alarms.is_other_memory_full(2));
+        alarms.clear(2, AlarmKind::NoSpace);
         for text in [OVER_QUOTA, RAISED_BY_CLIENT, RAISED_WITHOUT_MEMBER] {
             alarms.raise(2, AlarmKind::NoSpace, text.to_owned());
             assert!(alarms.is_over_quota() && !alarms.is_disk_full(2));

@@ -11,6 +11,7 @@
 
 mod alarm;
 mod check;
+mod growth;
 mod member_changes;
 pub mod membership;
 pub mod mirror;
@@ -22,7 +23,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use self::alarm::{
-    Alarms, MAX_TEXT_BYTES, OVER_QUOTA, RAISED_BY_CLIENT, RAISED_WITHOUT_MEMBER, is_quota_alarm,
+    Alarms, MAX_TEXT_BYTES, MEMORY_FULL, OVER_QUOTA, RAISED_BY_CLIENT, RAISED_WITHOUT_MEMBER,
     is_raised_by_client,
 };
 pub use self::check::{Comparison, ConsistencyChecks, Mismatch};

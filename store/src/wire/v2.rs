@@ -85,7 +85,7 @@ impl ApiError {
         ApiError { kind: ApiErrorKind::Corrupt, ..ApiError::raft("etcdserver: corrupt cluster") }
     }
 
-    /// Creates the error for a write that is not proposed, because the disk is full.
+    /// Creates the error for a write that is not proposed, because the disk or the memory is full.
     pub fn no_space(cause: impl Into<String>) -> ApiError {
         ApiError { kind: ApiErrorKind::NoSpace, ..ApiError::raft(cause) }
     }

@@ -273,7 +273,7 @@ fn advice(cause: AlarmCause) -> &'static str {
              directory, restart it, and if the alarm comes back run `cli member replace`. If all other \
              members have this alarm, the leader's data is wrong: see `cli help consistency`"
         }
-        AlarmCause::OverQuota => {
+        AlarmCause::OverQuota | AlarmCause::MemoryFull => {
             "the alarm then clears automatically; if that member is down or no longer exists, run \
              `cli alarm disarm`"
         }

@@ -216,7 +216,7 @@ impl Caller {
     async fn raise_quota_alarm(&self) {
         let shared = self.shared();
         shared.disk.set_over_quota(true);
-        let alarm = shared.disk.pending_alarm(shared.member_id, &shared.machine.read().alarms);
+        let alarm = shared.pending_space_alarm(&shared.machine.read());
         if let Some(alarm) = alarm {
             // The write is refused in any case, and the member proposes the alarm again until it is raised.
             let _ = self.api.handle.propose(alarm, None, None).await;

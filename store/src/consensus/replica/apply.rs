@@ -16,8 +16,6 @@ const MAX_DIRTY_BYTES: u64 = 8 << 20;
 /// The memory use of new v3 records that triggers a checkpoint write. After the write, the kernel's page
 /// cache holds them.
 const MAX_RECENT_MEMORY: usize = 1 << 20;
-/// The amount of unwritten v3 data at which applying waits for the write.
-const MAX_UNWRITTEN_BYTES: usize = 128 << 20;
 
 /// A committed entry that cannot be applied. The member must stop, because skipping the entry would
 /// make its state differ from that of the others.
@@ -57,12 +55,13 @@ impl Due {
     }
 }
 
-/// Returns how urgently the changes in memory must be written to the checkpoint.
-pub fn checkpoint_write_due(machine: &Machine) -> Due {
+/// Returns how urgently the changes in memory must be written to the checkpoint. Applying waits for the write
+/// once the unwritten v3 records take `max_unwritten` bytes of memory.
+pub fn checkpoint_write_due(machine: &Machine, max_unwritten: usize) -> Due {
     let paths =
         Due::from_thresholds(machine.tree.dirty().bytes() as u64, MAX_DIRTY_BYTES, 2 * MAX_DIRTY_BYTES);
     let records = machine.keyspace.records();
-    if records.unwritten_bytes() >= MAX_UNWRITTEN_BYTES {
+    if records.unwritten_memory() >= max_unwritten {
         Due::Now
     } else if records.recent_memory() >= MAX_RECENT_MEMORY {
         paths.max(Due::Soon)
@@ -180,15 +179,16 @@ mod tests {
         let data = CommandWithId { id: RequestId { member: 2, number: 1 }, command }.encode();
         let is_due = (0..20_000).any(|_| {
             machine.apply(Position { index: machine.applied.index + 1, term: 1 }, &data).unwrap();
-            checkpoint_write_due(&machine) == Due::Soon
+            checkpoint_write_due(&machine, usize::MAX) == Due::Soon
         });
         assert!(is_due);
         machine.keyspace.records_mut().take_unwritten();
         assert_eq!(
-            checkpoint_write_due(&machine),
+            checkpoint_write_due(&machine, usize::MAX),
             Due::No,
             "records that are being written must not trigger another write"
         );
+        assert_eq!(checkpoint_write_due(&machine, MAX_RECENT_MEMORY), Due::Now, "they still take memory");
     }
 
     #[test]

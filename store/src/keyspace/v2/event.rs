@@ -125,6 +125,11 @@ impl EventHistory {
         }
     }
 
+    /// Returns the approximate memory of all events.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// The events in the history, oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Arc<Event>> {
         self.events.iter()

@@ -152,6 +152,10 @@ impl V3Leases {
         std::mem::take(&mut self.changed)
     }
 
+    pub(super) fn mark_changed(&mut self, ids: impl Iterator<Item = i64>) {
+        self.changed.extend(ids);
+    }
+
     /// Adds a lease that was stored.
     pub fn restore(&mut self, id: i64, ttl_s: i64, ends_ns: i64) {
         self.set(id, V3Lease { ttl_s, ends_ns, keys: BTreeSet::new() });

@@ -74,6 +74,12 @@ impl Keyspace {
         UnsavedChanges { summary, leases: leases.collect(), records: self.records.take_unwritten() }
     }
 
+    /// Takes back the lease changes of a write that has failed, so that [`Keyspace::take_changes`] returns
+    /// them again.
+    pub fn keep_unsaved(&mut self, leases: LeaseChanges) {
+        self.leases.mark_changed(leases.into_keys());
+    }
+
     /// Returns a point-in-time copy of the keyspace, to send to another member. The cost is proportional to
     /// the number of records in memory, plus a scan of all keys while pruning is in progress.
     pub fn freeze(&self, index: u64) -> FrozenKeyspace {

@@ -15,6 +15,7 @@ use crate::consensus::replica::ApplyTask;
 use crate::consensus::replica::apply::{Due, EntryApplier, EntryError, checkpoint_write_due};
 use crate::metrics::work::ApplyTimes;
 use crate::os::clock::now;
+use crate::os::host_memory;
 use crate::shared::SharedState;
 use crate::shared::inputs::Input;
 use crate::shared::stats::OperationKind;
@@ -90,6 +91,7 @@ impl Applier {
         &mut self,
         entries: &mut vec::IntoIter<Entry>,
     ) -> Result<(), ApplyThreadError> {
+        let max_unwritten = host_memory::unwritten_limit();
         let mut responses = Vec::with_capacity(entries.len());
         let (sync_due, write_due, is_compacted) = {
             let mut machine = self.shared.machine.write();
@@ -116,7 +118,7 @@ impl Applier {
                 if applied.id.member == self.shared.member_id {
                     responses.push((applied.id.number, applied.into_response()));
                 }
-                if checkpoint_write_due(&machine) == Due::Now {
+                if checkpoint_write_due(&machine, max_unwritten) == Due::Now {
                     break;
                 }
             }
@@ -129,7 +131,7 @@ impl Applier {
             self.shared.publish_state(&machine);
             let is_compacted = machine.keyspace.compacted() != compacted;
             let sync_due = self.entry_applier.checkpoint_sync_due(&machine);
-            let write_due = checkpoint_write_due(&machine);
+            let write_due = checkpoint_write_due(&machine, max_unwritten);
             if now() - locked_at >= FAIR_UNLOCK_AFTER {
                 RwLockWriteGuard::unlock_fair(machine);
             }

@@ -143,7 +143,7 @@ impl ReplicaContext for DriverContext<'_> {
         let machine = self.machine()?;
         let me = self.shared.member_id;
         let corruption = machine.checks.pending_alarm(me, &machine.alarms);
-        Ok(corruption.or_else(|| self.shared.disk.pending_alarm(me, &machine.alarms)))
+        Ok(corruption.or_else(|| self.shared.pending_space_alarm(&machine)))
     }
 }
 

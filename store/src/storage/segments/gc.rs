@@ -12,6 +12,7 @@ use super::{
     DiskArchive, Durability, Error, READ_AHEAD_BYTES, SegmentWriter, Segments, TEMP_NAME, WriterState,
     damaged, file_error, names,
 };
+use crate::keyspace::v3::history::LOCATION_BYTES;
 use crate::keyspace::v3::records::Revision;
 use crate::storage::checkpoint::space::LOG_RESERVE_BYTES;
 use crate::storage::raft_log::disk::Disk;
@@ -46,6 +47,24 @@ impl<D: Disk> DiskArchive<D> {
         let sizes: Vec<(u64, u64)> =
             self.published.read().iter().map(|segment| (segment.length, segment.garbage_bytes())).collect();
         let Some(index) = select_for_quota(&sizes, quota) else { return Ok(false) };
+
+        self.sync_last(&mut writer)?;
+        self.rewrite(&mut writer, index..index + 1).map(|()| true)
+    }
+
+    /// Rewrites the segment with the most removed records, if the locations of all removed records take more
+    /// memory than `max_bytes`. Small records can do that without being half of any segment. Returns whether
+    /// it has done so. This blocks writers, but not readers.
+    ///
+    /// # Errors
+    /// Returns [`Error`]; no records are lost.
+    pub fn collect_garbage_for_memory(&self, max_bytes: usize) -> Result<bool, Error> {
+        let mut writer = self.writer.lock();
+        let counts: Vec<usize> = self.published.read().iter().map(Segment::removed_count).collect();
+        if counts.iter().sum::<usize>() * LOCATION_BYTES <= max_bytes {
+            return Ok(false);
+        }
+        let Some(index) = (0..counts.len()).max_by_key(|index| counts[*index]) else { return Ok(false) };
 
         self.sync_last(&mut writer)?;
         self.rewrite(&mut writer, index..index + 1).map(|()| true)

@@ -7,6 +7,7 @@
 use std::ops::Index;
 use std::sync::Arc;
 
+use crate::keyspace::v3::history::LOCATION_BYTES;
 use crate::keyspace::v3::records::Revision;
 
 /// The number of locations in every block except the last.
@@ -19,6 +20,8 @@ pub(super) struct RecordLocation {
     sub: u32,
     pub(super) offset: u32,
 }
+
+const _: () = assert!(size_of::<RecordLocation>() == LOCATION_BYTES);
 
 impl RecordLocation {
     pub(super) fn new(at: Revision, offset: u32) -> RecordLocation {

@@ -23,6 +23,8 @@ pub(super) struct Segment<F> {
     entries: Arc<Locations>,
     /// A bitmap with one bit for each entry, which is set if the record was removed.
     removed: Arc<Vec<u64>>,
+    /// The number of bits that are set in `removed`.
+    removed_count: usize,
     /// The total size of the records that are not removed.
     pub(super) live_bytes: u64,
     /// The bytes other than records that a rewrite has kept, such as the leases. This is 0 unless this
@@ -42,6 +44,7 @@ impl<F> Clone for Segment<F> {
             summary: self.summary,
             entries: Arc::clone(&self.entries),
             removed: Arc::clone(&self.removed),
+            removed_count: self.removed_count,
             live_bytes: self.live_bytes,
             kept_overhead: self.kept_overhead,
             removals: Arc::clone(&self.removals),
@@ -67,6 +70,7 @@ impl<F> Segment<F> {
             summary,
             entries: Arc::default(),
             removed: Arc::default(),
+            removed_count: 0,
             live_bytes: 0,
             kept_overhead: 0,
             removals: Arc::default(),
@@ -94,6 +98,11 @@ impl<F> Segment<F> {
         self.length.saturating_sub(self.live_bytes + self.kept_overhead)
     }
 
+    /// Returns the number of removed records, whose locations stay in memory until a rewrite.
+    pub(super) fn removed_count(&self) -> usize {
+        self.removed_count
+    }
+
     pub(super) fn first(&self) -> Option<Revision> {
         self.entries.get(0).map(|entry| entry.revision())
     }
@@ -112,6 +121,7 @@ impl<F> Segment<F> {
     pub(super) fn remove(&mut self, at: Revision) -> bool {
         let Some(index) = self.find(at).filter(|index| !self.is_removed(*index)) else { return false };
         Arc::make_mut(&mut self.removed)[index / 64] |= 1 << (index % 64);
+        self.removed_count += 1;
         // Includes the bytes up to the next record, which are garbage now too.
         self.live_bytes = self.live_bytes.saturating_sub(self.extent(index));
         true

@@ -129,6 +129,25 @@ fn files(dir: &Path) -> Vec<String> {
 }
 
 #[test]
+fn removed_records_are_collected_when_their_locations_take_too_much_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = TestArchive::new(OsDisk, dir.path());
+    fixture.put(0, 60_000);
+    (0..100).for_each(|_| fixture.put(1, 1));
+    fixture.write().unwrap();
+    let revision = fixture.keyspace.revision();
+    fixture.apply(V3Op::Compact(CompactionRequest { revision, physical: false }));
+    while fixture.keyspace.prune(10).is_some() {}
+    fixture.write().unwrap();
+
+    assert!(!fixture.archive.collect_garbage().unwrap(), "most of the segment is live");
+    assert!(!fixture.archive.collect_garbage_for_memory(99 * 16).unwrap());
+    assert!(fixture.archive.collect_garbage_for_memory(98 * 16).unwrap());
+    assert!(!fixture.archive.collect_garbage_for_memory(0).unwrap());
+    assert_eq!(recovered_content(dir.path()), Some(fixture.content()));
+}
+
+#[test]
 fn written_records_survive_garbage_collection_and_reopening() {
     let dir = temp_dir();
     let mut fixture = TestArchive::new(OsDisk, dir.path());

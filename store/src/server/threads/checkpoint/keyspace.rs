@@ -12,6 +12,7 @@ use super::Backoff;
 use crate::keyspace::v3::records::RecentRecords;
 use crate::keyspace::v3::stored::LeaseChanges;
 use crate::os::clock::now;
+use crate::os::host_memory;
 use crate::shared::SharedState;
 use crate::shared::limits::MAX_HISTORY_HOLD;
 use crate::state_machine::Machine;
@@ -95,6 +96,7 @@ impl KeyspaceWriter {
                 continue;
             }
             drop(compaction.take());
+            shared.memory.update(shared.member_id, &machine);
             let index = machine.applied.index.max(machine.keyspace_index);
             if before.is_none() && machine.keyspace.is_untouched() {
                 self.durable = index;
@@ -149,6 +151,9 @@ impl KeyspaceWriter {
         let mut collected = self.archive.collect_garbage();
         if let (Ok(false), Some(quota)) = (&collected, self.quota) {
             collected = self.archive.collect_garbage_for_quota(quota);
+        }
+        if let Ok(false) = collected {
+            collected = self.archive.collect_garbage_for_memory(host_memory::data_limit() / 16);
         }
 
         match collected {

@@ -30,6 +30,7 @@ use self::unwritten::UnwrittenPaths;
 use crate::logging::call_site::should_log;
 use crate::logging::throttle::Admitted;
 use crate::os::clock::now;
+use crate::os::host_memory;
 use crate::shared::SharedState;
 use crate::shared::inputs::{Input, ReceivedState};
 use crate::storage::checkpoint::{Delta, MemberIdentity, StateError, StateStore};
@@ -45,8 +46,6 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(3);
 const LOW_SPACE_WRITE_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay between attempts to write a snapshot that does not fit on the disk, or an oversized v3 backlog.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Applying entries pauses while the unwritten data of the v3 keyspace exceeds this size.
-const MAX_UNWRITTEN_BYTES: usize = 256 << 20;
 
 /// The delay after a failed disk write, which doubles from 3 to 60 seconds.
 type Backoff = weft_common::backoff::Backoff<3, 60>;
@@ -368,9 +367,10 @@ impl<S: StateStore> CheckpointWriter<S> {
         self.write_delta(false);
     }
 
-    /// Returns whether so much v3 data is unwritten that the apply thread must wait.
+    /// Returns whether so much v3 data is unwritten that the apply thread must wait. Below that, it applies
+    /// one entry after each attempt to write.
     fn is_backlog_full(&self) -> bool {
-        self.shared.machine.read().keyspace.records().unwritten_bytes() > MAX_UNWRITTEN_BYTES
+        self.shared.machine.read().keyspace.records().unwritten_memory() > 2 * host_memory::unwritten_limit()
     }
 
     /// Writes the changes of the v3 keyspace, and syncs them if `sync` is set. Returns whether that
