@@ -117,8 +117,7 @@ fn catch_up(
         let data: &[u8] = if entry.entry_type == EntryType::EntryNormal { &entry.data } else { &[] };
         let caught_up = machine.catch_up(entry.index, data);
         caught_up.with_context(|| format!("raft entry {}, for the v3 keyspace", entry.index))?;
-        // Besides freeing memory, this is required before a write: a batch that records a compaction must
-        // list every record that the compaction removed.
+        // The running member freed the compacted history too.
         machine.keyspace.prune(usize::MAX);
 
         if let Replayed::WrittenAt(max_bytes) = replayed

@@ -65,9 +65,9 @@ pub(crate) const INLINE_GET_BYTES: usize = 64 << 10;
 pub(crate) const INLINE_SELECTION_MEMORY: usize = 4 << 20;
 /// The size of the stored values that one transaction may copy with `ignore_value`.
 pub(crate) const MAX_COPIED_BYTES: usize = 256 << 20;
-/// How long pruning waits for the responses to writes that a compaction has overtaken. The checkpoint is not
-/// written meanwhile.
-pub(crate) const MAX_HISTORY_HOLD: Duration = Duration::from_secs(5);
+/// How long pruning waits for the responses that a compaction has overtaken. The slowest client that is
+/// tolerated reads 150 MiB in this time.
+pub(crate) const MAX_HISTORY_HOLD: Duration = Duration::from_mins(10);
 /// The concurrency limits for encoding larger GET responses, in two size classes. Each pair is
 /// `(largest response, concurrent responses)`.
 pub(crate) const LARGE_GETS: [(usize, usize); 2] = [(RESPONSE_MEMORY[0].0, 2), (usize::MAX, 1)];

@@ -282,14 +282,15 @@ impl SharedState {
     /// Waits until the last compaction has been written to disk. Until then, the compacted revisions count as
     /// space in use.
     ///
-    /// This waits for a slow disk, but returns early if the disk cannot be written, because it may need the
-    /// space that a defragmentation frees.
+    /// This waits for a slow disk and for the responses that still read that history. It returns early if the
+    /// disk cannot be written, because it may need the space that a defragmentation frees.
     pub async fn wait_for_compaction(&self) {
         const POLL: Duration = Duration::from_millis(50);
         let compacted = self.machine.read().keyspace.compacted();
         let is_written = || {
             let archive = self.archive.lock().clone();
-            archive.and_then(|archive| archive.summary()).is_none_or(|written| written.compacted >= compacted)
+            let Some(written) = archive.and_then(|archive| archive.summary()) else { return true };
+            written.compacted >= compacted && self.machine.read().keyspace.has_removed(compacted)
         };
         let cannot_write = || self.checkpoint_error.lock().is_some() || self.disk.is_waiting_for_space();
         while !is_written() && !cannot_write() {

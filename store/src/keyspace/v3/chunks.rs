@@ -1,9 +1,9 @@
 //! Reads a range of v3 keys in chunks, for `RangeStream` and for large `Range` responses.
 //!
 //! Between two chunks only a [`RangeCursor`] is kept, which holds neither records nor a view of the archive.
-//! A slow reader therefore does not delay compaction, but fails if its revision is compacted. Each chunk is
-//! read in the two steps of [`super::read`]. Together, the chunks equal the response of [`Keyspace::range`]
-//! at the time when the cursor was opened.
+//! A stream fails if its revision is compacted. A single message cannot report that once it has begun, so its
+//! cursor delays the pruning instead. Each chunk is read in the two steps of [`super::read`]. Together, the
+//! chunks equal the response of [`Keyspace::range`] at the time when the cursor was opened.
 
 use std::sync::Arc;
 
@@ -13,6 +13,7 @@ use etcd_proto::mvccpb::KeyValue;
 use prost::Message as _;
 
 use super::index::KeyRange;
+use super::pruning::HistoryHold;
 use super::read::{LoadCost, SelectedRecord, VisibleKey, load_all, repeated_field_bytes};
 use super::records::{Archive, ArchiveError, Revision};
 use super::{Keyspace, V3Refusal, order};
@@ -39,9 +40,9 @@ pub struct RangeCursor {
     remaining: usize,
     /// The totals of the whole range, which are sent with the last chunk.
     summary: Summary,
-    /// Whether the reader knows the total size in advance. Such a reader may continue after a compaction,
-    /// because it detects removed keys by the missing bytes.
-    is_measured: bool,
+    /// Keeps the revision for a reader that knows the total size in advance. Such a reader continues after a
+    /// compaction. If the member prunes all the same, it detects removed keys by the missing bytes.
+    hold: Option<HistoryHold>,
 }
 
 /// A range whose response is too large to hold in memory, together with its precomputed size.
@@ -98,7 +99,7 @@ impl Keyspace {
             revision,
             remaining,
             summary: Summary { revision: self.revision, count, more },
-            is_measured: false,
+            hold: None,
         })
     }
 
@@ -134,7 +135,7 @@ impl Keyspace {
         // End the range after the last measured key, so that no later key can replace one that a compaction
         // removes.
         let range_end = [&last[..], &[0]].concat().into();
-        let cursor = RangeCursor { range_end, is_measured: true, ..self.open_range(request)? };
+        let cursor = RangeCursor { range_end, hold: Some(self.pruning.hold()), ..self.open_range(request)? };
         Ok(Some(MeasuredRange { head: cursor.summary.into_response(Vec::new()), bytes, cursor }))
     }
 
@@ -143,7 +144,8 @@ impl Keyspace {
     /// # Errors
     /// Returns [`V3Refusal::Compacted`]: the cursor's revision cannot be read any more.
     pub fn select_chunk(&self, cursor: RangeCursor, size: ChunkSize) -> Result<ChunkSelection, V3Refusal> {
-        let at = if cursor.is_measured { cursor.revision } else { self.resolve_revision(cursor.revision)? };
+        let at =
+            if cursor.hold.is_some() { cursor.revision } else { self.resolve_revision(cursor.revision)? };
         let keys = KeyRange::new(&cursor.key, &cursor.range_end);
         let mut rows = Vec::new();
         let mut bytes = 0;

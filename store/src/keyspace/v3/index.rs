@@ -181,10 +181,14 @@ impl KeyIndex {
         self.pruning = Some(KeyBytes::from([]));
     }
 
-    /// Returns the compacted revisions that [`KeyIndex::prune`] has not removed yet.
+    /// Whether [`KeyIndex::prune`] has keys left to visit.
+    pub(super) fn is_pruning(&self) -> bool {
+        self.pruning.is_some()
+    }
+
+    /// Returns the compacted revisions that [`KeyIndex::prune`] has not removed yet. This visits all keys.
     pub(super) fn unpruned(&self, compacted: i64) -> impl Iterator<Item = Revision> {
-        let keys = self.pruning.is_some().then(|| self.keys.iter());
-        keys.into_iter().flatten().flat_map(move |(_, history)| history.unreadable(compacted))
+        self.keys.iter().flat_map(move |(_, history)| history.unreadable(compacted))
     }
 
     /// Removes the versions that a compaction at `compacted` has made unreadable, from at most `max_keys`

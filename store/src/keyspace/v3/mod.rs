@@ -289,20 +289,32 @@ impl Keyspace {
         }
     }
 
-    /// Whether pruning should wait, because the response to a write from before the last compaction has not
-    /// been loaded yet. If the caller prunes anyway, that response may fail, but it is never wrong.
-    pub fn is_history_held(&self) -> bool {
-        self.pruning.is_held()
+    /// Returns the revision at which pruning stops short of the last compaction, because a response that has
+    /// begun before it is still in progress.
+    pub fn history_held_at(&self) -> Option<i64> {
+        self.pruning.held_at()
+    }
+
+    /// Lets pruning pass the responses that hold the history. They may then fail, but are never wrong.
+    pub fn release_history(&mut self) {
+        self.pruning.release_holds();
+    }
+
+    /// Whether all records that the compaction at `compacted` has made unreadable have left the archive.
+    pub fn has_removed(&self, compacted: i64) -> bool {
+        self.pruning.pruned() >= compacted && !self.index.is_pruning() && !self.records.has_pending_removals()
     }
 
     /// Removes compacted revisions from at most `max_keys` keys. Returns the number of revisions removed, or
-    /// `None` if there is nothing left to prune. Pruning only frees memory and disk space, and is invisible
-    /// to readers.
+    /// `None` if there is nothing left to prune for now. Pruning only frees memory and disk space, and is
+    /// invisible to readers.
     pub fn prune(&mut self, max_keys: usize) -> Option<usize> {
-        self.pruning.record_pruning(self.compacted);
+        if self.pruning.advance(self.compacted) {
+            self.index.restart_pruning();
+        }
         let records = &mut self.records;
         let mut removed = 0;
-        let had_work = self.index.prune(self.compacted, max_keys, |revision| {
+        let had_work = self.index.prune(self.pruning.pruned(), max_keys, |revision| {
             removed += 1;
             records.remove(revision);
         });

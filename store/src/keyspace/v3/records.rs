@@ -190,6 +190,11 @@ impl Records {
         self.writing.removed.iter().chain(&self.removed).copied().collect()
     }
 
+    /// Whether any record waits for its removal from the archive.
+    pub(super) fn has_pending_removals(&self) -> bool {
+        !self.removed.is_empty() || !self.writing.removed.is_empty()
+    }
+
     /// Returns a point-in-time view of the archive.
     pub(super) fn view(&self) -> Option<Arc<dyn Archive>> {
         self.archive.as_ref().map(|archive| archive.view())

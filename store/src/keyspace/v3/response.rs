@@ -4,8 +4,6 @@
 //! and only notes which ranges the response contains, and at which point of the history. The member whose
 //! client is waiting reads them from there later, within an [`Allowance`].
 
-use std::sync::Arc;
-
 use etcd_proto::etcdserverpb::range_request::SortTarget;
 use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
 use etcd_proto::etcdserverpb::response_op::Response as KvResponse;
@@ -15,6 +13,7 @@ use etcd_proto::etcdserverpb::{
 };
 
 use super::allowance::Allowance;
+use super::pruning::HistoryHold;
 use super::read::{LoadCost, Selection};
 use super::records::{ArchiveError, Revision};
 use super::write::{branch, header};
@@ -30,8 +29,8 @@ pub struct UnloadedResponse {
     /// The response as far as it is known. Its headers contain only the revision.
     pub head: KvResponse,
     reads: Vec<RangeRead>,
-    /// Asks the member not to prune the history yet: see [`Keyspace::is_history_held`].
-    hold: Option<Arc<()>>,
+    /// Keeps the history from which the ranges are read.
+    hold: Option<HistoryHold>,
 }
 
 /// A range whose key-value pairs belong into a response.

@@ -219,14 +219,16 @@ proptest! {
         }
 
         compact(&mut keyspace);
+        while keyspace.prune(3).is_some() {}
+        archive.write(&mut keyspace);
         for (response, expected) in &responses {
-            prop_assert!(response.is_complete() || keyspace.is_history_held());
             let selection = response.select(&keyspace, Allowance::UNLIMITED).unwrap();
             prop_assert!(selection.cost.bytes >= expected.encoded_len() - 4, "{:?}", selection.cost);
             prop_assert_eq!(&response.load(selection).unwrap(), expected);
         }
 
-        // After pruning, a response may be lost, but it is never wrong.
+        // If the member prunes all the same, a response may be lost, but it is never wrong.
+        keyspace.release_history();
         while keyspace.prune(3).is_some() {}
         archive.write(&mut keyspace);
         for (response, expected) in &responses {
@@ -287,15 +289,50 @@ fn only_responses_from_before_a_compaction_delay_its_pruning() {
     let (mut keyspace, all) = archived_keys();
     let read = txn_of(vec![TxnOp::RequestRange(all)]);
     let earlier = write(&mut keyspace, read.clone()).unwrap();
-    assert!(!keyspace.is_history_held());
+    assert_eq!(keyspace.history_held_at(), None);
 
     compact(&mut keyspace);
     let later = write(&mut keyspace, read).unwrap();
-    assert!(keyspace.is_history_held());
-    drop(earlier);
-    assert!(!keyspace.is_history_held());
     while keyspace.prune(10).is_some() {}
+    assert_eq!(keyspace.history_held_at(), Some(0));
+    assert!(!keyspace.has_removed(keyspace.compacted()));
+    drop(earlier);
+    assert_eq!(keyspace.history_held_at(), None);
+    while keyspace.prune(10).is_some() {}
+    assert!(keyspace.has_removed(keyspace.compacted()));
     assert!(later.load_from(&keyspace).is_ok());
+}
+
+#[test]
+fn a_large_list_keeps_its_revision_through_compactions() {
+    let (mut keyspace, all) = archived_keys();
+    let expected = keyspace.range(&all).unwrap().kvs;
+    let mut cursor = Some(keyspace.open_if_large(&all, 0).unwrap().unwrap().cursor);
+    let mut listed = Vec::new();
+    while let Some(rest) = cursor {
+        let put = PutRequest { key: "k99".into(), ..PutRequest::default() };
+        write(&mut keyspace, txn_of(vec![TxnOp::RequestPut(put)])).unwrap();
+        compact(&mut keyspace);
+        while keyspace.prune(10).is_some() {}
+
+        // A snapshot has only what the last compaction has left.
+        let mut records = 0;
+        let counted = keyspace.freeze(0).for_each(|_, _| {
+            records += 1;
+            Ok::<_, V3Error>(())
+        });
+        assert_eq!(counted.map(|()| records).unwrap(), 100);
+
+        let size = super::chunks::ChunkSize { keys: 30, bytes: usize::MAX };
+        let (chunk, rest) = keyspace.select_chunk(rest, size).unwrap().load().unwrap();
+        listed.extend(chunk.kvs);
+        cursor = rest;
+    }
+    assert!(listed.eq(&expected), "the list has {} keys", listed.len());
+
+    let held_memory = keyspace.memory();
+    while keyspace.prune(10).is_some() {}
+    assert!(keyspace.memory() < held_memory);
 }
 
 /// Every member applies each entry, and replays it after a restart, whatever the size of its response.

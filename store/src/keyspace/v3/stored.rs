@@ -84,7 +84,9 @@ impl Keyspace {
     /// the number of records in memory, plus a scan of all keys while pruning is in progress.
     pub fn freeze(&self, index: u64) -> FrozenKeyspace {
         let mut removed = self.records.pending_removals();
-        removed.extend(self.index.unpruned(self.compacted));
+        if self.index.is_pruning() || self.pruning.pruned() < self.compacted {
+            removed.extend(self.index.unpruned(self.compacted));
+        }
         removed.sort_unstable();
         removed.dedup();
         FrozenKeyspace {
@@ -262,10 +264,9 @@ impl KeyspaceRestorer {
                 keyspace.leases.attach(latest.lease, key);
             }
         }
-        // The keyspace may have been stored in the middle of pruning.
-        if keyspace.compacted > 0 {
+        // The keyspace may have been stored before or in the middle of pruning.
+        if keyspace.pruning.advance(keyspace.compacted) {
             keyspace.index.restart_pruning();
-            keyspace.pruning.record_pruning(keyspace.compacted);
         }
         keyspace
     }

@@ -556,8 +556,8 @@ proptest! {
         last.kvs = kvs;
         prop_assert_eq!(last, whole);
 
-        // A measured range has the predicted size. After a compaction it may lose keys, but never gains
-        // others.
+        // A measured range has the predicted size. If the member prunes in spite of it, it may lose keys, but
+        // never gains others.
         let request = RangeRequest { revision: 0, ..request };
         let whole = keyspace.range(&request).unwrap();
         if let Some(MeasuredRange { head, bytes: expected, cursor }) =
@@ -567,6 +567,7 @@ proptest! {
             meanwhile.for_each(|step| write(&mut keyspace, step));
             let revision = keyspace.revision();
             apply(&mut keyspace, V3Op::Compact(CompactionRequest { revision, physical: false }));
+            keyspace.release_history();
             while keyspace.prune(usize::MAX).is_some() {}
             let mut rest = Some(cursor);
             let mut kvs = Vec::new();

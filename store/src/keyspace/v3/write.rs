@@ -115,9 +115,8 @@ impl Keyspace {
         if revision > self.revision {
             return Err(V3Refusal::FutureRevision);
         }
+        self.pruning.record_compaction(self.compacted);
         self.compacted = revision;
-        self.index.restart_pruning();
-        self.pruning.record_compaction();
         Ok(())
     }
 
@@ -128,8 +127,8 @@ impl Keyspace {
     pub fn bump_revision(&mut self, count: i64) -> Option<i64> {
         let revision = self.revision.checked_add(count).filter(|revision| *revision <= i64::MAX / 2)?;
         self.revision = revision;
+        self.pruning.record_compaction(self.compacted);
         self.compacted = revision;
-        self.index.restart_pruning();
         Some(revision)
     }
 

@@ -13,10 +13,10 @@
 //! durable only after [`DiskArchive::sync`], which runs before the log is compacted. At startup, a member
 //! finds the state of that sync or a later one, and replays the log from there.
 //!
-//! A compaction makes records unreadable. The next batch lists them as removed, so that none reappears after
-//! a restart, regardless of the order in which their space is reclaimed. Once half of a segment is garbage,
-//! [`DiskArchive::collect_garbage`] copies its live records into a new file. Garbage counts against a quota,
-//! so [`DiskArchive::collect_garbage_for_quota`] does that earlier.
+//! A compaction makes records unreadable. The batch after their pruning lists them as removed, so that none
+//! reappears after a restart, regardless of the order in which their space is reclaimed. Once half of a
+//! segment is garbage, [`DiskArchive::collect_garbage`] copies its live records into a new file. Garbage
+//! counts against a quota, so [`DiskArchive::collect_garbage_for_quota`] does that earlier.
 //!
 //! Readers use a point-in-time view of the segments, and hold no lock while they read.
 

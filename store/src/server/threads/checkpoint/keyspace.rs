@@ -5,8 +5,7 @@
 //! each. Nothing is written for a v3 keyspace that was never used.
 
 use std::sync::Arc;
-use std::thread;
-use std::time::Duration;
+use std::time::Instant;
 
 use super::Backoff;
 use crate::keyspace::v3::records::RecentRecords;
@@ -21,8 +20,6 @@ use crate::storage::segments::{ArchiveBatch, DiskArchive, Error};
 
 /// The number of keys that are pruned under one lock acquisition after a compaction.
 const PRUNE_BATCH_KEYS: usize = 1000;
-/// How often pruning checks whether a response still needs the compacted history.
-const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Writes the changes of the v3 keyspace to its on-disk archive.
 pub struct KeyspaceWriter {
@@ -38,6 +35,8 @@ pub struct KeyspaceWriter {
     backoff: Backoff,
     /// The size limit of the keyspace on disk, in bytes.
     quota: Option<u64>,
+    /// The revision at which responses hold up the pruning, and since when they have done so.
+    held: Option<(i64, Instant)>,
 }
 
 impl KeyspaceWriter {
@@ -45,7 +44,16 @@ impl KeyspaceWriter {
     pub fn new(dirs: KeyspaceDirs, archive: Arc<DiskArchive>) -> KeyspaceWriter {
         let leases = LeaseChanges::new();
         let backoff = Backoff::default();
-        KeyspaceWriter { dirs, archive, leases, durable: 0, is_marked: false, backoff, quota: None }
+        KeyspaceWriter {
+            dirs,
+            archive,
+            leases,
+            durable: 0,
+            is_marked: false,
+            backoff,
+            quota: None,
+            held: None,
+        }
     }
 
     /// Makes the writer collect garbage before that uses up `quota` (in bytes).
@@ -76,17 +84,10 @@ impl KeyspaceWriter {
     pub(super) fn write(&mut self, shared: &SharedState, sync: bool) -> Result<(), Error> {
         let before = self.archive.summary();
         let mut compaction = Some(shared.metrics.disk.compaction());
-        let hold_deadline = now() + MAX_HISTORY_HOLD;
+        self.limit_history_hold(shared);
         let changes = loop {
             let mut machine = shared.machine.write();
             let begun = now();
-            if machine.keyspace.is_history_held() && begun < hold_deadline {
-                drop(machine);
-                thread::sleep(HOLD_POLL_INTERVAL);
-                continue;
-            }
-            // Prune until nothing is left, because a batch that records a compaction must list every record
-            // that the compaction removed.
             if let Some(removed) = machine.keyspace.prune(PRUNE_BATCH_KEYS) {
                 if let Some(compaction) = &mut compaction {
                     compaction.step(begun, removed);
@@ -144,6 +145,24 @@ impl KeyspaceWriter {
             }
         }
         Ok(())
+    }
+
+    /// Stops waiting for the responses that hold compacted history, if they take too long or its memory is
+    /// needed.
+    fn limit_history_hold(&mut self, shared: &SharedState) {
+        let Some(revision) = shared.machine.read().keyspace.history_held_at() else {
+            self.held = None;
+            return;
+        };
+        let since = match self.held {
+            Some((held_at, since)) if held_at == revision => since,
+            _ => now(),
+        };
+        self.held = Some((revision, since));
+
+        if shared.memory.is_full() || now() - since >= MAX_HISTORY_HOLD {
+            shared.machine.write().keyspace.release_history();
+        }
     }
 
     /// Runs one step of garbage collection, if any segments qualify.
