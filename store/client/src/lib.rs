@@ -78,7 +78,9 @@ pub use members::peer_urls;
 pub use printable::{Printable, printable};
 pub use revocations::Revocations;
 pub use tls::TlsFiles;
-pub use types::{Alarm, DeleteOptions, GetOptions, Health, Identity, Member, Node, PutOptions, Response};
+pub use types::{
+    Alarm, DataMemory, DeleteOptions, GetOptions, Health, Identity, Member, Node, PutOptions, Response,
+};
 pub use url::{escape_path, without_login};
 pub use users::UsersRequest;
 pub use verifier::{AnyCertificate, ServerCheck, ServerVerifier};
@@ -390,14 +392,16 @@ impl Client {
             stats.id = response.ok().and_then(|response| member_id(&response.body)).unwrap_or_default();
         }
 
-        let save_time = response.headers.get("x-save-time-ms");
+        let number = |name: &str| response.headers.get(name)?.to_str().ok()?.parse::<u64>().ok();
+        let memory = number("x-data-memory-bytes").zip(number("x-data-memory-limit-bytes"));
         let date = response.headers.get(header::DATE).and_then(|date| date.to_str().ok());
         let peer_certificate = base64::engine::general_purpose::STANDARD.decode(stats.peer_certificate).ok();
         Ok(Identity {
             member: Some(stats.id).filter(|id| !id.is_empty()),
             date: date.map(str::to_owned),
             peer_certificate: peer_certificate.filter(|der| !der.is_empty()),
-            save_time_ms: save_time.and_then(|time| time.to_str().ok()?.parse().ok()),
+            save_time_ms: number("x-save-time-ms"),
+            data_memory: memory.map(|(used_bytes, limit_bytes)| DataMemory { used_bytes, limit_bytes }),
         })
     }
 

@@ -163,6 +163,17 @@ pub struct Identity {
     pub peer_certificate: Option<Vec<u8>>,
     /// The member's disk write latency in milliseconds. etcd does not report it.
     pub save_time_ms: Option<u64>,
+    /// The memory of the member's data. etcd does not report it.
+    pub data_memory: Option<DataMemory>,
+}
+
+/// The memory that a member's data takes, and the size at which it refuses writes that add to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DataMemory {
+    /// The estimated memory of the keys, their history and the leases.
+    pub used_bytes: u64,
+    /// The limit, which follows from the member's memory.
+    pub limit_bytes: u64,
 }
 
 /// The part of `GET /v2/stats/self` that is read.

@@ -1,6 +1,7 @@
 //! Tests one invariant with seeded data of skewed shapes: no sequence of valid requests takes a member beyond
 //! its memory, whether it serves, restarts, or receives a snapshot.
 
+use std::process::Command;
 use std::thread;
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -19,17 +20,17 @@ use weft_tests::http::Request;
 use weft_tests::memory_group::MemoryGroup;
 use weft_tests::rng::Rng;
 use weft_tests::wait::{TIMEOUT, wait_for};
+use weft_tests::{command, programs};
 
 use super::{Client, Refusal, TOO_LARGE, below, pick, txn_of};
 use crate::linear::env_number;
 use crate::metrics::metrics;
 
-const MEMORY: u64 = 256 << 20;
 /// The lease of [`Shape::OneLease`].
 const LEASE: i64 = 7;
 /// The member that has the least memory, and misses writes.
 const SMALL: usize = 2;
-const SNAPSHOT_COUNT: usize = 100;
+const LEADER: usize = 1;
 const PUTS_PER_TXN: u64 = 128;
 const WRITERS: u64 = 4;
 
@@ -48,6 +49,13 @@ enum Shape {
     V2Directories,
 }
 
+impl Shape {
+    /// Returns the memory of the small member. Revisions are so small that filling more would take long.
+    fn memory(self) -> u64 {
+        if matches!(self, Shape::BusyKeys) { 128 << 20 } else { 256 << 20 }
+    }
+}
+
 /// Three members, each in a cgroup of its own. The fields are dropped in order, so the cgroups outlive them.
 struct SmallCluster {
     cluster: Cluster<'static>,
@@ -56,15 +64,15 @@ struct SmallCluster {
 }
 
 impl SmallCluster {
-    fn start() -> Result<SmallCluster> {
+    fn start(memory: u64) -> Result<SmallCluster> {
         let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
         let mut groups = Vec::new();
         for (number, member) in cluster.members.iter_mut().enumerate() {
             // The others have more memory, so only the replicated alarm can stop their clients.
-            let memory = if number == SMALL { MEMORY } else { MEMORY + MEMORY / 4 };
+            let memory = if number == SMALL { memory } else { memory + memory / 2 };
             let (group, dir) = (MemoryGroup::new(memory)?, tempfile::tempdir()?);
             member.set_program(group.program(&Server::Weft.program()?, dir.path())?);
-            member.push_flag(&format!("--snapshot-count={SNAPSHOT_COUNT}"));
+            member.push_flag("--snapshot-count=500");
             groups.push((group, dir));
         }
         cluster.start_with_stable_leader()?;
@@ -87,11 +95,28 @@ impl SmallCluster {
         Ok(())
     }
 
+    /// Renews a v2 key until the leader's log no longer has the entries that the stopped small member lacks.
+    fn outrun_small(&mut self) -> Result<()> {
+        // A leader keeps its log for a member that it has heard from recently.
+        [0, LEADER].into_iter().try_for_each(|leader| self.cluster.move_leader(leader, &[0, LEADER]))?;
+        let missed_index = self.metric(LEADER, "etcd_server_proposals_applied_total")?;
+
+        wait_for("the leader to compact its log", TIMEOUT, || {
+            let endpoint = self.client(LEADER).endpoint;
+            (0..1000).try_for_each(|_| endpoint.set("/lease", "v").map(drop))?;
+            let log = self.cluster.members[LEADER].process()?.log();
+            let last = log.lines().rfind(|line| line.contains("compacted the raft log"));
+            let index = last.and_then(|line| line.split_once(" index=")?.1.split(' ').next());
+            ensure!(index.context("no compaction")?.parse::<f64>()? > missed_index, "{last:?}");
+            Ok(())
+        })
+    }
+
     /// Kills the small member, runs `meanwhile`, and waits until the member has started and caught up.
-    fn restart_small(&mut self, meanwhile: impl FnOnce(Client<'_>) -> Result<()>) -> Result<()> {
+    fn restart_small(&mut self, meanwhile: impl FnOnce(&mut SmallCluster) -> Result<()>) -> Result<()> {
         self.check_running()?;
         self.cluster.members[SMALL].kill9()?;
-        meanwhile(self.client(0))?;
+        meanwhile(self)?;
         self.cluster.members[SMALL].start()?;
         let caught_up = wait_for("the small member to catch up", TIMEOUT, || {
             let is_running = self.cluster.members[SMALL].process()?.is_running()?;
@@ -131,7 +156,7 @@ fn write(client: Client<'_>, shape: Shape, number: u64, padding: &str) -> Result
 /// Writes through the two larger members until they refuse.
 fn fill(small: &SmallCluster, shape: Shape, padding: &str) -> Result<()> {
     // Even the smallest write takes 40 bytes for each of its puts.
-    let max_writes = MEMORY / (40 * PUTS_PER_TXN);
+    let max_writes = shape.memory() / (40 * PUTS_PER_TXN);
     thread::scope(|scope| {
         let writer = |writer: u64| {
             let client = small.client(usize::from(writer.is_multiple_of(2)));
@@ -194,7 +219,7 @@ fn delete_all_under_watches(client: Client<'_>, shape: Shape, padding: &str) -> 
 
 /// Fills the store, restarts the small member with and without a snapshot, and empties the store again.
 fn fill_and_empty(shape: Shape, rng: &mut Rng) -> Result<()> {
-    let mut small = SmallCluster::start()?;
+    let mut small = SmallCluster::start(shape.memory())?;
     let padding = "k".repeat(pick(rng, &[4, 20, 200]));
     let client = small.client(0);
     client.endpoint.set("/lease", "v")?;
@@ -205,12 +230,15 @@ fn fill_and_empty(shape: Shape, rng: &mut Rng) -> Result<()> {
     small.check_running().and(filled)?;
     let used = small.metric(SMALL, "weft_store_data_memory_bytes")?;
     ensure!(used > 0.9 * small.metric(SMALL, "weft_store_data_memory_limit_bytes")?, "{used} bytes");
+    let url = format!("http://{}", small.client(0).endpoint.address);
+    let health = command::run(Command::new(programs::ours("cli")?).args(["health", "--endpoints", &url]))?;
+    ensure!(health.stdout.contains("[store-memory]"), "{health}");
+    ensure!(health.stdout.contains("has filled a member's memory"), "{health}");
     let renewal = small.client(0).endpoint.send(&post("/v3/lease/keepalive", r#"{"ID": 7}"#))?;
     ensure!(renewal.text().contains(r#""TTL":"3600""#), "{}", renewal.text());
 
-    // These renewals make the log too short for the member, which then holds the old and the new state.
-    let renew = |client: Client<'_>| client.endpoint.set("/lease", "v").map(drop);
-    small.restart_small(|client| (0..4 * SNAPSHOT_COUNT).try_for_each(|_| renew(client)))?;
+    // The member holds the old and the new state while it installs the snapshot.
+    small.restart_small(SmallCluster::outrun_small)?;
     ensure!(small.metric(SMALL, "etcd_network_snapshot_receive_success")? > 0.0, "no snapshot was sent");
 
     let revision = match shape {

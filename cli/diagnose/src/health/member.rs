@@ -61,6 +61,7 @@ pub(super) struct MemberCheck {
     pub(super) ahead_s: Option<i64>,
     /// The time that the member's disk takes to persist a write.
     pub(super) save_time_ms: Option<u64>,
+    pub(super) data_memory: Option<store_client::DataMemory>,
     /// Whether the member admits clients without a certificate, although it has a client CA.
     pub(super) ignores_client_ca: bool,
     /// The clients that the member has seen. Only an administrator may read them.
@@ -213,6 +214,7 @@ async fn check_once(client: &Client, member: Member) -> MemberCheck {
         }
         check.peer_certificate = identity.peer_certificate;
         check.save_time_ms = identity.save_time_ms;
+        check.data_memory = identity.data_memory;
         check.ahead_s = identity.date.and_then(|date| clocks::ahead_s(&date, now));
         check.release = client.release(&url).await.unwrap_or_default();
         check.tls_errors = tls_files::errors(client, &url).await;

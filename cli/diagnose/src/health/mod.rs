@@ -7,7 +7,7 @@
 //! Further sections follow. [`overlay`] checks the network config and subnet leases. [`query`] collects
 //! reports from the hosts with leases, which [`nodes`], [`paths`] and [`encryption`] evaluate. The remaining
 //! sections come from [`certificates`], [`tls_files`], [`client_auth`], [`refused_clients`], [`clocks`],
-//! [`disks`], [`backups`] and [`containers`].
+//! [`disks`], [`memory`], [`backups`] and [`containers`].
 //!
 //! In the text output, [`outage`] groups the consequences of a silent host, and [`verdict`] writes the last
 //! line.
@@ -25,6 +25,7 @@ pub(crate) mod isolation;
 mod kube;
 mod member;
 mod member_hosts;
+mod memory;
 mod nodes;
 mod outage;
 mod overlay;
@@ -297,6 +298,7 @@ fn evaluate(
         refused_clients: refused_clients::evaluate(checks),
         clocks: clocks::evaluate(clock_offsets),
         disks: disks::evaluate(checks.iter().filter_map(disk).collect()),
+        memory: memory::evaluate(checks),
         ..sections
     }
 }

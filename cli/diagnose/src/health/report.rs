@@ -25,6 +25,7 @@ use super::{
     credentials::Missing,
     disks::{self, Disks},
     member::{MemberCheck, MemberHealth, is_skip_reason},
+    memory::{self, Memory},
     nodes::{self, HostSection},
     overlay::{self, OverlayReport},
     refused_clients::{self, RefusedClients},
@@ -58,6 +59,8 @@ pub(super) struct ExtraSections {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) disks: Option<Disks>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) memory: Option<Memory>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) backups: Option<Backups>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) volume_backups: Option<VolumeBackups>,
@@ -75,6 +78,7 @@ impl ExtraSections {
             refused_clients,
             clocks,
             disks,
+            memory,
             backups,
             volume_backups,
         } = self;
@@ -86,6 +90,7 @@ impl ExtraSections {
             refused_clients.as_ref().map(|section| &section.problems),
             clocks.as_ref().map(|section| &section.problems),
             disks.as_ref().map(|section| &section.problems),
+            memory.as_ref().map(|section| &section.problems),
             backups.as_ref().map(|section| &section.problems),
             volume_backups.as_ref().map(|section| &section.problems),
         ];
@@ -115,6 +120,7 @@ impl ExtraSections {
             refused_clients,
             clocks,
             disks,
+            memory,
             backups,
             volume_backups,
         } = self;
@@ -128,6 +134,7 @@ impl ExtraSections {
         clocks.iter().try_for_each(|clocks| clocks::print_text(out, clocks))?;
         backups.iter().try_for_each(|backups| backups.print_text(out))?;
         volume_backups.iter().try_for_each(|section| section.print(out))?;
+        memory.iter().try_for_each(|memory| memory::print_text(out, memory))?;
         disks.iter().try_for_each(|disks| disks::print_text(out, disks))
     }
 }

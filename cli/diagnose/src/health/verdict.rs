@@ -11,8 +11,9 @@ use crate::problem::{Code, Problems, Severity};
 ///
 /// A missing report is among them because flanneld never sends one. A host that should have reported counts
 /// as silent.
-const RISKS: [Code; 11] = [
+const RISKS: [Code; 12] = [
     Code::SlowDisk,
+    Code::StoreMemory,
     Code::BackupOld,
     Code::VolumeBackupFailed,
     Code::VolumeBackupOverdue,

@@ -61,12 +61,15 @@ codes! {
     MemberTls NotTested "A store member is running, but the TLS handshake between it and `cli` \
         fails." => "Fix the reported TLS error. If this host was removed or replaced, add it again with `cli \
             cluster up root@HOST`.",
-    Alarm Error "A store member has raised an alarm: `NOSPACE` (out of disk space or quota), `CORRUPT` (its \
-        data differs from the leader's) or `IMAGE` (it cannot write its checkpoint)." => "For `NOSPACE`, \
-            free up space. For `IMAGE`, check the member's disk. `cli help disk` covers both. For `CORRUPT`, \
-            see `cli help consistency`.",
+    Alarm Error "A store member has raised an alarm: `NOSPACE` (out of disk space, memory or quota), \
+        `CORRUPT` (its data differs from the leader's) or `IMAGE` (it cannot write its checkpoint)." => "For \
+            `NOSPACE`, free up space. For `IMAGE`, check the member's disk. `cli help disk` covers both. For \
+            `CORRUPT`, see `cli help consistency`.",
     SlowDisk Error "A store member takes 30 ms or more to sync a write to disk." => "Reduce other I/O on \
         that disk, or move the data directory to a faster one.",
+    StoreMemory Error "A store member's data takes three quarters of the memory at which writes are \
+        refused." => "Delete keys and compact the history, or give the members more memory. See `cli help \
+        disk`.",
     BackupOld Error "The newest daily backup is more than two days old." => "Check `journalctl -u \
         weft-backup` on the store hosts.",
     BackupMissed Warning "Daily backups exist, but one store host has not saved one in the last two \

@@ -38,8 +38,10 @@ pub(in crate::api) async fn self_stats(api: &ApiContext) -> Response<ResponseBod
         }
         Ok(body)
     });
-    // `cli health` also reads the write latency of the Raft log. It is sent as a header, so that the body
-    // stays the same as etcd's.
+    // `cli health` also reads the write latency of the Raft log, and the memory of the data. They are sent as
+    // headers, so that the body stays the same as etcd's.
+    response.headers_mut().insert("x-data-memory-bytes", shared.memory.used().into());
+    response.headers_mut().insert("x-data-memory-limit-bytes", shared.memory.limit().into());
     if let Some(time) = shared.log.write_latency(now()) {
         let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         response.headers_mut().insert("x-save-time-ms", HeaderValue::from(ms));
