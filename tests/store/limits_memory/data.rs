@@ -251,6 +251,9 @@ fn fill_and_empty(shape: Shape, rng: &mut Rng) -> Result<()> {
     let compact = CompactionRequest { revision, physical: false };
     small.client(0).run(async |client| KvClient::new(client.channel()).compact(compact).await)??;
     let accepted = wait_for("all members to accept writes again", TIMEOUT, || {
+        // The history of the v2 keys may keep half of the limit.
+        let left = small.metric(SMALL, "weft_store_data_memory_bytes")?;
+        ensure!(left < 0.6 * used, "{left} of {used} bytes are left");
         for member in 0..3 {
             ensure!(write(small.client(member), Shape::NewKeys, 0, "")?, "member {member} refuses");
         }

@@ -79,6 +79,11 @@ impl KeyHistory {
         Some(LatestVersion { at: last.at(), hash: last.hash, created, version, lease })
     }
 
+    /// Returns the position of the only change, if that is a deletion.
+    pub(super) fn only_deletion(&self) -> Option<Revision> {
+        self.deletion().filter(|_| self.versions.is_empty()).map(KeyVersion::at)
+    }
+
     /// Returns the revision and the encoded size of each change, oldest first. A deletion has no size.
     pub(super) fn sizes(&self) -> impl Iterator<Item = (i64, Option<u64>)> {
         self.iter().map(|version| (version.main, (!version.is_delete()).then_some(version.bytes.into())))

@@ -5,7 +5,7 @@ use std::ops::Bound;
 
 use super::KeyBytes;
 use super::counts::KeyCounts;
-use super::history::{KeyHistory, LatestVersion, RecordHash};
+use super::history::{KeyHistory, LOCATION_BYTES, LatestVersion, RecordHash};
 use super::key_map::KeyMap;
 use super::records::{KeyRecord, Revision};
 use crate::keyspace::allocated_shared;
@@ -70,6 +70,46 @@ pub struct KeyIndex {
     pruning: Option<KeyBytes>,
     /// The sum of [`entry_memory`] over all keys.
     memory: usize,
+    final_deletions: FinalDeletions,
+}
+
+/// The deletions at the revision of the last pruning, whose keys have left the index. Their records stay
+/// until the next compaction, because a watch may start at that revision. If their keys stayed too, deleting
+/// everything and compacting would free almost no memory.
+#[derive(Debug, Default)]
+struct FinalDeletions {
+    main: i64,
+    subs: Vec<u32>,
+}
+
+impl FinalDeletions {
+    fn push(&mut self, at: Revision) {
+        debug_assert!(self.subs.is_empty() || self.main == at.main);
+        self.main = at.main;
+        self.subs.push(at.sub);
+    }
+
+    /// Returns those that are unreadable after a compaction at `compacted`, which are all or none.
+    fn unreadable(&self, compacted: i64) -> impl ExactSizeIterator<Item = Revision> {
+        let subs = if self.main < compacted { &self.subs[..] } else { &[] };
+        subs.iter().map(|&sub| Revision { main: self.main, sub })
+    }
+
+    /// Removes at most `max` of the unreadable ones. Returns whether any of them are left.
+    fn prune(&mut self, compacted: i64, max: usize, on_removed: impl FnMut(Revision)) -> bool {
+        let unreadable = self.unreadable(compacted).len();
+        if unreadable == 0 {
+            return false;
+        }
+
+        let left = unreadable.saturating_sub(max);
+        self.unreadable(compacted).skip(left).for_each(on_removed);
+        self.subs.truncate(left);
+        if left == 0 {
+            self.subs.shrink_to_fit();
+        }
+        left > 0
+    }
 }
 
 /// Returns the memory that a key takes with its history.
@@ -80,7 +120,7 @@ fn entry_memory(key: &[u8], history: &KeyHistory) -> usize {
 impl KeyIndex {
     /// Returns the memory that all keys take with their histories.
     pub(super) fn memory(&self) -> usize {
-        self.memory
+        self.memory + self.final_deletions.subs.len() * (size_of::<u32>() + LOCATION_BYTES)
     }
 
     /// Returns the number of live keys.
@@ -169,6 +209,11 @@ impl KeyIndex {
         (key, before, after)
     }
 
+    /// Adds the deletion of a key that is not in the index, at the revision of the last compaction.
+    pub(super) fn push_final_deletion(&mut self, at: Revision) {
+        self.final_deletions.push(at);
+    }
+
     /// Returns the sum of the hashes of all changes that are readable between the revisions `compacted` and
     /// `until`.
     pub(super) fn hash_between(&self, compacted: i64, until: i64) -> u64 {
@@ -188,7 +233,8 @@ impl KeyIndex {
 
     /// Returns the compacted revisions that [`KeyIndex::prune`] has not removed yet. This visits all keys.
     pub(super) fn unpruned(&self, compacted: i64) -> impl Iterator<Item = Revision> {
-        self.keys.iter().flat_map(move |(_, history)| history.unreadable(compacted))
+        let in_histories = self.keys.iter().flat_map(move |(_, history)| history.unreadable(compacted));
+        in_histories.chain(self.final_deletions.unreadable(compacted))
     }
 
     /// Removes the versions that a compaction at `compacted` has made unreadable, from at most `max_keys`
@@ -199,6 +245,10 @@ impl KeyIndex {
         max_keys: usize,
         mut on_removed: impl FnMut(Revision),
     ) -> bool {
+        if self.final_deletions.prune(compacted, max_keys, &mut on_removed) {
+            return true;
+        }
+
         let Some(from) = self.pruning.take() else { return false };
         let mut emptied = Vec::new();
         for (seen, (key, history)) in self.keys.iter_mut_from(&from).enumerate() {
@@ -210,7 +260,10 @@ impl KeyIndex {
             history.unreadable(compacted).for_each(&mut on_removed);
             self.memory -= entry_memory(key, history);
             history.prune(compacted);
-            if history.is_empty() {
+            if let Some(at) = history.only_deletion().filter(|at| at.main == compacted) {
+                self.final_deletions.push(at);
+                emptied.push(KeyBytes::clone(key));
+            } else if history.is_empty() {
                 emptied.push(KeyBytes::clone(key));
             } else {
                 self.memory += entry_memory(key, history);

@@ -220,16 +220,21 @@ impl KeyspaceRestorer {
         }
     }
 
-    /// Indexes a record. Any order is correct, but only the order of revisions is fast for a key with a long
-    /// history. The record itself is not kept: the caller stores it in the keyspace's
-    /// [`super::records::Records`].
+    /// Indexes a record, which must be newer than those that were added before. The record itself is not
+    /// kept: the caller stores it in the keyspace's [`super::records::Records`].
     pub fn add(&mut self, at: Revision, record: &KeyRecord) {
         self.add_hashed(at, record, RecordHash::of(record));
     }
 
     /// Works like [`KeyspaceRestorer::add`] for a record whose hash another thread has computed.
     pub fn add_hashed(&mut self, at: Revision, record: &KeyRecord, hash: RecordHash) {
-        self.keyspace.index.push(at, record, hash);
+        let Keyspace { index, compacted, .. } = &mut self.keyspace;
+        if record.is_delete && at.main == *compacted && index.get(&record.kv.key).is_none() {
+            index.push_final_deletion(at);
+            return;
+        }
+
+        index.push(at, record, hash);
         if record.kv.key == USERS_KEY && self.users.as_ref().is_none_or(|(last, _)| *last < at) {
             self.users = Some((at, record.kv.value.clone()));
         }

@@ -124,7 +124,15 @@ fn a_delete_of_many_keys_takes_little_memory_and_loses_no_change() {
         archive.write(&mut keyspace);
         assert!(keyspace.changes_since(revision, usize::MAX).unwrap() == in_memory, "the archive differs");
 
+        // The newest revision is the furthest that a client can compact while no write is accepted.
         apply(&mut keyspace, V3Op::RevokeLease(7));
+        apply(&mut keyspace, V3Op::Compact(CompactionRequest { revision, physical: false }));
+        while keyspace.prune(1000).is_some() {}
+        archive.write(&mut keyspace);
+        assert!(keyspace.memory() < memory / 5, "{} of {memory} bytes are left", keyspace.memory());
+        assert_eq!(keyspace.freeze(0).thaw().unwrap().memory(), keyspace.memory());
+        assert!(keyspace.changes_since(revision, usize::MAX).unwrap() == in_memory, "a deletion is lost");
+
         keyspace.bump_revision(1).unwrap();
         while keyspace.prune(1000).is_some() {}
         assert_eq!(keyspace.memory(), 0);
@@ -483,11 +491,22 @@ proptest! {
         let stored: Vec<(Revision, KeyRecord)> = archive.0.lock().unwrap().clone().into_iter().collect();
         prop_assert_eq!(&stored, &before);
         let mut restoring = KeyspaceRestorer::new(&keyspace.summary(0), &StoredLeases::new());
-        stored.iter().rev().for_each(|(at, record)| restoring.add(*at, record));
-        let restored = restoring.finish();
+        for (at, record) in &stored {
+            restoring.add(*at, record);
+        }
+        let mut restored = restoring.finish();
         prop_assert_eq!(restored.digest(), keyspace.digest());
         check_counts(&restored, &states)?;
         prop_assert_eq!(restored.hash_until(0), keyspace.hash_until(0));
+        // Both still know every record, so a compaction leaves only those of the live keys.
+        restored.records_mut().set_archive(Arc::new(archive.clone()));
+        for keyspace in [&mut keyspace, &mut restored] {
+            keyspace.bump_revision(1).unwrap();
+            prop_assert_eq!(snapshot_records(keyspace).len(), keyspace.len());
+            while keyspace.prune(1).is_some() {
+                prop_assert_eq!(snapshot_records(keyspace).len(), keyspace.len());
+            }
+        }
     }
 }
 
