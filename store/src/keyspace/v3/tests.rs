@@ -116,7 +116,7 @@ fn a_delete_of_many_keys_takes_little_memory_and_loses_no_change() {
         assert_eq!(outcome.changes.len() + outcome.unlisted_deletions, KEYS);
         assert!(keyspace.is_empty());
         assert!(keyspace.memory() <= memory);
-        assert!(keyspace.records().unwritten_memory() <= changes::LARGE_REVISION_BYTES + 16 * KEYS);
+        assert!(keyspace.records().unwritten_memory() <= 17 * KEYS);
 
         let revision = keyspace.revision();
         let in_memory = keyspace.changes_since(revision, usize::MAX).unwrap();

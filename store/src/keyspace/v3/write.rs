@@ -25,6 +25,8 @@ use super::{KeyBytes, Keyspace, V3Error, V3Refusal};
 
 /// The number of keys that a delete looks up at a time, so that it needs no list of all of them.
 const DELETE_BATCH_KEYS: usize = if cfg!(test) { 2 } else { 1024 };
+/// The number of a revision's changes after which its deletions wait for the disk as a list of keys.
+const WHOLE_DELETIONS: u32 = if cfg!(test) { 1 } else { 8 };
 
 /// The changes that one request has made. The size of the request limits its puts, but not its deletions.
 #[derive(Debug, Default)]
@@ -389,17 +391,23 @@ impl RevisionWriter<'_> {
 
     fn delete(&mut self, key: &KeyBytes) {
         let record = KeyRecord::deletion(key, self.main);
-        if self.changes.deletion_bytes < LARGE_REVISION_BYTES {
-            self.changes.deletion_bytes += record.memory();
-            self.push(record);
-            return;
-        }
-
         let at = self.next_change();
         self.sub += 1;
         let key = self.keyspace.index_change(at, &record);
-        self.keyspace.records.push_deletion(at, key);
-        self.changes.unlisted_deletions += 1;
+
+        let record = Arc::new(record);
+        if at.sub < WHOLE_DELETIONS {
+            self.keyspace.records.push(at, Arc::clone(&record));
+        } else {
+            self.keyspace.records.push_deletion(at, key);
+        }
+
+        if self.changes.deletion_bytes < LARGE_REVISION_BYTES {
+            self.changes.deletion_bytes += record.memory();
+            self.changes.listed.push(V3Change { at, record });
+        } else {
+            self.changes.unlisted_deletions += 1;
+        }
     }
 
     fn txn(
