@@ -109,7 +109,7 @@ mod tests {
         let event = |bytes: usize| {
             let record = Arc::new(KeyRecord { kv: mvccpb::KeyValue::default(), is_delete: true });
             let change = V3Change { at: Revision::after(1), record };
-            Arc::new(WatchEvent { change, prev_kv: PrevKv::Unloaded { bytes } })
+            Arc::new(WatchEvent::new(change, PrevKv::Unloaded { bytes }))
         };
         let events: Vec<_> = [700, 300, 2000, 50, 50].map(event).into();
         let split = |fragment| {

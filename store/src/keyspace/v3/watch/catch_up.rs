@@ -1,8 +1,10 @@
 //! Serves the watches that are behind, by reading the keyspace's history.
 
+use std::sync::atomic::Ordering;
+
 use super::large::LargeRead;
 use super::matches::Matches;
-use super::{NotificationContent, NotificationSink, WatchState, Watches};
+use super::{EventSource, NotificationContent, NotificationSink, WatchState, Watches};
 use crate::keyspace::v3::changes::{HistoryRead, ReadLimit};
 use crate::keyspace::v3::records::ArchiveError;
 use crate::keyspace::v3::request::V3Change;
@@ -39,7 +41,7 @@ impl<S: NotificationSink> Watches<S> {
             }
             Ok(HistoryRead::Large(revision)) => {
                 let slots = self.catching_up.waiting_for(from..revision + 1);
-                self.large_read = Some(LargeRead::new(revision, slots, self.max_revision_bytes));
+                self.large_read = Some(LargeRead::new(revision, slots));
             }
             Err(V3Error::Refused(_)) => {
                 let compacted = keyspace.compacted();
@@ -68,7 +70,7 @@ impl<S: NotificationSink> Watches<S> {
         });
         let has_more = has_more || changes.len() < read;
         let until = changes.last().filter(|_| has_more).map_or(keyspace.revision(), |last| last.at.main);
-        self.send_events(&matches, changes, Some(until), |change, max_bytes| {
+        self.send_events(&matches, changes, EventSource::History { until }, |change, max_bytes| {
             keyspace.prev_kv_within(change, max_bytes)
         })?;
 
@@ -96,7 +98,7 @@ impl<S: NotificationSink> Watches<S> {
         let piece = keyspace.read_piece(read.next, limit)?;
         if !piece.is_empty() {
             let wants = |slot: usize, change: &V3Change| self.all[slot].wants(change);
-            for slot in read.add(piece, &self.catching_up_ranges, wants) {
+            for slot in read.add(piece, self.large_read_limit(), &self.catching_up_ranges, wants) {
                 self.end(slot, NotificationContent::TooLarge(revision));
             }
             self.large_read = Some(read);
@@ -109,7 +111,7 @@ impl<S: NotificationSink> Watches<S> {
         let matches = Matches::find(&self.catching_up_ranges, &mut changes, limits, |slot, change| {
             is_reader(slot) && self.all[slot].wants(change)
         });
-        self.send_events(&matches, changes, Some(revision), |change, max_bytes| {
+        self.send_events(&matches, changes, EventSource::LargeRevision(revision), |change, max_bytes| {
             keyspace.prev_kv_within(change, max_bytes)
         })?;
 
@@ -119,6 +121,14 @@ impl<S: NotificationSink> Watches<S> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the memory that the changes of a large read may take now. Each slow client can hold the events
+    /// of a different read, so all of them together may take only twice as much as one.
+    fn large_read_limit(&self) -> usize {
+        let unsent = self.unsent_large_bytes.load(Ordering::Relaxed);
+        let left = self.max_revision_bytes.saturating_mul(2).saturating_sub(unsent);
+        left.max(self.large_revision_bytes).min(self.max_revision_bytes)
     }
 
     /// Records that a watch which is catching up has got all changes up to the revision `until`.

@@ -7,12 +7,10 @@
 
 use std::collections::BTreeMap;
 
+use super::notification::event_memory;
 use super::ranges::IntervalTree;
 use crate::keyspace::v3::records::Revision;
 use crate::keyspace::v3::request::V3Change;
-
-/// The memory that a change takes in addition to its record, once it has become an event.
-const EVENT_BYTES: usize = 128;
 
 /// A read of one large revision that is in progress.
 #[derive(Debug)]
@@ -24,15 +22,14 @@ pub(super) struct LargeRead {
     /// The changes that any of the readers wants.
     kept: Vec<V3Change>,
     kept_bytes: usize,
-    max_bytes: usize,
 }
 
 impl LargeRead {
-    /// Begins a read for the watches in `slots`, which keeps changes of at most `max_bytes`.
-    pub(super) fn new(revision: i64, slots: Vec<usize>, max_bytes: usize) -> LargeRead {
+    /// Begins a read for the watches in `slots`.
+    pub(super) fn new(revision: i64, slots: Vec<usize>) -> LargeRead {
         let readers = slots.into_iter().map(|slot| (slot, 0)).collect();
         let next = Revision { main: revision, sub: 0 };
-        LargeRead { next, readers, kept: Vec::new(), kept_bytes: 0, max_bytes }
+        LargeRead { next, readers, kept: Vec::new(), kept_bytes: 0 }
     }
 
     pub(super) fn has_readers(&self) -> bool {
@@ -45,10 +42,11 @@ impl LargeRead {
     }
 
     /// Adds the next piece of the revision. A watch in `ranges` gets a change if `wants` is true. Returns the
-    /// watches that can never get the revision.
+    /// watches whose own changes exceed `max_bytes`.
     pub(super) fn add(
         &mut self,
         piece: Vec<V3Change>,
+        max_bytes: usize,
         ranges: &IntervalTree,
         wants: impl Fn(usize, &V3Change) -> bool,
     ) -> Vec<usize> {
@@ -58,9 +56,9 @@ impl LargeRead {
         self.keep_wanted(piece, ranges, &wants);
 
         let mut too_large = Vec::new();
-        while self.kept_bytes > self.max_bytes {
+        while self.kept_bytes > max_bytes {
             let count = too_large.len();
-            let dropped = self.readers.extract_if(.., |_, bytes| *bytes > self.max_bytes);
+            let dropped = self.readers.extract_if(.., |_, bytes| *bytes > max_bytes);
             too_large.extend(dropped.map(|(slot, _)| slot));
             if too_large.len() == count {
                 self.postpone_half();
@@ -88,7 +86,7 @@ impl LargeRead {
         wants: impl Fn(usize, &V3Change) -> bool,
     ) {
         for change in changes {
-            let change_bytes = change.record.memory() + EVENT_BYTES;
+            let change_bytes = event_memory(&change);
             let mut is_wanted = false;
             ranges.containing(&change.kv().key, |slot| {
                 if let Some(bytes) = self.readers.get_mut(&slot)

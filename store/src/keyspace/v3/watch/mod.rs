@@ -25,6 +25,7 @@ mod schedule;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use bytes::Bytes;
 use etcd_proto::etcdserverpb::WatchCreateRequest;
@@ -80,6 +81,19 @@ pub struct Watches<S> {
     large_revision_bytes: usize,
     /// The memory that the events of one large revision may take.
     max_revision_bytes: usize,
+    /// The memory of the events of large revisions that clients have not read yet.
+    unsent_large_bytes: Arc<AtomicUsize>,
+}
+
+/// Where a batch of changes comes from.
+#[derive(Debug, Clone, Copy)]
+enum EventSource {
+    /// The changes have just been applied.
+    Applied,
+    /// The history was read up to this revision, which may be later than the last change.
+    History { until: i64 },
+    /// The changes are those of this large revision.
+    LargeRevision(i64),
 }
 
 /// The reason why a watch has not got all events of a batch, with the first revision that it lacks.
@@ -179,6 +193,7 @@ impl<S: NotificationSink> Watches<S> {
             large_read: None,
             large_revision_bytes: LARGE_REVISION_BYTES,
             max_revision_bytes: usize::MAX,
+            unsent_large_bytes: Arc::default(),
         }
     }
 
@@ -392,7 +407,7 @@ impl<S: NotificationSink> Watches<S> {
         if let Some(first_slot) = matches.first_postponed_slot {
             self.fall_behind(from, first_slot);
         }
-        self.send_events(&matches, changes, None, prev_kv)?;
+        self.send_events(&matches, changes, EventSource::Applied, prev_kv)?;
         self.send_due_progress();
         Ok(())
     }
@@ -418,13 +433,12 @@ impl<S: NotificationSink> Watches<S> {
         }
     }
 
-    /// Sends changes to the watches that they match. `until` is the last revision read, if it is not that of
-    /// the last change.
+    /// Sends changes to the watches that they match.
     fn send_events(
         &mut self,
         matches: &Matches,
         changes: Vec<V3Change>,
-        until: Option<i64>,
+        source: EventSource,
         mut prev_kv: impl FnMut(&V3Change, usize) -> Result<PrevKv, ArchiveError>,
     ) -> Result<(), ArchiveError> {
         let mut wants_prev_kv = vec![false; changes.len()];
@@ -438,8 +452,17 @@ impl<S: NotificationSink> Watches<S> {
             if let PrevKv::Loaded(kv) = &prev_kv {
                 loadable_bytes = loadable_bytes.saturating_sub(kv.key.len() + kv.value.len());
             }
-            events.push(Arc::new(WatchEvent { change, prev_kv }));
+            let mut event = WatchEvent::new(change, prev_kv);
+            if let EventSource::LargeRevision(_) = source {
+                event.count_in(&self.unsent_large_bytes);
+            }
+            events.push(Arc::new(event));
         }
+
+        let until = match source {
+            EventSource::Applied => None,
+            EventSource::History { until } | EventSource::LargeRevision(until) => Some(until),
+        };
         for watch_matches in matches.pairs.chunk_by(|(one, _), (other, _)| one == other) {
             let slot = watch_matches[0].0;
             let events = watch_matches.iter().map(|&(_, at)| Arc::clone(&events[at]));

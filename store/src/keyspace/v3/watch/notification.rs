@@ -1,6 +1,7 @@
 //! The notifications that v3 watches send to clients, and the sink that queues them for a stream.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use etcd_proto::mvccpb::KeyValue;
 
@@ -14,10 +15,12 @@ pub const NO_ID: i64 = -1;
 pub struct WatchEvent {
     pub change: V3Change,
     pub prev_kv: PrevKv,
+    /// The total in which the event's memory counts until its last client has got it.
+    counted_in: Option<Arc<AtomicUsize>>,
 }
 
 /// The key-value pair that a change has replaced.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum PrevKv {
     /// There was none, it was compacted, or no watch has requested it.
     None,
@@ -118,7 +121,30 @@ pub trait NotificationSink {
     }
 }
 
+/// Returns the memory that a change takes once it has become an event.
+pub(super) fn event_memory(change: &V3Change) -> usize {
+    change.record.memory() + 128
+}
+
+impl Drop for WatchEvent {
+    fn drop(&mut self) {
+        if let Some(total) = &self.counted_in {
+            total.fetch_sub(event_memory(&self.change), Ordering::Relaxed);
+        }
+    }
+}
+
 impl WatchEvent {
+    pub fn new(change: V3Change, prev_kv: PrevKv) -> WatchEvent {
+        WatchEvent { change, prev_kv, counted_in: None }
+    }
+
+    /// Adds the event's memory to `total` for as long as the event exists.
+    pub(super) fn count_in(&mut self, total: &Arc<AtomicUsize>) {
+        total.fetch_add(event_memory(&self.change), Ordering::Relaxed);
+        self.counted_in = Some(Arc::clone(total));
+    }
+
     /// Returns the approximate size of the event on the wire.
     pub fn bytes(&self, options: EventOptions) -> usize {
         let unloaded = match self.prev_kv {

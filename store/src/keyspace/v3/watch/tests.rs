@@ -5,6 +5,7 @@
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 
 use etcd_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
 use proptest::prelude::*;
@@ -86,7 +87,7 @@ impl WatchedKeyspace {
     /// Makes the client read all queued notifications.
     fn drain(&mut self) {
         let mut queue = self.client.borrow_mut();
-        self.received.extend(queue.waiting.drain(..));
+        self.received.extend(queue.waiting.drain(..).map(copied));
         let was_full = std::mem::take(&mut queue.is_full);
         drop(queue);
         if was_full {
@@ -135,6 +136,17 @@ impl WatchedKeyspace {
     }
 }
 
+/// Returns a client's own copy of a notification, which frees the member's events.
+fn copied(mut notification: Notification) -> Notification {
+    if let NotificationContent::Events { events, .. } = &mut notification.content {
+        for event in events {
+            let prev_kv = event.prev_kv.clone();
+            *event = Arc::new(WatchEvent::new(event.change.clone(), prev_kv));
+        }
+    }
+    notification
+}
+
 fn request(key: &str, end: &str, start_revision: i64) -> WatchCreateRequest {
     let key = key.to_owned().into();
     let range_end = end.to_owned().into();
@@ -179,6 +191,10 @@ proptest! {
         world.watches.max_revision_bytes = max_revision_bytes;
         let mut created = Vec::new();
         for step in steps {
+            // Events that the client has not read could cancel a watch too, which another test covers.
+            if world.watches.unsent_large_bytes.load(Ordering::Relaxed) > max_revision_bytes {
+                world.drain();
+            }
             match step {
                 WatchStep::Put { key, is_dispatched } => {
                     let put = PutRequest { key: name(key), ..PutRequest::default() };
@@ -224,6 +240,33 @@ proptest! {
             prop_assert_eq!(world.received_events(id), wanted);
         }
     }
+}
+
+#[test]
+fn clients_that_do_not_read_hold_a_bounded_share_of_large_revisions() {
+    let mut world = WatchedKeyspace::new(usize::MAX);
+    world.watches.large_revision_bytes = 1000;
+    world.watches.max_revision_bytes = 10 * 385;
+    ('a'..='j').for_each(|key| world.put(&key.to_string()));
+    let delete = DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: false };
+    world.apply(V3Op::DeleteRange(delete), false);
+    let revision = world.keyspace.revision();
+
+    // Each watch begins after the previous one was served, so it needs a read of its own.
+    for _ in 0..4 {
+        world.create(&request("a", "z", revision));
+        while world.watches.needs_catch_up() {
+            world.watches.catch_up(&world.keyspace, 3).unwrap();
+        }
+    }
+    world.drain();
+    world.create(&request("a", "z", revision));
+    world.finish();
+
+    let events = [0, 1, 2, 3, 4].map(|id| world.received_events(id).len());
+    assert_eq!(events, [10, 10, 0, 0, 10]);
+    assert_eq!([2, 3].map(|id| world.too_large_revision(id)), [Some(revision); 2]);
+    assert_eq!(world.watches.unsent_large_bytes.load(Ordering::Relaxed), 0);
 }
 
 /// Returns a keyspace in which the key `a` has changed `changes` times, and whose client is never too slow.
