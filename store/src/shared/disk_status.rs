@@ -89,6 +89,11 @@ impl DiskStatus {
         self.is_over_quota.store(is_over, Ordering::Relaxed);
     }
 
+    /// Whether writes are rejected for lack of disk space, or because of the quota.
+    pub(crate) fn needs_space(&self) -> bool {
+        self.is_low() || self.is_over_quota.load(Ordering::Relaxed)
+    }
+
     /// Sets whether deletes are accepted during an alarm.
     pub(crate) fn allow_deletes(&self, allow: bool) {
         self.accepts_deletes.store(allow, Ordering::Relaxed);
@@ -123,8 +128,8 @@ impl DiskStatus {
     pub fn pending_alarm(&self, me: u64, alarms: &Alarms, is_memory_full: bool) -> Option<Command> {
         let kind = AlarmKind::NoSpace;
         let mut local_alarm = self.alarm();
-        // Only the memory and the quota concern the other members' clients, so the memory comes first.
-        if is_memory_full {
+        // The disk comes first, because the others must know that this member may not write its log.
+        if local_alarm.is_none() && is_memory_full {
             local_alarm = Some(MEMORY_FULL.into());
         }
         if local_alarm.is_none() && self.is_over_quota.load(Ordering::Relaxed) {
@@ -218,14 +223,15 @@ mod tests {
         status.set_over_quota(false);
         assert!(apply(status.pending_alarm(me, &alarms, false).unwrap()).is_empty());
 
-        // A full memory replaces a full disk in the replicated alarm, and is cleared in the same way.
-        status.set_low(Some("full".into()));
-        let alarms = apply(raise.clone());
-        let alarms = apply(status.pending_alarm(me, &alarms, true).unwrap());
-        let alarms = apply(status.pending_alarm(me, &alarms, true).unwrap());
-        assert_eq!(alarms.get(me, AlarmKind::NoSpace), Some(MEMORY_FULL));
-        assert_eq!(status.pending_alarm(me, &alarms, true), None);
-        status.set_low(None);
+        // A full disk replaces a full memory in the replicated alarm, until there is space again.
+        let mut alarms = apply(status.pending_alarm(me, &Alarms::default(), true).unwrap());
+        for (low, text) in [(Some("full".into()), "full"), (None, MEMORY_FULL)] {
+            status.set_low(low);
+            alarms = apply(status.pending_alarm(me, &alarms, true).unwrap());
+            alarms = apply(status.pending_alarm(me, &alarms, true).unwrap());
+            assert_eq!(alarms.get(me, AlarmKind::NoSpace), Some(text));
+            assert_eq!(status.pending_alarm(me, &alarms, true), None);
+        }
         assert!(apply(status.pending_alarm(me, &alarms, false).unwrap()).is_empty());
 
         // A client's alarm outlasts a full disk.

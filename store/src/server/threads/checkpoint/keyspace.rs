@@ -147,7 +147,7 @@ impl KeyspaceWriter {
         Ok(())
     }
 
-    /// Stops waiting for the responses that hold compacted history, if they take too long or its memory is
+    /// Stops waiting for the responses that hold compacted history, if they take too long or its space is
     /// needed.
     fn limit_history_hold(&mut self, shared: &SharedState) {
         let Some(revision) = shared.machine.read().keyspace.history_held_at() else {
@@ -160,7 +160,7 @@ impl KeyspaceWriter {
         };
         self.held = Some((revision, since));
 
-        if shared.memory.is_full() || now() - since >= MAX_HISTORY_HOLD {
+        if shared.memory.is_full() || shared.disk.needs_space() || now() - since >= MAX_HISTORY_HOLD {
             shared.machine.write().keyspace.release_history();
         }
     }
