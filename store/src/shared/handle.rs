@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use super::memory_status::PendingGrowth;
 use super::read_group::{ReadGroup, ReadReady};
 use super::{ProposalResult, SharedState};
 use crate::consensus::replica::{LeaseQuery, LeaseTtl, Proposal, ProposalMemory, ProposalQueueFull};
@@ -17,7 +18,7 @@ use crate::keyspace::v3;
 use crate::keyspace::v3::request::V3Op;
 use crate::os::clock::now;
 use crate::shared::inputs::Input;
-use crate::state_machine::{CommandResponse, MEMORY_FULL, MemberChange, MemberRefusal};
+use crate::state_machine::{CommandResponse, MEMORY_FULL, MemberChange, MemberRefusal, max_growth};
 use crate::wire::command::{Command, CommandWithId, RequestId};
 use crate::wire::v2::ApiError;
 use crate::wire::v2_request::Get;
@@ -190,9 +191,7 @@ impl MemberHandle {
         if let Some(why) = self.shared.disk.refuses(&command) {
             return Err(ApiError::no_space(&*why));
         }
-        if self.shared.memory.refuses_growth() && self.shared.machine.read().may_grow(&command) {
-            return Err(ApiError::no_space(MEMORY_FULL));
-        }
+        let growth = self.admit_growth(&command)?;
 
         let begun = now();
         let number = self.next_request_number.fetch_add(1, Ordering::Relaxed);
@@ -205,6 +204,7 @@ impl MemberHandle {
             begun,
             is_answered: false,
             _memory: memory.clone(),
+            _growth: growth,
         };
 
         let id = RequestId { member: self.shared.member_id, number };
@@ -228,6 +228,18 @@ impl MemberHandle {
         }));
         if is_inline { self.run_or_send(input) } else { self.send_input(input) }?;
         Ok(pending)
+    }
+
+    /// Checks that the members have memory for what a command adds to the data.
+    fn admit_growth(&self, command: &Command) -> Result<Option<PendingGrowth<'_>>, ApiError> {
+        let memory = &self.shared.memory;
+        if memory.refuses_growth() {
+            let is_accepted = memory.accepts_during_alarm(self.shared.machine.read().growth(command));
+            return if is_accepted { Ok(None) } else { Err(ApiError::no_space(MEMORY_FULL)) };
+        }
+
+        let pending = memory.add_pending(max_growth(command));
+        pending.map(Some).ok_or_else(|| ApiError::busy("the pending writes could fill this member's memory"))
     }
 
     /// Registers the client of a write. Returns whether the recent writes have come one at a time.
@@ -342,6 +354,7 @@ struct PendingCommand<'a> {
     /// The memory reservation. It is held until the response, so that a follower does not forward writes
     /// faster than the cluster applies them.
     _memory: ProposalMemory,
+    _growth: Option<PendingGrowth<'a>>,
 }
 
 impl Drop for PendingCommand<'_> {

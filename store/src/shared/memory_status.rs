@@ -7,11 +7,17 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use crate::os::host_memory;
-use crate::state_machine::{MEMORY_FULL, Machine};
+use crate::state_machine::{Growth, MEMORY_FULL, Machine};
 
 /// The share of the limit, in percent, below which the alarm is cleared. It is below 100, so that the alarm
 /// does not flap.
 const CLEAR_PERCENT: usize = 95;
+/// The share of the limit, in percent, that the data may reach once all pending writes are applied.
+const PENDING_PERCENT: usize = 105;
+/// The number of members that are assumed to have as many pending writes as this one.
+const WRITING_MEMBERS: usize = 3;
+/// How far essential writes may add to the data during the alarm, in percent of the limit.
+const RESERVE_PERCENT: usize = 5;
 
 /// The memory of the data, and the state of the alarm.
 #[derive(Debug)]
@@ -20,6 +26,23 @@ pub struct MemoryStatus {
     used: AtomicUsize,
     is_full: AtomicBool,
     is_other_member_full: AtomicBool,
+    /// The size of the data when this member last began to refuse growth.
+    used_at_alarm: AtomicUsize,
+    /// The sum of all [`PendingGrowth`].
+    pending: AtomicUsize,
+}
+
+/// The memory that a write may add, from its proposal until its response.
+#[derive(Debug)]
+pub struct PendingGrowth<'a> {
+    status: &'a MemoryStatus,
+    bytes: usize,
+}
+
+impl Drop for PendingGrowth<'_> {
+    fn drop(&mut self) {
+        self.status.pending.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
 }
 
 impl Default for MemoryStatus {
@@ -30,8 +53,8 @@ impl Default for MemoryStatus {
 
 impl MemoryStatus {
     fn new(limit: usize) -> MemoryStatus {
-        let (is_full, is_other_member_full) = Default::default();
-        MemoryStatus { limit, used: AtomicUsize::new(0), is_full, is_other_member_full }
+        let (used, is_full, is_other_member_full, used_at_alarm, pending) = Default::default();
+        MemoryStatus { limit, used, is_full, is_other_member_full, used_at_alarm, pending }
     }
 
     /// Returns the memory that the data may take, in bytes.
@@ -54,16 +77,46 @@ impl MemoryStatus {
         self.is_full() || self.is_other_member_full.load(Ordering::Relaxed)
     }
 
-    /// Measures the data of the member `me`. Call this after every change, while holding the state's lock.
-    pub(crate) fn update(&self, me: u64, machine: &Machine) {
-        self.set_used(machine.data_memory(self.limit));
-        self.is_other_member_full.store(machine.alarms.is_other_memory_full(me), Ordering::Relaxed);
+    /// Whether this member accepts such a write although it [refuses growth](Self::refuses_growth).
+    pub fn accepts_during_alarm(&self, growth: Growth) -> bool {
+        match growth {
+            Growth::None => true,
+            Growth::Essential => {
+                // Without this bound, each restart would open a new reserve.
+                let start = self.used_at_alarm.load(Ordering::Relaxed).min(self.percent(PENDING_PERCENT));
+                self.used() < start.saturating_add(self.percent(RESERVE_PERCENT))
+            }
+            Growth::Ordinary => false,
+        }
     }
 
-    fn set_used(&self, used: usize) {
+    /// Counts a write that may add `bytes`, or returns `None` if it must wait for the other pending writes.
+    /// The alarm sees only what has been applied, and small requests can add much more than their own size.
+    pub fn add_pending(&self, bytes: usize) -> Option<PendingGrowth<'_>> {
+        let others = self.pending.fetch_add(bytes, Ordering::Relaxed);
+        let growth = PendingGrowth { status: self, bytes };
+        let fits = self.used() + WRITING_MEMBERS * (others + bytes) <= self.percent(PENDING_PERCENT);
+        (fits || others == 0 || bytes == 0).then_some(growth)
+    }
+
+    fn percent(&self, percent: usize) -> usize {
+        (self.limit / 100).saturating_mul(percent)
+    }
+
+    /// Measures the data of the member `me`. Call this after every change, while holding the state's lock.
+    pub(crate) fn update(&self, me: u64, machine: &Machine) {
+        self.set(machine.data_memory(self.limit), machine.alarms.is_other_memory_full(me));
+    }
+
+    fn set(&self, used: usize, is_other_member_full: bool) {
+        if !self.refuses_growth() {
+            self.used_at_alarm.store(used, Ordering::Relaxed);
+        }
         self.used.store(used, Ordering::Relaxed);
+        self.is_other_member_full.store(is_other_member_full, Ordering::Relaxed);
+
         let was_full = self.is_full();
-        let threshold = if was_full { self.limit / 100 * CLEAR_PERCENT } else { self.limit };
+        let threshold = if was_full { self.percent(CLEAR_PERCENT) } else { self.limit };
         let is_full = used > threshold;
         if is_full == was_full {
             return;
@@ -87,8 +140,34 @@ mod tests {
     fn alarm_has_hysteresis() {
         let status = MemoryStatus::new(1000);
         for (used, is_full) in [(1000, false), (1001, true), (951, true), (950, false), (999, false)] {
-            status.set_used(used);
+            status.set(used, false);
             assert_eq!(status.refuses_growth(), is_full, "{used} bytes");
         }
+    }
+
+    #[test]
+    fn essential_writes_have_a_bounded_reserve() {
+        // The first size raises the alarm: on this member, on a smaller one, and after a restart.
+        for (first, is_other_full, end) in [(1030, false, 1080), (500, true, 550), (1090, false, 1100)] {
+            let status = MemoryStatus::new(1000);
+            for used in [first, end - 1, end] {
+                status.set(used, is_other_full);
+                assert!(status.refuses_growth() && status.accepts_during_alarm(Growth::None));
+                assert!(!status.accepts_during_alarm(Growth::Ordinary));
+                assert_eq!(status.accepts_during_alarm(Growth::Essential), used < end, "{used} bytes");
+            }
+        }
+    }
+
+    #[test]
+    fn pending_writes_cannot_overshoot_the_limit() {
+        let status = MemoryStatus::new(1000);
+        status.set(900, false);
+        let pending: Vec<_> = std::iter::from_fn(|| status.add_pending(10)).take(100).collect();
+        assert_eq!(pending.len(), 5);
+        assert!(status.add_pending(0).is_some(), "a delete never waits");
+
+        drop(pending);
+        assert!(status.add_pending(5000).is_some(), "a write that comes alone never waits");
     }
 }

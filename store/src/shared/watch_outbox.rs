@@ -257,10 +257,8 @@ mod tests {
     fn event(bytes: usize) -> Notification {
         let put = PutRequest { key: "k".into(), value: vec![0; bytes].into(), ..PutRequest::default() };
         let changes = Keyspace::default().apply(V3Request::internal(0, V3Op::Put(put))).unwrap().changes;
-        let events = changes
-            .into_iter()
-            .map(|change| Arc::new(WatchEvent::new(change, PrevKv::None)))
-            .collect();
+        let events =
+            changes.into_iter().map(|change| Arc::new(WatchEvent::new(change, PrevKv::None))).collect();
         let options = EventOptions { prev_kv: false, fragment: false };
         Notification { id: 0, revision: 2, content: NotificationContent::Events { events, options } }
     }

@@ -1,9 +1,63 @@
 //! Measures the memory of the replicated data, and decides which commands would add to it.
 
+use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
+use etcd_proto::etcdserverpb::{PutRequest, TxnRequest};
+
 use super::Machine;
-use crate::keyspace::v3::check;
+use crate::keyspace::NETWORK;
 use crate::keyspace::v3::request::V3Op;
 use crate::wire::command::Command;
+
+/// The key that the Kubernetes API server writes before each compaction.
+const KUBERNETES_COMPACTION_KEY: &[u8] = b"compact_rev_key";
+/// The size of key and value up to which a put can be essential.
+const ESSENTIAL_PUT_BYTES: usize = 4 << 10;
+/// The most that a v3 put or a lease adds to the memory, without its key.
+const V3_ITEM_BYTES: usize = 512;
+
+/// Whether a command adds to [`Machine::data_memory`] without bound if clients repeat it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Growth {
+    /// It does not: it frees memory, keeps keys alive, or serves to administer the cluster.
+    None,
+    /// It does, but the cluster fails without it. A host renews its subnet in v3 with a new lease and a put,
+    /// and Kubernetes cannot compact without a put.
+    Essential,
+    Ordinary,
+}
+
+/// Returns an upper bound of what a command adds to [`Machine::data_memory`], without looking at the data.
+pub fn max_growth(command: &Command) -> usize {
+    let of_put = |put: &PutRequest| V3_ITEM_BYTES + put.key.len();
+    match command {
+        Command::V2(op) => op.max_growth(),
+        Command::V3(request) => match &request.op {
+            Some(V3Op::Put(put)) => of_put(put),
+            Some(V3Op::Txn(txn)) => fold_puts(txn, 0, &|bytes, put| bytes + of_put(put)),
+            Some(V3Op::GrantLease(_)) => V3_ITEM_BYTES,
+            _ => 0,
+        },
+        _ => 0,
+    }
+}
+
+fn put_growth(put: &PutRequest) -> Growth {
+    // flannel's prefix is a setting, so a subnet can be anywhere.
+    let is_subnet = str::from_utf8(&put.key).is_ok_and(|key| key.contains("/subnets/"));
+    let is_essential =
+        is_subnet || put.key.starts_with(NETWORK.as_bytes()) || put.key == KUBERNETES_COMPACTION_KEY;
+    let is_small = put.key.len() + put.value.len() <= ESSENTIAL_PUT_BYTES;
+    if is_essential && is_small { Growth::Essential } else { Growth::Ordinary }
+}
+
+/// Folds the puts in all branches of a transaction.
+fn fold_puts<T>(txn: &TxnRequest, initial: T, add: &impl Fn(T, &PutRequest) -> T) -> T {
+    txn.success.iter().chain(&txn.failure).fold(initial, |folded, op| match &op.request {
+        Some(TxnOp::RequestPut(put)) => add(folded, put),
+        Some(TxnOp::RequestTxn(inner)) => fold_puts(inner, folded, add),
+        Some(TxnOp::RequestRange(_) | TxnOp::RequestDeleteRange(_)) | None => folded,
+    })
+}
 
 impl Machine {
     /// Returns the memory that the data of both keyspaces takes, in bytes.
@@ -14,14 +68,14 @@ impl Machine {
         self.keyspace.memory() + self.tree.memory() + self.tree.history().bytes().min(limit / 2)
     }
 
-    /// Returns whether a command may add to [`Machine::data_memory`] without bound if clients repeat it. The
-    /// other commands free memory, keep keys alive, or serve to administer the cluster.
-    pub fn may_grow(&self, command: &Command) -> bool {
+    /// Returns what a full store risks by accepting a command.
+    pub fn growth(&self, command: &Command) -> Growth {
         match command {
-            Command::V2(op) => self.tree.may_grow(op),
+            Command::V2(op) if self.tree.may_grow(op) => Growth::Ordinary,
             Command::V3(request) => match &request.op {
-                Some(V3Op::Put(_) | V3Op::GrantLease(_)) => true,
-                Some(V3Op::Txn(txn)) => check::has_puts(txn),
+                Some(V3Op::Put(put)) => put_growth(put),
+                Some(V3Op::Txn(txn)) => fold_puts(txn, Growth::None, &|most, put| most.max(put_growth(put))),
+                Some(V3Op::GrantLease(_)) => Growth::Essential,
                 Some(
                     V3Op::DeleteRange(_)
                     | V3Op::Compact(_)
@@ -33,15 +87,16 @@ impl Machine {
                     | V3Op::ResumeLeases(_)
                     | V3Op::Users(_),
                 )
-                | None => false,
+                | None => Growth::None,
             },
-            Command::Sync { .. }
+            Command::V2(_)
+            | Command::Sync { .. }
             | Command::Expire { .. }
             | Command::Publish { .. }
             | Command::Check(_)
             | Command::Alarm { .. }
             | Command::Members(_)
-            | Command::SetClusterVersion(_) => false,
+            | Command::SetClusterVersion(_) => Growth::None,
         }
     }
 }
@@ -49,8 +104,11 @@ impl Machine {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use etcd_proto::etcdserverpb::RequestOp;
+
     use super::*;
     use crate::keyspace::v2::TreeOp;
+    use crate::keyspace::v3::request::{GrantLease, V3Request};
     use crate::state_machine::membership::Membership;
 
     fn set(path: &str, value_bytes: usize, refresh: bool) -> TreeOp {
@@ -76,10 +134,68 @@ mod tests {
             (set("/3/revoked/host-1", 0, false), false),
             (delete.clone(), false),
         ] {
-            assert_eq!(machine.may_grow(&Command::V2(op.clone())), may_grow, "{:.80}", format!("{op:?}"));
+            let growth = machine.growth(&Command::V2(op.clone()));
+            assert_eq!(growth != Growth::None, may_grow, "{:.80}", format!("{op:?}"));
         }
 
         machine.tree.apply(&delete).unwrap();
         assert_eq!(machine.tree.memory(), empty);
+    }
+
+    fn put(key: &str, value_bytes: usize) -> PutRequest {
+        PutRequest { key: key.to_owned().into(), value: vec![0; value_bytes].into(), ..PutRequest::default() }
+    }
+
+    fn txn(puts: impl IntoIterator<Item = PutRequest>) -> V3Op {
+        let success = puts.into_iter().map(|put| RequestOp { request: Some(TxnOp::RequestPut(put)) });
+        V3Op::Txn(TxnRequest { success: success.collect(), ..TxnRequest::default() })
+    }
+
+    fn v3(op: V3Op) -> Command {
+        Command::V3(Box::new(V3Request::internal(0, op)))
+    }
+
+    #[test]
+    fn the_network_and_the_compaction_of_kubernetes_are_essential() {
+        let machine = Machine::bootstrap(Membership::bootstrap(Vec::new()));
+        let subnet = || put("/coreos.com/network/subnets/10.1.2.0-24", 200);
+        for (op, growth) in [
+            (V3Op::GrantLease(GrantLease { id: 1, ttl_s: 60 }), Growth::Essential),
+            (V3Op::Put(subnet()), Growth::Essential),
+            (V3Op::Put(put("/kubernetes/network/subnets/10.1.2.0-24", 200)), Growth::Essential),
+            (txn([put("compact_rev_key", 8)]), Growth::Essential),
+            (V3Op::Put(put("/coreos.com/network/large", 5000)), Growth::Ordinary),
+            (txn([subnet(), put("/registry/pods/a", 8)]), Growth::Ordinary),
+            (txn([]), Growth::None),
+        ] {
+            assert_eq!(machine.growth(&v3(op.clone())), growth, "{:.120}", format!("{op:?}"));
+        }
+    }
+
+    #[test]
+    fn no_new_key_takes_more_than_its_estimate() {
+        let deep = format!("/1{}", "/a-directory-whose-name-is-not-inline".repeat(40));
+        let with_ttl = |path: &str, dir| {
+            let (path, value) = (path.to_owned(), String::new());
+            TreeOp::Create { path, dir, value, expires_ns: Some(1), in_order: false }
+        };
+        let v2_ops = [set("/1/a", 0, false), set("/1/b", 100_000, false), with_ttl(&deep, true)];
+        let v3_ops = [
+            V3Op::GrantLease(GrantLease { id: 1, ttl_s: 60 }),
+            V3Op::Put(PutRequest { lease: 1, ..put(&deep, 0) }),
+            txn((0..100).map(|number| put(&number.to_string(), 0))),
+        ];
+
+        let mut machine = Machine::bootstrap(Membership::bootstrap(Vec::new()));
+        for command in v2_ops.map(Command::V2).into_iter().chain(v3_ops.map(v3)) {
+            let before = machine.data_memory(usize::MAX);
+            match command.clone() {
+                Command::V2(op) => drop(machine.tree.apply(&op).unwrap()),
+                Command::V3(request) => drop(machine.keyspace.apply(*request).unwrap().result.unwrap()),
+                _ => unreachable!(),
+            }
+            let added = machine.data_memory(usize::MAX) - before;
+            assert!((1..=max_growth(&command)).contains(&added), "{added}: {:.80}", format!("{command:?}"));
+        }
     }
 }

@@ -27,6 +27,7 @@ pub use self::alarm::{
     is_raised_by_client,
 };
 pub use self::check::{Comparison, ConsistencyChecks, Mismatch};
+pub use self::growth::{Growth, max_growth};
 pub use self::member_changes::MemberRefusal;
 use crate::keyspace::v2::hash::Hasher;
 use crate::keyspace::v2::{Digest, Event, OpOutcome, Tree, TreeError, TreeOp};

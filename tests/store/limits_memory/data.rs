@@ -153,6 +153,14 @@ fn write(client: Client<'_>, shape: Shape, number: u64, padding: &str) -> Result
     }
 }
 
+/// Works like [`write`], but repeats a write that an almost full member refuses because of the pending ones.
+fn write_when_idle(client: Client<'_>, shape: Shape, number: u64, padding: &str) -> Result<bool> {
+    wait_for("the pending writes", TIMEOUT, || match write(client, shape, number, padding) {
+        Err(error) if error.to_string().contains("the pending writes could fill") => Err(error),
+        result => Ok(result),
+    })?
+}
+
 /// Writes through the two larger members until they refuse.
 fn fill(small: &SmallCluster, shape: Shape, padding: &str) -> Result<()> {
     // Even the smallest write takes 40 bytes for each of its puts.
@@ -162,7 +170,7 @@ fn fill(small: &SmallCluster, shape: Shape, padding: &str) -> Result<()> {
             let client = small.client(usize::from(writer.is_multiple_of(2)));
             scope.spawn(move || {
                 for round in 0..max_writes / WRITERS {
-                    if !write(client, shape, round * WRITERS + writer, padding)? {
+                    if !write_when_idle(client, shape, round * WRITERS + writer, padding)? {
                         return Ok(());
                     }
                 }
@@ -236,6 +244,12 @@ fn fill_and_empty(shape: Shape, rng: &mut Rng) -> Result<()> {
     ensure!(health.stdout.contains("has filled a member's memory"), "{health}");
     let renewal = small.client(0).endpoint.send(&post("/v3/lease/keepalive", r#"{"ID": 7}"#))?;
     ensure!(renewal.text().contains(r#""TTL":"3600""#), "{}", renewal.text());
+    // This is how a host renews its subnet.
+    let (client, id) = (small.client(SMALL), LEASE + 1);
+    let grant = LeaseGrantRequest { id, ttl: 3600 };
+    client.run(async |client| LeaseClient::new(client.channel()).lease_grant(grant).await)??;
+    let key = "/coreos.com/network/subnets/10.1.2.0-24".into();
+    client.txn(txn_of([Op::RequestPut(PutRequest { key, lease: id, ..PutRequest::default() })]))??;
 
     // The member holds the old and the new state while it installs the snapshot.
     small.restart_small(SmallCluster::outrun_small)?;

@@ -75,6 +75,24 @@ impl Tree {
     }
 }
 
+impl TreeOp {
+    /// Returns the memory that this operation takes if none of the directories on its path exists yet.
+    pub fn max_growth(&self) -> usize {
+        match self {
+            TreeOp::Delete { .. } | TreeOp::CompareAndDelete { .. } => 0,
+            TreeOp::Create { path, value, .. }
+            | TreeOp::Set { path, value, .. }
+            | TreeOp::Update { path, value, .. }
+            | TreeOp::CompareAndSwap { path, value, .. } => {
+                let directories = path.bytes().filter(|byte| *byte == b'/').count();
+                // The path is in the names, in the set of expiry times and in the history. So is the value in
+                // its node and in the history.
+                (directories + 1) * (NODE_BYTES + DIRECTORY_BYTES + 32) + 3 * path.len() + 2 * value.len()
+            }
+        }
+    }
+}
+
 /// Returns the memory of a node, without its children. A directory has no `value`.
 fn node_memory(path: &str, value: Option<&str>, expires: bool) -> usize {
     let name_bytes = path::name(path).len();
