@@ -6,6 +6,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use store_client::clients::{ClientRecord, ClientTable, PATH, RefusalReason};
+use store_client::{Client, Config, TlsFiles};
 use tempfile::TempDir;
 use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::command::{self, Output};
@@ -146,8 +147,8 @@ fn refused_clients_are_listed_with_their_reasons() -> Result<()> {
 
     for (line, expected, name) in [
         (format!("curl --cacert ca.pem {secure}/version"), RefusalReason::NoCertificate, None),
-        (format!("curl --cacert other/ca.pem {secure}/version"), RefusalReason::RejectsMember, None),
         (format!("curl {}/version", secure.replace("https", "http")), RefusalReason::NotTls, None),
+        (format!("curl --cacert other/ca.pem {secure}/version"), RefusalReason::RejectsMember, None),
         (fixture.curl("other/foreign", "/version"), RefusalReason::UnknownCa, Some("foreign")),
     ] {
         fixture.run(&line)?;
@@ -171,6 +172,26 @@ fn refused_clients_are_listed_with_their_reasons() -> Result<()> {
     let report = fixture.run(&format!("cli store clients --interval 1ms --no-sync -C {secure} {files}"))?;
     let is_job = |line: &str| line.contains(" job ") && line.contains("was revoked");
     ensure!(report.ok()?.lines().any(is_job), "{report}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs curl and openssl: tests/run"]
+fn fetching_the_members_certificate_is_no_refusal() -> Result<()> {
+    let fixture = Fixture::start()?;
+    let Fixture { secure, dir, .. } = &fixture;
+    let tls = TlsFiles { ca: Some(dir.path().join("ca.pem")), ..TlsFiles::default() };
+    tokio::runtime::Runtime::new()?.block_on(async {
+        let client = Client::new(Config { endpoints: vec![secure.clone()], tls, ..Config::default() })?;
+        for _ in 0..3 {
+            ensure!(!client.presented_certificates(secure).await?.is_empty(), "no certificate");
+        }
+        anyhow::Ok(())
+    })?;
+
+    fixture.run(&format!("curl --cacert ca.pem {secure}/version"))?;
+    let record = fixture.wait_for("", |record| reason(record) == Some(RefusalReason::NoCertificate))?;
+    assert_eq!(record.refusals, 1);
     Ok(())
 }
 

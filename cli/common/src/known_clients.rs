@@ -84,7 +84,7 @@ pub struct KnownRefusal {
     pub age: Duration,
     pub reason: RefusalReason,
     pub message: String,
-    /// How often the member has refused it.
+    /// How often in a row the member has refused it for this reason.
     pub count: u64,
 }
 

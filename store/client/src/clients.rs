@@ -22,6 +22,10 @@ pub const COMPLETE_AFTER: Duration = Duration::from_hours(8 * 24);
 /// The organizational unit of the certificates that `cli` issues to itself for a single command.
 pub const TRANSIENT_UNIT: &str = "weft-cli";
 
+/// An ALPN protocol ID that marks a handshake whose only purpose is to fetch the member's certificate. No
+/// server selects it, so it is offered beside a real protocol.
+pub const PROBE_PROTOCOL: &[u8] = b"weft-probe";
+
 /// Cuts off a name or a message that is too long for the table.
 pub fn shorten(text: &str) -> String {
     const MAX_BYTES: usize = 256;
@@ -186,7 +190,7 @@ pub struct ClientRecord {
     pub received_bytes: u64,
     /// The number of bytes that the member has sent to it.
     pub sent_bytes: u64,
-    /// The number of times that it was refused.
+    /// The number of times in a row that it was refused for the latest reason, without a long pause.
     pub refusals: u64,
     /// The latest of these refusals.
     pub last_refusal: Option<Refusal>,

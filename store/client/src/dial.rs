@@ -228,12 +228,9 @@ impl Dialer {
         Box::pin(async move {
             let Some(configs) = self.tls.current().filter(|_| endpoint.https) else { return Ok(vec![]) };
             let inspect = async {
-                let stream = tls_handshake(
-                    self.connect_socket(endpoint).await?,
-                    endpoint,
-                    tls::unverified(&configs.http1),
-                )
-                .await;
+                let mut config = tls::unverified(&configs.http1);
+                Arc::make_mut(&mut config).alpn_protocols.push(crate::clients::PROBE_PROTOCOL.to_vec());
+                let stream = tls_handshake(self.connect_socket(endpoint).await?, endpoint, config).await;
                 let mut stream = stream?;
                 let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
                 let _ = stream.shutdown().await;

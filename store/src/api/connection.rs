@@ -42,7 +42,7 @@ use crate::config::Scheme;
 use crate::net::socket::Socket;
 use crate::os::clock::now;
 use crate::shared::limits::{HEADER_TIMEOUT, IDLE_TIMEOUT, MAX_HEADER_BYTES, tcp_user_timeout};
-use crate::tls::clients::{refusal_reason, summarize, with_refused_certificate};
+use crate::tls::clients::{refusal_reason, summarize, with_notes};
 use crate::tls::{self, Guarded, ServerTls};
 
 /// The first byte of every TLS connection (RFC 8446 section 5.1: content type handshake).
@@ -173,18 +173,21 @@ impl ClientConnection {
             return Ok(None);
         }
         let io = ClientStream::new(socket, Arc::clone(&self.slot.state));
-        let handshake = with_refused_certificate(TlsAcceptor::from(config).accept(io).into_fallible());
+        let handshake = with_notes(TlsAcceptor::from(config).accept(io).into_fallible());
         match self.supervise(&mut pin!(handshake)).await? {
             (Ok(stream), _) => Ok(Some(Box::new(stream))),
-            (Err((error, mut io)), certificate) => {
-                if let Some(reason) = refusal_reason(&error) {
-                    self.client.set_certificate(certificate, false);
+            (Err((error, mut io)), notes) => {
+                let reason = refusal_reason(&error);
+                // `cli` needs the member's certificate to find the CA with which it issues its own.
+                let is_expected = notes.is_probe && reason == Some(RefusalReason::NoCertificate);
+                if !is_expected && let Some(reason) = reason {
+                    self.client.set_certificate(notes.refused, false);
                     self.client.refuse(reason, &tls::describe_client(&error));
                 }
                 // The client may already be sending its request. Closing with unread data causes a reset,
                 // which can discard the alert.
                 let _ = io.shutdown().await;
-                if error.kind() != io::ErrorKind::UnexpectedEof {
+                if !is_expected && error.kind() != io::ErrorKind::UnexpectedEof {
                     self.api.admission.log_failed_handshake(
                         self.from,
                         tls::kind_of(&error),

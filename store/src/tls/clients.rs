@@ -1,6 +1,6 @@
 //! Describes a client's certificate and the cause of a failed handshake, for the table of clients.
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::fmt::Write as _;
 use std::io;
 use std::pin::pin;
@@ -8,30 +8,45 @@ use std::pin::pin;
 use aws_lc_rs::digest::{SHA256, digest};
 use pki::identity::{CertificateIdentity, Revocation};
 use rustls::pki_types::CertificateDer;
+use rustls::server::ClientHello;
 use rustls::{AlertDescription, CertificateError, Error};
 use x509_parser::extensions::ParsedExtension;
 
-use crate::client::clients::{Certificate, RefusalReason, shorten};
+use crate::client::clients::{Certificate, PROBE_PROTOCOL, RefusalReason, shorten};
 
 /// The maximum length of a serial number or a key identifier. RFC 5280 allows 20 bytes for the former.
 const MAX_NUMBER_BYTES: usize = 32;
 
+/// The facts about a handshake that rustls does not report if the handshake fails.
+#[derive(Debug, Default)]
+pub(crate) struct HandshakeNotes {
+    /// The client's certificate, if it was refused.
+    pub(crate) refused: Option<Certificate>,
+    /// Whether the client has offered [`PROBE_PROTOCOL`].
+    pub(crate) is_probe: bool,
+}
+
 tokio::task_local! {
-    /// The certificate that the current handshake has refused. rustls keeps only accepted ones, and does not
-    /// tell its verifier which connection it is serving.
-    static REFUSED: Cell<Option<Certificate>>;
+    /// The notes of the current handshake. rustls does not tell its callbacks which connection they serve.
+    static NOTES: RefCell<HandshakeNotes>;
 }
 
-/// Runs a server's handshake, and also returns the client's certificate if that was refused.
-pub(crate) async fn with_refused_certificate<F: Future>(handshake: F) -> (F::Output, Option<Certificate>) {
-    let mut handshake = pin!(REFUSED.scope(Cell::default(), handshake));
+/// Runs a server's handshake, and also returns the notes about it.
+pub(crate) async fn with_notes<F: Future>(handshake: F) -> (F::Output, HandshakeNotes) {
+    let mut handshake = pin!(NOTES.scope(RefCell::default(), handshake));
     let output = handshake.as_mut().await;
-    (output, handshake.take_value().and_then(Cell::into_inner))
+    (output, handshake.take_value().unwrap_or_default().into_inner())
 }
 
-/// Passes a refused certificate to [`with_refused_certificate`], if that is running.
+/// Passes a refused certificate to [`with_notes`], if that is running.
 pub(super) fn note_refused(certificate: &CertificateDer<'_>) {
-    let _ = REFUSED.try_with(|refused| refused.set(summarize(certificate)));
+    let _ = NOTES.try_with(|notes| notes.borrow_mut().refused = summarize(certificate));
+}
+
+/// Tells [`with_notes`], if that is running, whether the client only fetches the member's certificate.
+pub(super) fn note_hello(hello: &ClientHello<'_>) {
+    let is_probe = hello.alpn().is_some_and(|mut offered| offered.any(|id| id == PROBE_PROTOCOL));
+    let _ = NOTES.try_with(|notes| notes.borrow_mut().is_probe = is_probe);
 }
 
 /// Extracts the fields that the table of clients shows. Returns `None` if the certificate cannot be parsed.

@@ -176,7 +176,8 @@ impl OwnCertificate {
 }
 
 impl ResolvesServerCert for OwnCertificate {
-    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        clients::note_hello(&hello);
         Some(self.files.current())
     }
 }

@@ -24,6 +24,8 @@ const TRIMMED_SHARE: usize = 16;
 const STALE_MS: u64 = 35 * 24 * 3_600_000;
 /// A longer period between two snapshots is a [`Gap`]. A restart is shorter.
 const MAX_UNRECORDED_MS: u64 = 5 * 60_000;
+/// Refusals that are further apart are unrelated. gRPC tries again after at most two minutes.
+const MAX_RETRY_MS: u64 = 10 * 60_000;
 
 #[derive(Debug)]
 pub(super) struct Table {
@@ -241,8 +243,20 @@ fn collect(record: &mut ClientRecord, traffic: &Traffic) {
     record.sent_bytes += traffic.sent_bytes.swap(0, Relaxed);
 }
 
+/// Continues the record's series of refusals with the same reason, or begins a new one.
 fn add_refusal(record: &mut ClientRecord, refusal: Refusal) {
-    record.refusals += 1;
+    let is_recent = |last: &&Refusal| refusal.at_ms.saturating_sub(last.at_ms) <= MAX_RETRY_MS;
+    let recent = record.current_refusal().filter(is_recent).map(|last| last.reason);
+
+    // All handshakes without a certificate from one address share a record. A port scan or a health check
+    // must not hide the only sign that a client there is locked out.
+    let is_anonymous =
+        matches!(refusal.reason, RefusalReason::NoCertificate | RefusalReason::NotTls | RefusalReason::Other);
+    if is_anonymous && recent == Some(RefusalReason::RejectsMember) {
+        return;
+    }
+
+    record.refusals = if recent == Some(refusal.reason) { record.refusals + 1 } else { 1 };
     record.last_refusal = Some(refusal);
 }
 

@@ -125,3 +125,28 @@ fn a_stranger_does_not_mark_another_program_at_its_address_as_refused() {
         clients.iter().map(|record| (&record.id, record.current_refusal().is_some())).collect();
     assert_eq!(refused, [(&known, false), (&client(1), true)]);
 }
+
+#[test]
+fn only_a_recent_series_of_refusals_counts_and_no_stranger_hides_a_rejection() {
+    use RefusalReason::{NoCertificate, NotTls, RejectsMember};
+
+    let mut table = Table::new(0);
+    for (at_ms, reason, expected) in [
+        (1, NoCertificate, (NoCertificate, 1)),
+        (2, NoCertificate, (NoCertificate, 2)),
+        (3, RejectsMember, (RejectsMember, 1)),
+        (4, NoCertificate, (RejectsMember, 1)),
+        (5, NotTls, (RejectsMember, 1)),
+        (6, RejectsMember, (RejectsMember, 2)),
+        (DAY_MS, RejectsMember, (RejectsMember, 1)),
+        (2 * DAY_MS, NoCertificate, (NoCertificate, 1)),
+    ] {
+        table.refuse(&client(1), Refusal { reason, ..refusal(at_ms) });
+        let record = &table.refused[&client(1)];
+        assert_eq!((record.current_refusal().unwrap().reason, record.refusals), expected, "at {at_ms}");
+    }
+
+    visit(&mut table, &client(1), 2 * DAY_MS + 1);
+    table.refuse(&client(1), refusal(2 * DAY_MS + 2));
+    assert_eq!(table.snapshot(2 * DAY_MS + 3).clients[0].refusals, 1);
+}
