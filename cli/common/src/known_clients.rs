@@ -195,14 +195,33 @@ pub fn current_clients(seen: &[KnownClient]) -> Vec<&KnownClient> {
     };
     let roles: BTreeMap<_, Vec<_>> = grouped(seen.iter().map(|client| (role(client), client)));
 
-    let mut current = Vec::new();
-    for mut clients in roles.into_values() {
+    roles.values().flat_map(|clients| without_replaced(clients)).collect()
+}
+
+/// Lets each certificate replace at most one of the others, because several programs may share a role.
+fn without_replaced<'a>(clients: &[&'a KnownClient]) -> Vec<&'a KnownClient> {
+    // Returns the gap between the end of the best predecessor and the beginning of `new`, and its index.
+    let predecessor = |new: &KnownClient, remaining: &[&KnownClient]| {
         // Two jobs with the same name take turns, whereas a replaced certificate is never used again.
-        let newest = clients.iter().map(|client| client.since_first_seen).min().unwrap_or_default();
-        clients.retain(|client| client.is_connected || client.since_admitted <= newest);
-        current.extend(clients);
+        let ended = remaining.iter().enumerate().filter(|(_, old)| {
+            !old.is_connected
+                && old.since_admitted > new.since_first_seen
+                && old.certificate != new.certificate
+        });
+        ended.map(|(index, old)| (old.since_last_seen.abs_diff(new.since_first_seen), index)).min()
+    };
+
+    // The best fit chooses first, so that an unrelated certificate cannot take its predecessor.
+    let mut successors = clients.to_vec();
+    successors.sort_by_cached_key(|new| predecessor(new, clients));
+
+    let mut remaining = clients.to_vec();
+    for new in successors {
+        if let Some((_, index)) = predecessor(new, &remaining) {
+            remaining.remove(index);
+        }
     }
-    current
+    remaining
 }
 
 fn clients_of(member: &str, table: &ClientTable) -> Vec<KnownClient> {
@@ -364,6 +383,22 @@ mod tests {
         for in_use in [connected, used_again, other_name] {
             assert_eq!(names(&[in_use, backup(3)]).len(), 2);
         }
+    }
+
+    #[test]
+    fn new_certificate_replaces_only_the_one_that_fits_best() {
+        let old_server = ClientRecord { last_seen_ms: Some(NOW_MS - DAY_MS), ..backup(20) };
+        let new_server = ClientRecord { connections: 1, ..backup(1) };
+        let job = backup(4);
+
+        assert_eq!(
+            names(&[old_server, job, new_server]),
+            [
+                "grpc-go with CN=backup at 10.0.0.9 (last seen 4 days ago)",
+                "grpc-go with CN=backup at 10.0.0.9 (connected)"
+            ]
+        );
+        assert_eq!(names(&[backup(9), backup(7), backup(6), backup(3)]), names(&[backup(3)]));
     }
 
     #[test]
