@@ -7,8 +7,9 @@ use cli_ssh::finding::Finding;
 use super::session::Session;
 use crate::cluster::{
     planning::{
-        clients::{CHECK, Clients, Removals},
+        clients::{CHECK, Clients, Removals, new_servers},
         layout::Layout,
+        moves::Move,
         recognize::Machine,
     },
     remote::Remote,
@@ -28,13 +29,35 @@ pub(super) async fn read(remote: &impl Remote, layout: &Layout) -> Clients {
     Clients::new(layout, BTreeMap::new())
 }
 
-/// Checks the revocations and the removals of members in a plan.
-pub(super) async fn check_removals<R: Remote>(session: &Session<'_, R>, layout: &Layout) -> Vec<Finding> {
+/// Checks the revocations, the removals of members and the members' new certificates in a plan.
+pub(super) async fn check_plan<R: Remote>(session: &Session<'_, R>, layout: &Layout) -> Vec<Finding> {
     let removals = Removals::of(layout);
-    if removals.is_empty() {
+    let servers = new_servers(layout, &layout.targets);
+    if removals.is_empty() && servers.is_empty() {
         return Vec::new();
     }
-    overridden(session, read(session.remote, layout).await.check_removals(&removals))
+
+    let clients = read(session.remote, layout).await;
+    let mut findings = clients.check_new_servers(layout.trusted().first(), &servers);
+    findings.extend(clients.check_removals(&removals));
+    overridden(session, findings)
+}
+
+/// Checks the certificates that members get for their new addresses.
+pub(super) async fn check_moves<R: Remote>(
+    session: &Session<'_, R>,
+    layout: &Layout,
+    moves: &[Move],
+) -> Vec<Finding> {
+    let servers = new_servers(layout, moves.iter().map(|host| &host.target));
+    if servers.is_empty() {
+        return Vec::new();
+    }
+
+    let clients = read(session.remote, layout).await;
+    let mut findings = clients.check_new_servers(layout.trusted().first(), &servers);
+    findings.extend(clients.doubts("lose access"));
+    overridden(session, findings)
 }
 
 /// Applies `--ignore clients`. The problems become warnings, because the operator must still repair the

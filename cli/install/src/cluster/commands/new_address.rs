@@ -90,6 +90,14 @@ pub(super) async fn run<R: Remote>(
         blockers.extend(moves::check_reconnection(layout, &hosts));
         session.args.drop_ignored(&mut blockers);
     }
+    if blockers.is_empty() {
+        let findings = Box::pin(clients::check_moves(session, layout, &hosts)).await;
+        if findings.iter().any(|finding| finding.is_problem) {
+            blockers = findings;
+        } else {
+            session.screen.print_findings(&findings);
+        }
+    }
     if !blockers.is_empty() {
         layout.findings.retain(|finding| finding.check != "address");
         layout.findings.extend(blockers);

@@ -231,7 +231,7 @@ pub(super) async fn plan<R: Remote>(
                 finding => finding,
             },
         );
-        findings.extend(Box::pin(clients::check_removals(session, &layout)).await);
+        findings.extend(Box::pin(clients::check_plan(session, &layout)).await);
     }
     let is_teardown = layout.roster.hosts.is_empty() && !layout.departures.is_empty();
     let can_restart = may_restart && departure.is_none() && !plan::is_empty(&layout);

@@ -165,6 +165,21 @@ fn ca_is_replaced_once_the_client_has_switched() {
 }
 
 #[test]
+fn no_member_gets_a_certificate_from_the_new_ca_before_the_client_has_switched() {
+    const REFUSAL: &str = "these clients would reject it";
+    let mut sim = cluster("@1 @2 @3 @4");
+    sim.start_client(sim.own_certificate());
+    sim.expect(0, "renew --new-ca --keep-old-ca", Success, NAME);
+
+    sim.expect(0, "up --store web4 --no-store web3", Unchanged, REFUSAL);
+    sim.change_address(1);
+    sim.expect(0, "up @12", Unchanged, REFUSAL);
+
+    sim.start_client(sim.own_certificate());
+    sim.expect(0, "up @12", Success, "");
+}
+
+#[test]
 fn flag_overrides_a_refusal_and_the_client_is_still_named() {
     for command in ["renew --new-ca", "remove web2"] {
         let mut sim = cluster("@1 @2 @3 @4");

@@ -20,7 +20,10 @@ use cli_ssh::finding::Finding;
 use pki::{identity::Revocation, inspect::Certificate};
 
 use self::foreign::Home;
-use super::layout::{Layout, Status};
+use super::{
+    layout::{Layout, Status},
+    target::Target,
+};
 
 /// The name of the check.
 pub(crate) const CHECK: &str = "clients";
@@ -131,14 +134,8 @@ impl Clients {
     /// Checks the end of the trust in the old CA. `new_ca` is the CA that replaces it, if that exists
     /// already.
     pub(crate) fn check_rotation(&self, new_ca: Option<&Certificate>) -> Vec<Finding> {
-        let has_switched = |client: &&KnownClient| {
-            let (Some(ca), Some(certificate)) = (new_ca, &client.certificate) else { return false };
-            match &certificate.issuer_key_id {
-                Some(id) => ca.key_id().as_ref() == Some(id),
-                None => certificate.issuer == ca.subject,
-            }
-        };
-        let (switched, others): (Vec<_>, Vec<_>) = self.with_tls().partition(has_switched);
+        let (switched, others): (Vec<_>, Vec<_>) =
+            self.with_tls().partition(|client| has_switched(client, new_ca));
 
         let lockout = if new_ca.is_some() {
             "these clients have not been seen with a certificate from the new CA, and would lose access. See \
@@ -155,6 +152,22 @@ impl Clients {
         findings.extend(warning("all hosts", unproven, switched));
         findings.extend(self.doubts("lose access"));
         findings
+    }
+
+    /// Checks that `new_ca` can sign the `server` certificates of these hosts during a rotation.
+    pub(crate) fn check_new_servers(&self, new_ca: Option<&Certificate>, hosts: &[String]) -> Vec<Finding> {
+        if hosts.is_empty() {
+            return Vec::new();
+        }
+
+        let text = format!(
+            "the store would get a certificate from the new CA on {}, and these clients would reject it, \
+             because they have not switched to that CA. Switch them first: see `cli help install`, under \
+             \"Replacing the CA\". If they may lose access, add --ignore clients",
+            english_list(hosts)
+        );
+        let others = self.with_tls().filter(|client| !has_switched(client, new_ca));
+        Vec::from_iter(problem("all hosts", &text, others))
     }
 
     pub(crate) fn check_removals(&self, Removals { revoked, members }: &Removals) -> Vec<Finding> {
@@ -243,6 +256,24 @@ impl Clients {
         let text =
             format!("an unknown client of the store may {effect}, because the table of clients {reasons}");
         Some(Finding::warning(CHECK, "all hosts", text))
+    }
+}
+
+/// Returns the names of the targets that get a `server` certificate while two CAs are trusted.
+pub(crate) fn new_servers<'a>(layout: &Layout, targets: impl IntoIterator<Item = &'a Target>) -> Vec<String> {
+    if layout.trusted().count() < 2 {
+        return Vec::new();
+    }
+    let certified = targets.into_iter().filter(|target| target.work.certificates.contains(&"server"));
+    certified.map(|target| target.host.name.clone()).collect()
+}
+
+/// Returns whether the client has a certificate from `new_ca`.
+fn has_switched(client: &KnownClient, new_ca: Option<&Certificate>) -> bool {
+    let (Some(ca), Some(certificate)) = (new_ca, &client.certificate) else { return false };
+    match &certificate.issuer_key_id {
+        Some(id) => ca.key_id().as_ref() == Some(id),
+        None => certificate.issuer == ca.subject,
     }
 }
 
