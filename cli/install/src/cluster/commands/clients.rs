@@ -7,7 +7,7 @@ use cli_ssh::finding::Finding;
 use super::session::Session;
 use crate::cluster::{
     planning::{
-        clients::{CHECK, Clients, Removals, new_servers},
+        clients::{CHECK, Clients, NEEDS_RESTART, Removals, new_servers},
         layout::Layout,
         moves::Move,
         recognize::Machine,
@@ -68,7 +68,8 @@ pub(super) fn overridden<R>(session: &Session<'_, R>, mut findings: Vec<Finding>
     }
     for finding in findings.iter_mut().filter(|finding| finding.is_problem) {
         let (_, clients) = finding.text.split_once('\n').unwrap_or_default();
-        let text = format!("because of --ignore clients, these clients lose access:\n{clients}");
+        let unless = if finding.text.starts_with(NEEDS_RESTART) { " unless they were restarted" } else { "" };
+        let text = format!("because of --ignore clients, these clients lose access{unless}:\n{clients}");
         *finding = Finding::warning(CHECK, &finding.host, text);
     }
     findings

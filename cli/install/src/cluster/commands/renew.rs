@@ -165,8 +165,8 @@ fn describe_switch(clients: &Clients, new_ca: &Authority) -> String {
     format!(
         "The old CA is still trusted. Switch each of the store's other clients:{known}\n  \
          1. Replace its CA file with a host's {}, which has both CAs.\n  \
-         2. Unless it uses a host's own files, give it a certificate with the same common name, \
-         signed with {}.\n  \
+         2. Unless it uses a host's admin.pem or overlay.pem, give it a certificate with the same common \
+         name, signed with {}. A host's server.pem stays on the old CA for now.\n  \
          3. Restart it.\n\
          Then end the trust in the old CA with `cli cluster renew`.",
         files::CA,

@@ -180,6 +180,18 @@ fn no_member_gets_a_certificate_from_the_new_ca_before_the_client_has_switched()
 }
 
 #[test]
+fn certificate_of_a_host_does_not_prove_that_the_client_has_switched() {
+    let mut sim = cluster("@1 @2 @3 @4");
+    sim.start_client(sim.copy_of_admin_certificate(1));
+    sim.expect(0, "renew --new-ca --keep-old-ca", Success, NAME);
+
+    sim.start_client(sim.copy_of_admin_certificate(1));
+    sim.expect(0, "renew", Unchanged, "Restart each of them");
+    sim.expect(0, "renew --ignore clients", Success, "unless they were restarted");
+    assert!(sim.world().admits_foreign_client(0));
+}
+
+#[test]
 fn flag_overrides_a_refusal_and_the_client_is_still_named() {
     for command in ["renew --new-ca", "remove web2"] {
         let mut sim = cluster("@1 @2 @3 @4");

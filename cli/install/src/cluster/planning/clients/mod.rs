@@ -27,6 +27,11 @@ use super::{
 
 /// The name of the check.
 pub(crate) const CHECK: &str = "clients";
+/// The problem of clients whose certificate from the new CA proves nothing, because `cli cluster` has
+/// replaced it under them. Go programs reread their certificate for each connection, but not their CA file.
+pub(crate) const NEEDS_RESTART: &str = "these clients use a host's own certificate, so the store cannot see \
+    whether they have loaded the new CA. Restart each of them with the host's current CA file. Then, if no \
+    other client is a problem, add --ignore clients";
 /// The maximum number of clients that one finding lists.
 const MAX_LISTED: usize = 20;
 
@@ -149,7 +154,9 @@ impl Clients {
             been restarted with a CA file that has the new CA, which the store cannot see";
 
         let mut findings = Vec::from_iter(problem("all hosts", lockout, others));
-        findings.extend(warning("all hosts", unproven, switched));
+        findings.extend(self.check_restarts(new_ca));
+        let with_own_certificate = switched.into_iter().filter(|client| client.host().is_none());
+        findings.extend(warning("all hosts", unproven, with_own_certificate));
         findings.extend(self.doubts("lose access"));
         findings
     }
@@ -167,7 +174,14 @@ impl Clients {
             english_list(hosts)
         );
         let others = self.with_tls().filter(|client| !has_switched(client, new_ca));
-        Vec::from_iter(problem("all hosts", &text, others))
+        problem("all hosts", &text, others).into_iter().chain(self.check_restarts(new_ca)).collect()
+    }
+
+    /// Reports the clients that have a host's own certificate from `new_ca`.
+    fn check_restarts(&self, new_ca: Option<&Certificate>) -> Option<Finding> {
+        let unproven =
+            self.with_tls().filter(|client| client.host().is_some() && has_switched(client, new_ca));
+        problem("all hosts", NEEDS_RESTART, unproven)
     }
 
     pub(crate) fn check_removals(&self, Removals { revoked, members }: &Removals) -> Vec<Finding> {
