@@ -67,6 +67,11 @@ pub enum WorkerRefusal {
          address, or remove the other host with `cli cluster remove`"
     )]
     TakenAddress,
+    #[error(
+        "in a network with v2 keys, a worker host may only advertise an address that is in its certificate: \
+         run `cli cluster up` with its new address, or give it a certificate with this address"
+    )]
+    UncertifiedAddress,
 }
 
 /// A client with a worker certificate.

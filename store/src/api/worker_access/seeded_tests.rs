@@ -249,3 +249,29 @@ fn a_future_index_cannot_take_over_a_v2_subnet() {
     scene.put(Api::V2, &key, FOREIGN);
     assert!(scene.tree.apply(&early).is_err());
 }
+
+#[test]
+fn worker_host_writes_no_v2_subnet_that_it_could_not_renew() {
+    const CERTIFIED: &str = r#"{"PublicIP":"10.0.0.7"}"#;
+    const LOST: &str = r#"{"PublicIP":"0.0.0.0","BackendData":{"LostIP":"10.0.0.7"}}"#;
+    let addresses = vec![[10, 0, 0, 7].into()];
+    let host = HostIdentity { id: HostId::from_bytes([1; 16]), is_node: true, addresses };
+    let worker = WorkerHost { host: &host, from: [10, 0, 0, 1].into() };
+    let mut scene = Scene::new(worker, &[Api::V2], 0);
+    let key = format!("{NETWORK}/subnets/a");
+    scene.put(Api::V2, &key, CERTIFIED);
+
+    for condition in ["prevExist=false".to_owned(), format!("prevIndex={}", scene.tree.index())] {
+        for (value, expected) in
+            [(OWN, Err(WorkerRefusal::UncertifiedAddress)), (CERTIFIED, Ok(())), (LOST, Ok(()))]
+        {
+            let query = format!("{condition}&ttl=9&value={value}");
+            let Ok(V2Request::Write { write, .. }) = v2_request::parse(Method::Put, &key, &query, None)
+            else {
+                panic!("{query} is not a write");
+            };
+            let result = worker.restrict_v2(&mut write.into_op(0), &scene.tree, &scene.keyspace);
+            assert_eq!(result, expected, "{query}");
+        }
+    }
+}

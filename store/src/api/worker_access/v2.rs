@@ -1,6 +1,9 @@
 //! Applies the restrictions of a worker host to its v2 writes, for a network whose config is a v2 key. A TTL
 //! takes the place of a v3 lease, and `prevIndex` or `prevExist=false` that of a comparison.
 
+use bytes::Bytes;
+use etcd_proto::mvccpb::KeyValue;
+
 use super::{Subnets, WorkerHost, WorkerKey, WorkerRefusal};
 use crate::keyspace::v2::{Tree, TreeOp};
 use crate::keyspace::v3::Keyspace;
@@ -27,7 +30,7 @@ impl WorkerHost<'_> {
                     {
                         return Err(WorkerRefusal::Write);
                     }
-                    self.check_subnet_value(value.as_bytes(), subnets)
+                    self.check_v2_value(value, subnets)
                 }
                 key if expires_ns.is_some() => self.check_diagnosis_key(key, subnets),
                 _ => Err(WorkerRefusal::Write),
@@ -41,7 +44,7 @@ impl WorkerHost<'_> {
             },
             TreeOp::CompareAndSwap { path, prev_index: Some(index), value, refresh: false, .. } => {
                 self.check_v2_subnet(path, index, subnets)?;
-                self.check_subnet_value(value.as_bytes(), subnets)
+                self.check_v2_value(value, subnets)
             }
             TreeOp::CompareAndDelete { path, prev_index: Some(index), .. } => {
                 self.check_v2_subnet(path, index, subnets)
@@ -52,6 +55,14 @@ impl WorkerHost<'_> {
             },
             _ => Err(WorkerRefusal::Write),
         }
+    }
+
+    /// Checks the value of a subnet lease. Only its address shows who owns a v2 key, so the host could not
+    /// renew a lease with the address that it merely connects from.
+    fn check_v2_value(self, value: &str, subnets: Subnets<'_>) -> Result<(), WorkerRefusal> {
+        self.check_subnet_value(value.as_bytes(), subnets)?;
+        let written = KeyValue { value: Bytes::copy_from_slice(value.as_bytes()), ..KeyValue::default() };
+        if self.owns(&written) { Ok(()) } else { Err(WorkerRefusal::UncertifiedAddress) }
     }
 
     /// Checks that a comparison with `index` can only succeed if `path` is a subnet of this host.
