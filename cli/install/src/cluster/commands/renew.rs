@@ -26,6 +26,9 @@ use crate::cluster::{
 const UNFINISHED: &str =
     "the old CA is still trusted. Run the same command again when every host is reachable";
 
+const REUSED_CA: &str = "This completes the replacement that was begun earlier, and uses the CA that was \
+    created then. If that CA's key may be stolen too, run `cli cluster renew --new-ca` again afterwards.";
+
 /// What a run does with the CA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
@@ -88,7 +91,10 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &RenewArgs) -
         }
         Ok(_) | Err(_) => None,
     };
-    let text = describe(&layout, step) + if is_seamless { ". There is no downtime" } else { "" };
+    let mut text = describe(&layout, step) + if is_seamless { ". There is no downtime" } else { "" };
+    if new_ca && step == Step::Rotate && key_dir.is_some() {
+        text = format!("{text}\n  {REUSED_CA}");
+    }
     if let Some(exit) = session.confirm(consent, &text, false)? {
         return Ok(exit);
     }

@@ -192,6 +192,19 @@ fn certificate_of_a_host_does_not_prove_that_the_client_has_switched() {
 }
 
 #[test]
+fn plan_says_when_the_new_ca_is_the_one_that_was_begun() {
+    const NOTE: &str = "run `cli cluster renew --new-ca` again";
+    let mut sim = cluster("@1 @2 @3");
+    sim.expect(0, "renew --new-ca --keep-old-ca", Success, "");
+    sim.expect(0, "renew --new-ca --ignore clients", Success, NOTE);
+    let begun = sim.world().machines[0].file(files::CA).to_owned();
+
+    let (exit, output) = sim.run(0, "renew --new-ca --ignore clients");
+    assert!(exit == Success && !output.contains(NOTE), "{output}");
+    assert_ne!(sim.world().machines[0].file(files::CA), begun);
+}
+
+#[test]
 fn flag_overrides_a_refusal_and_the_client_is_still_named() {
     for command in ["renew --new-ca", "remove web2"] {
         let mut sim = cluster("@1 @2 @3 @4");
