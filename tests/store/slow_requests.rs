@@ -7,6 +7,7 @@ use store_client::{Config, v3};
 use tokio::runtime::Runtime;
 use weft_tests::api::post;
 use weft_tests::cluster::{Cluster, Member, Server};
+use weft_tests::http::Request;
 use weft_tests::wait::{TIMEOUT, wait_for};
 
 /// Waits until the member has logged a slow request with all of these fields.
@@ -34,6 +35,8 @@ fn requests_of_every_api_are_logged_with_their_client_range_and_size() -> Result
         member,
         &[r#"operation="v2/PUT""#, r#"key="/two""#, "request_bytes=12 ", "from=127.0.0.1"],
     )?;
+    let watch = Request { method: "GET", ..post("/v2/keys/two?wait=true&waitIndex=1", "") };
+    ensure!(member.endpoint().send(&watch)?.text().contains("/two"), "the watch has no event");
     member.endpoint().send(&post("/v3/kv/txn", r#"{"success":[{"requestPut":{"key":"YQpi"}}]}"#))?;
     wait_for_line(member, &[r#"operation="KV/Txn""#, r#"key="a\nb""#])?;
 
@@ -50,6 +53,8 @@ fn requests_of_every_api_are_logged_with_their_client_range_and_size() -> Result
     })?;
     wait_for_line(member, &[r#"key="k" range_end="l""#, "response_bytes=6120", r#"program="weft""#])?;
     ensure!(!member.process()?.log().contains("secret"), "the log has a value");
+    let is_watch = |line: &str| line.contains("v2/GET") && line.contains(r#"key="/two""#);
+    ensure!(!member.process()?.log().lines().any(is_watch), "the log has a watch");
     Ok(())
 }
 

@@ -110,9 +110,12 @@ async fn try_serve(
     let (request, reservation) = {
         let (form, reservation) = read_form(api, from, method, &parts.headers, body).await?.unzip();
         let query = parts.uri.query().unwrap_or_default();
-        slow::begin(operation(method), form.as_ref().map_or(0, Bytes::len));
-        slow::set_range(key.as_bytes(), &[]);
-        (v2_request::parse(method, key, query, form.as_deref())?, reservation.unwrap_or_default())
+        let request = v2_request::parse(method, key, query, form.as_deref())?;
+        if !matches!(request, V2Request::Watch { .. }) {
+            slow::begin(operation(method), form.as_ref().map_or(0, Bytes::len));
+            slow::set_range(key.as_bytes(), &[]);
+        }
+        (request, reservation.unwrap_or_default())
     };
 
     let name = metric_label(method, &request);
