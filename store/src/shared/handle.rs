@@ -232,13 +232,19 @@ impl MemberHandle {
 
     /// Checks that the members have memory for what a command adds to the data.
     fn admit_growth(&self, command: &Command) -> Result<Option<PendingGrowth<'_>>, ApiError> {
+        // A lease renewal must not wait for the state's lock below.
+        let bytes = max_growth(command);
+        if bytes == 0 {
+            return Ok(None);
+        }
+
         let memory = &self.shared.memory;
         if memory.refuses_growth() {
             let is_accepted = memory.accepts_during_alarm(self.shared.machine.read().growth(command));
             return if is_accepted { Ok(None) } else { Err(ApiError::no_space(MEMORY_FULL)) };
         }
 
-        let pending = memory.add_pending(max_growth(command));
+        let pending = memory.add_pending(bytes);
         pending.map(Some).ok_or_else(|| ApiError::busy("the pending writes could fill this member's memory"))
     }
 

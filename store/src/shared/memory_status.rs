@@ -96,7 +96,7 @@ impl MemoryStatus {
         let others = self.pending.fetch_add(bytes, Ordering::Relaxed);
         let growth = PendingGrowth { status: self, bytes };
         let fits = self.used() + WRITING_MEMBERS * (others + bytes) <= self.percent(PENDING_PERCENT);
-        (fits || others == 0 || bytes == 0).then_some(growth)
+        (fits || others == 0).then_some(growth)
     }
 
     fn percent(&self, percent: usize) -> usize {
@@ -165,7 +165,6 @@ mod tests {
         status.set(900, false);
         let pending: Vec<_> = std::iter::from_fn(|| status.add_pending(10)).take(100).collect();
         assert_eq!(pending.len(), 5);
-        assert!(status.add_pending(0).is_some(), "a delete never waits");
 
         drop(pending);
         assert!(status.add_pending(5000).is_some(), "a write that comes alone never waits");

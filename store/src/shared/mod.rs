@@ -5,7 +5,7 @@
 //! alarm for data that fills the memory. [`event_queue`] queues the
 //! events for v2 watches, and [`watch_inbox`] and [`watch_outbox`] those for v3 watches. [`stats`] and
 //! [`watch_totals`] hold counters. [`inputs`] defines the messages to the Raft thread, and [`read_group`]
-//! batches linearizable reads into one such message.
+//! batches linearizable reads into one such message. [`state_lock`] guards the replicated state.
 
 pub mod disk_space;
 pub mod disk_status;
@@ -15,24 +15,26 @@ pub mod inputs;
 pub(crate) mod limits;
 pub mod memory_status;
 pub mod read_group;
+pub mod state_lock;
 pub mod stats;
 pub mod watch_inbox;
 pub mod watch_outbox;
 pub mod watch_totals;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use hyper::header::HeaderValue;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use self::disk_status::DiskStatus;
 use self::event_queue::EventSender;
 use self::inputs::{InlineRounds, Input, ReceivedState};
 use self::memory_status::MemoryStatus;
+use self::state_lock::StateLock;
 use self::stats::StoreStats;
 use self::watch_inbox::WatchInbox;
 use crate::auth::access::AuthEnabled;
@@ -40,6 +42,7 @@ use crate::auth::token::TokenSecret;
 use crate::consensus::raft_node::Leadership;
 use crate::consensus::replica::ProposalQueueFull;
 use crate::keyspace::v2::{Hub, users};
+use crate::keyspace::v3::stored::LeaseTimes;
 use crate::metrics::Metrics;
 use crate::os::clock::{now, now_ns, wall_clock};
 use crate::state_machine::membership::{ClusterApi, Member};
@@ -84,7 +87,7 @@ pub struct SharedState {
     /// The time at which this member started.
     pub started: SystemTime,
     /// The replicated state. Written by the apply thread only.
-    pub machine: RwLock<Machine>,
+    pub machine: StateLock<Machine>,
     /// The v2 watchers. Lock order: after `machine`.
     pub hub: Mutex<Hub<EventSender>>,
     /// The queue to the watch thread, for v3 watches.
@@ -119,6 +122,10 @@ pub struct SharedState {
     is_stalled: AtomicBool,
     /// See [`SharedState::set_unwritten_bytes`].
     unwritten: AtomicU64,
+    /// See [`SharedState::revision`].
+    revision: AtomicI64,
+    /// See [`SharedState::lease_times`].
+    leases: Mutex<BTreeMap<i64, LeaseTimes>>,
     /// The earliest v3 lease expiry, or `i64::MAX` for none. See [`SharedState::next_lease_expiry`].
     next_lease_expiry: AtomicI64,
     /// The time of the last lease checkpoint, or 0 for none.
@@ -169,12 +176,14 @@ impl SharedState {
             is_corrupt: AtomicBool::default(),
             is_stalled: AtomicBool::default(),
             unwritten: AtomicU64::default(),
+            revision: AtomicI64::default(),
+            leases: Mutex::default(),
             next_lease_expiry: AtomicI64::default(),
             lease_checkpoint: AtomicI64::default(),
             next_expiry: AtomicI64::default(),
             members: watch::Sender::default(),
             applied: AtomicU64::default(),
-            machine: RwLock::new(machine),
+            machine: StateLock::new(machine),
             hub: Mutex::default(),
             watches,
             waiters: Mutex::default(),
@@ -192,8 +201,7 @@ impl SharedState {
             stats: StoreStats::default(),
             metrics: Metrics::default(),
         };
-        shared.publish_members(&shared.machine.read());
-        shared.publish_state(&shared.machine.read());
+        shared.publish_new_state(&shared.machine.read());
         shared
     }
 
@@ -239,6 +247,43 @@ impl SharedState {
             *view = new_view;
             has_changed
         });
+    }
+
+    /// Publishes everything about a state that has been loaded, or has come from a snapshot.
+    pub fn publish_new_state(&self, machine: &Machine) {
+        let leases = machine.keyspace.leases().iter().map(|(id, lease)| (id, lease.times())).collect();
+        *self.leases.lock() = leases;
+        self.publish_revision(machine.keyspace.revision());
+        self.publish_members(machine);
+        self.publish_state(machine);
+    }
+
+    /// Publishes the leases that have changed. This must precede [`SharedState::publish_state`].
+    pub fn publish_leases(&self, machine: &mut Machine) {
+        for (id, times) in machine.keyspace.take_unpublished_leases() {
+            // The lock is taken for each lease, because the Raft thread must not wait for all of them.
+            let mut leases = self.leases.lock();
+            match times {
+                Some(times) => leases.insert(id, times),
+                None => leases.remove(&id),
+            };
+        }
+    }
+
+    /// Returns the times of a lease in the applied state. It does not wait for an entry that is being
+    /// applied.
+    pub fn lease_times(&self, id: i64) -> Option<LeaseTimes> {
+        self.leases.lock().get(&id).copied()
+    }
+
+    /// Publishes the revision of the v3 keyspace, before any client can learn of it in another way.
+    pub fn publish_revision(&self, revision: i64) {
+        self.revision.store(revision, Ordering::Release);
+    }
+
+    /// Returns the revision of the v3 keyspace. It does not wait for an entry that is being applied.
+    pub fn revision(&self) -> i64 {
+        self.revision.load(Ordering::Acquire)
     }
 
     /// Copies the values that other threads read without the lock of `machine`.

@@ -211,6 +211,16 @@ impl CommandWithId {
         }
     }
 
+    /// Decodes only what the data of an entry means for lease renewals. It skips the keys and values.
+    pub fn decode_lease_effect(data: &[u8]) -> LeaseEffect {
+        let Some((&PROTOBUF, body)) = data.split_first() else { return LeaseEffect::None };
+        match split_id(body).and_then(|(_, body)| LeaseFields::decode(body).ok()) {
+            Some(LeaseFields { revoke_lease: None, users: None }) => LeaseEffect::None,
+            Some(LeaseFields { revoke_lease: Some(lease), users: None }) => LeaseEffect::Revokes(lease),
+            Some(LeaseFields { users: Some(()), .. }) | None => LeaseEffect::MayForbidRenewals,
+        }
+    }
+
     /// Decodes the data of an entry.
     ///
     /// # Errors
@@ -228,6 +238,24 @@ impl CommandWithId {
             None => Err(DecodeError::Damaged),
         }
     }
+}
+
+/// How a command can keep a client from renewing a lease, while authentication is disabled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LeaseEffect {
+    None,
+    Revokes(i64),
+    /// It changes the users, and may enable authentication.
+    MayForbidRenewals,
+}
+
+/// The fields of a [`v3::request::V3Request`] that determine its [`LeaseEffect`].
+#[derive(prost::Message)]
+struct LeaseFields {
+    #[prost(sfixed64, optional, tag = "7")]
+    revoke_lease: Option<i64>,
+    #[prost(message, optional, tag = "12")]
+    users: Option<()>,
 }
 
 /// Splits the body of a command in protobuf into the request ID and the request.

@@ -440,6 +440,10 @@ impl ReplicaContext for MemberState {
         Ok(query.look_up(&self.machine))
     }
 
+    fn is_v3_auth_enabled(&self) -> bool {
+        self.machine.keyspace.users().is_enabled
+    }
+
     fn is_awaited(&self, number: u64) -> bool {
         self.mutant == Some(Mutant::CancellationIgnored)
             || self.waiters.contains_key(&number)

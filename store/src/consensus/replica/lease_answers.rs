@@ -14,6 +14,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use super::lease_barriers::LeaseBarriers;
 use super::lease_queries::{self, LeaseAnswers, LeaseQuery, LeaseTtl, Queries};
 use super::maintenance::MaintenanceScheduler;
 use super::{ReplicaContext, StateBusy};
@@ -38,7 +39,7 @@ pub(super) struct Arrival {
     pub(super) from: u64,
     /// The time of the arrival, or `None` if the message itself has confirmed this leader.
     pub(super) unconfirmed_ns: Option<i64>,
-    /// The commit index. The entries up to it must be applied first, because they may revoke a lease.
+    /// The commit index. The answer must take the entries up to it into account.
     pub(super) committed: u64,
 }
 
@@ -56,6 +57,7 @@ pub(super) struct LeaseAnswerer {
     pub(super) successors_wait: bool,
     /// Whether the last attempt to answer has found the applied state locked.
     pub(super) is_state_busy: bool,
+    pub(super) barriers: LeaseBarriers,
 }
 
 impl LeaseAnswerer {
@@ -106,19 +108,43 @@ impl LeaseAnswerer {
         let mut batches: Vec<(u64, LeaseAnswers)> = Vec::new();
         self.is_state_busy = false;
 
+        // The queries that stay in the queue, although later ones were answered.
+        let mut passed = Vec::new();
         while let Some((arrival, number, query)) = self.queue.front()
-            && arrival.committed <= applied
             && arrival.unconfirmed_ns <= trusted_until_ns
         {
-            let Ok(answer) = answer_one(query, maintenance, applied, now_ns, context) else {
+            let is_applied = arrival.committed <= applied;
+            // With authentication, any put can change who may renew a lease.
+            if !is_applied && context.is_v3_auth_enabled() {
+                break;
+            }
+
+            let may_pass = matches!(query, LeaseQuery::Renew { lease, .. }
+                if self.barriers.may_pass(*lease, applied, arrival.committed));
+            let answer = if is_applied || may_pass {
+                answer_one(query, maintenance, applied, now_ns, context)
+            } else {
+                Ok(None)
+            };
+            let Ok(answer) = answer else {
                 self.is_state_busy = true;
                 break;
             };
+            // One of the unapplied entries may grant the lease, so it is too early to decline.
+            if !is_applied && answer.is_none() {
+                passed.extend(self.queue.pop_front());
+                continue;
+            }
+
             match batches.last_mut() {
                 Some((to, answers)) if *to == arrival.from => answers.push((*number, answer)),
                 _ => batches.push((arrival.from, vec![(*number, answer)])),
             }
             self.queue.pop_front();
+        }
+
+        for waiting in passed.into_iter().rev() {
+            self.queue.push_front(waiting);
         }
         batches
     }

@@ -5,7 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use etcd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
+
 use super::*;
+use crate::auth::change::UserChange;
 use crate::consensus::raft_node::RaftNodeConfig;
 use crate::keyspace::v3::request::{GrantLease, V3Op, V3Request, V3Response};
 use crate::state_machine::membership::{Member, Membership};
@@ -47,6 +50,9 @@ impl ReplicaContext for State {
     }
     fn lease(&self, query: &LeaseQuery) -> Result<Option<LeaseTimes>, StateBusy> {
         Ok(query.look_up(&self.machine))
+    }
+    fn is_v3_auth_enabled(&self) -> bool {
+        self.machine.keyspace.users().is_enabled
     }
     fn is_awaited(&self, number: u64) -> bool {
         self.awaited.contains(&number)
@@ -396,6 +402,44 @@ fn no_promise_for_a_lease_with_an_unapplied_revocation() {
     cluster.advance(1);
     assert!(cluster.has_lease(0, 1) && !cluster.has_lease(1, 1));
     assert_eq!(cluster.renew(0, 1), None);
+    assert_eq!(cluster.renew(0, 2), Some(TTL_S), "the other lease is not affected");
+}
+
+#[test]
+fn renewals_pass_the_unapplied_entries_that_cannot_affect_them() {
+    let delete = DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: false };
+    for (op, response) in [
+        (V3Op::Put(PutRequest { key: "a".into(), lease: 1, ..PutRequest::default() }), Some(TTL_S)),
+        (V3Op::DeleteRange(delete), Some(TTL_S)),
+        (V3Op::Txn(TxnRequest::default()), Some(TTL_S)),
+        (V3Op::RevokeLease(2), Some(TTL_S)),
+        (V3Op::RevokeLease(1), None),
+        (V3Op::Users(UserChange::default()), None),
+    ] {
+        let mut cluster = TestCluster::new();
+        cluster.not_applying = Some(1);
+        cluster.request(1, op.clone());
+        cluster.settle();
+        // A lookup waits for all entries, and must not hold up the renewals behind it.
+        cluster.members[0].0.look_up_lease(u64::MAX, 1);
+        assert_eq!(cluster.renew_at_once(0, 1), response, "{op:?}");
+        assert_eq!(cluster.renew_at_once(1, 1), response, "{op:?}");
+        assert!(cluster.lookups.is_empty());
+    }
+}
+
+#[test]
+fn a_lease_outlasts_a_write_that_takes_longer_than_its_ttl_to_apply() {
+    let mut cluster = TestCluster::new();
+    cluster.not_applying = Some(1);
+    cluster.request(0, V3Op::Txn(TxnRequest::default()));
+    for _ in 0..3 * TTL_S {
+        assert_eq!(cluster.renew(0, 1), Some(TTL_S));
+    }
+
+    cluster.not_applying = None;
+    cluster.advance(TTL_TICKS / 2);
+    assert!(cluster.has_lease(0, 1) && !cluster.has_lease(0, 2));
 }
 
 #[test]

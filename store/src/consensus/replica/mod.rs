@@ -15,6 +15,7 @@
 //! | [`reads`] | batches linearizable reads into ReadIndex requests |
 //! | [`lease_queries`] | asks the leader to renew a v3 lease or to report its TTL |
 //! | [`lease_answers`] | answers those queries from the leader's memory |
+//! | [`lease_barriers`] | finds the unapplied entries that a renewal must wait for |
 //! | [`leases`] | carries the queries and the answers |
 //! | [`time_to_live`] | computes expiry times from the leader's clock |
 //! | [`maintenance`] | schedules the commands that no client has requested, such as key expiry |
@@ -46,6 +47,7 @@ pub mod compaction;
 mod in_flight;
 mod internal_commands;
 mod lease_answers;
+mod lease_barriers;
 mod lease_queries;
 mod leases;
 mod levels;
@@ -186,6 +188,9 @@ pub trait ReplicaContext {
     /// # Errors
     /// Returns [`StateBusy`] if the applied state is locked.
     fn lease(&self, query: &LeaseQuery) -> Result<Option<LeaseTimes>, StateBusy>;
+
+    /// Whether the v3 API requires authentication in the applied state.
+    fn is_v3_auth_enabled(&self) -> bool;
 
     /// Whether a client of this member still waits for the request with this number.
     fn is_awaited(&self, number: u64) -> bool;
@@ -725,6 +730,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             let had_lease_queries = self.lease_answerer.waits_for_apply(self.applied);
             self.applied = index;
             self.node.record_applied(index);
+            self.lease_answerer.barriers.record_applied(index);
 
             let has_backlog_cleared = was_backlog_full && !self.is_backlog_full();
             if has_backlog_cleared || had_lease_queries || self.maintenance.is_expiring() {
@@ -768,6 +774,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
 
         for entry in &effects.committed {
             self.log_sizes.push(entry.index, compaction::entry_bytes(&entry.data));
+            self.lease_answerer.barriers.record_committed(entry);
         }
         if let Some(last) = effects.committed.last() {
             self.reads.record_committed(last.term);

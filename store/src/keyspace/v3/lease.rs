@@ -15,7 +15,7 @@ use crate::keyspace::v2::hash::Hasher;
 /// The longest time to live, in seconds, as in etcd.
 pub const MAX_TTL_S: i64 = 9_000_000_000;
 const SECOND_NS: i64 = 1_000_000_000;
-/// The memory of a lease. It covers the first node of its set of keys, the archive's copy of its times, and
+/// The memory of a lease. It covers the first node of its set of keys, the two copies of its times, and
 /// the list of changes in which a new leader puts every lease.
 const LEASE_BYTES: usize = 512;
 /// The memory of one key in the set of a lease, whose nodes may be half empty.
@@ -95,6 +95,8 @@ pub struct V3Leases {
     attached_keys: usize,
     /// The leases that were granted, renewed or removed since [`V3Leases::take_changed`].
     changed: BTreeSet<i64>,
+    /// The same since [`V3Leases::take_unpublished`].
+    unpublished: BTreeSet<i64>,
     /// The time of the last lease checkpoint. It only tells a new leader what to propose and does not affect
     /// how entries are applied, so it may differ between members.
     checkpoint_ns: Option<i64>,
@@ -152,6 +154,12 @@ impl V3Leases {
         std::mem::take(&mut self.changed)
     }
 
+    /// Returns the leases that were granted or renewed since the last call, and those that were removed.
+    pub(super) fn take_unpublished(&mut self) -> impl Iterator<Item = (i64, Option<LeaseTimes>)> {
+        let ids = std::mem::take(&mut self.unpublished);
+        ids.into_iter().map(move |id| (id, self.get(id).map(V3Lease::times)))
+    }
+
     pub(super) fn mark_changed(&mut self, ids: impl Iterator<Item = i64>) {
         self.changed.extend(ids);
     }
@@ -160,6 +168,7 @@ impl V3Leases {
     pub fn restore(&mut self, id: i64, ttl_s: i64, ends_ns: i64) {
         self.set(id, V3Lease { ttl_s, ends_ns, keys: BTreeSet::new() });
         self.changed.clear();
+        self.unpublished.clear();
     }
 
     pub(super) fn sum(&self) -> u64 {
@@ -218,6 +227,7 @@ impl V3Leases {
         self.attached_keys += lease.keys.len();
         self.by_id.insert(id, lease);
         self.changed.insert(id);
+        self.unpublished.insert(id);
     }
 
     /// Removes a lease and returns it. The caller is responsible for deleting its keys.
@@ -227,6 +237,7 @@ impl V3Leases {
         self.sum = self.sum.wrapping_sub(lease.hash(id));
         self.attached_keys -= lease.keys.len();
         self.changed.insert(id);
+        self.unpublished.insert(id);
         Some(lease)
     }
 

@@ -223,6 +223,11 @@ impl Keyspace {
         &self.leases
     }
 
+    /// Returns the times of the leases that have changed since the last call, or `None` for a removed one.
+    pub fn take_unpublished_leases(&mut self) -> impl Iterator<Item = (i64, Option<lease::LeaseTimes>)> {
+        self.leases.take_unpublished()
+    }
+
     /// The users and roles.
     pub fn users(&self) -> &Users {
         &self.users

@@ -128,6 +128,7 @@ impl Applier {
             if members_changed {
                 self.shared.publish_members(&machine);
             }
+            self.shared.publish_leases(&mut machine);
             self.shared.publish_state(&machine);
             let is_compacted = machine.keyspace.compacted() != compacted;
             let sync_due = self.entry_applier.checkpoint_sync_due(&machine);
@@ -202,8 +203,7 @@ impl Applier {
         {
             let machine = self.shared.machine.read();
             self.shared.revoked.extend(revocations::in_tree(&machine.tree));
-            self.shared.publish_members(&machine);
-            self.shared.publish_state(&machine);
+            self.shared.publish_new_state(&machine);
         }
         self.wake_raft();
         Ok(())
@@ -255,6 +255,7 @@ fn publish(shared: &SharedState, effect: &CommandEffect, revision: i64) {
 
     match effect {
         CommandEffect::V3(outcome) => {
+            shared.publish_revision(revision);
             shared.metrics.count_applied(outcome, shared.leadership.borrow().0.is_leader);
             if outcome.unlisted_deletions == 0 {
                 shared.watches.put_changes(&outcome.changes);

@@ -113,7 +113,15 @@ impl ReplicaContext for DriverContext<'_> {
     }
 
     fn lease(&self, query: &LeaseQuery) -> Result<Option<LeaseTimes>, StateBusy> {
-        Ok(query.look_up(&*self.machine()?))
+        // Permissions depend on the keys of the lease, which only the state itself has.
+        if self.is_v3_auth_enabled() {
+            return Ok(query.look_up(&*self.machine()?));
+        }
+        Ok(self.shared.lease_times(query.lease()))
+    }
+
+    fn is_v3_auth_enabled(&self) -> bool {
+        self.shared.is_v3_auth_enabled()
     }
 
     fn is_awaited(&self, number: u64) -> bool {
@@ -411,6 +419,7 @@ mod tests {
     use std::sync::mpsc::sync_channel;
 
     use super::*;
+    use crate::keyspace::v3::request::{GrantLease, V3Op, V3Request};
     use crate::peers::Dialler;
     use crate::state_machine::membership::{Member, Membership};
     use crate::storage::checkpoint::MemberIdentity;
@@ -436,6 +445,14 @@ mod tests {
             (context.next_consistency_check(), context.pending_alarm()),
             (Err(StateBusy), Err(StateBusy))
         );
+        let renewal = LeaseQuery::Renew { lease: 1, user: String::new() };
+        for (op, ttl_s) in
+            [(V3Op::GrantLease(GrantLease { id: 1, ttl_s: 5 }), Some(5)), (V3Op::RevokeLease(1), None)]
+        {
+            machine.keyspace.apply(V3Request::internal(0, op)).unwrap();
+            shared.publish_leases(&mut machine);
+            assert_eq!(context.lease(&renewal).unwrap().map(|times| times.ttl_s), ttl_s);
+        }
         let op = crate::keyspace::v2::TreeOp::Set {
             path: "/1/k".to_owned(),
             dir: false,

@@ -105,6 +105,9 @@ impl ReplicaContext for TestContext {
     fn lease(&self, _: &LeaseQuery) -> Result<Option<LeaseTimes>, StateBusy> {
         Ok(None)
     }
+    fn is_v3_auth_enabled(&self) -> bool {
+        false
+    }
     fn is_awaited(&self, number: u64) -> bool {
         !self.cancelled.contains(&number)
     }
