@@ -69,10 +69,10 @@ pub fn main(version: &'static str) -> ExitCode {
         (Some("weft"), _) if argv.len() == 1 && std::env::var_os("CNI_COMMAND").is_some() => {
             flannel_plugin::main()
         }
-        (Some("etcdctl"), "") => match etcdctl_api::choose(&argv) {
+        (Some("etcdctl"), "") => match etcdctl_api::choose(&argv, &|name| std::env::var(name).ok()) {
             Choice::V2 => run(&argv, Api::V2, version),
             Choice::V3 => v3::etcdctl(&argv),
-            Choice::Either => match v2::detect_api(&argv) {
+            Choice::Either { default } => match v2::detect_api(&argv, default) {
                 Ok(Api::V2) => run(&argv, Api::V2, version),
                 Ok(Api::V3) => v3::etcdctl(&argv),
                 Err(exit) => exit.into(),

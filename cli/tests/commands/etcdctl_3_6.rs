@@ -43,7 +43,9 @@ fn without_etcdctl_api_get_uses_the_api_that_has_the_key() {
     assert_eq!(fixture.output("get /old"), "v2\n");
     assert_eq!(fixture.output("get /new"), "/new\nv3\n");
     assert_eq!(fixture.output("get / --prefix"), "/new\nv3\n");
-    assert_eq!(fixture.run("get /missing").code, 4);
+    assert_eq!(fixture.output("get /missing"), "", "both APIs are in use");
+    assert_eq!(fixture.run("--total-timeout 30s get /missing").code, 4, "only v2 has this option");
+    assert_eq!(fixture.output("--total-timeout 30s get /new"), "/new\nv3\n");
 
     fixture.output("put /old v3");
     fixture.assert_fails("get", "key required");
@@ -133,12 +135,57 @@ fn a_v2_user_reads_and_watches_v3_keys_with_a_password() {
 }
 
 #[test]
-fn without_etcdctl_api_the_first_user_of_an_empty_store_comes_with_a_note() {
+fn without_etcdctl_api_authentication_of_an_empty_store_protects_v3() {
     let fixture = Fixture::new();
-    let added = fixture.run("user add root:secret");
-    assert_eq!(added.code, 0, "{added:?}");
-    assert!(added.stderr.contains("applies to the v2 API"), "{added:?}");
+    assert_eq!(fixture.output("user add root:secret"), "User root created\n");
+    assert!(fixture.run("auth enable").strip_auth_warning("v2"));
+
+    assert_eq!(fixture.output("--user root:secret put /a secret"), "OK\n");
+    assert_eq!(fixture.output("--user root:secret get /a"), "/a\nsecret\n");
+    fixture.assert_fails("get /a", "user name is empty");
+}
+
+#[test]
+fn without_etcdctl_api_a_v2_option_selects_v2_in_an_empty_store() {
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.run("-o extended get /a").code, 4);
+    fixture.output("--total-timeout 30s user add root:secret");
+
+    fixture.store.api = "2";
     assert_eq!(fixture.output("user list"), "root\n");
+    fixture.store.api = "3";
+    assert_eq!(fixture.output("user list"), "");
+}
+
+#[test]
+fn without_etcdctl_api_get_uses_v3_in_an_empty_store() {
+    let fixture = Fixture::new();
+    for line in ["get /a", "get /"] {
+        assert_eq!(fixture.output(line), "", "{line}");
+    }
+}
+
+#[test]
+fn without_etcdctl_api_member_list_uses_v2_if_only_v2_has_keys() {
+    let fixture = Fixture::new();
+    let assert_lists = |line: &str, expected: &str| {
+        let members = fixture.output(line);
+        assert!(members.contains(expected), "{line}: {members}");
+    };
+    let (v2_format, v3_format) = (": name=default ", ", started, default, ");
+
+    assert_lists("member list", v3_format);
+    assert_lists("--total-timeout 30s member list", v2_format);
+
+    fixture.output("set /a 1");
+    assert_lists("member list", v2_format);
+    assert_eq!(fixture.run("get /missing").code, 4);
+
+    fixture.output("put /b 1");
+    assert_lists("member list", v3_format);
+
+    fixture.output("rm /a");
+    assert_lists("member list", v3_format);
 }
 
 #[test]

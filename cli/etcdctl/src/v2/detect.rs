@@ -21,7 +21,7 @@ use store_client::{
 };
 
 use super::{
-    KeyCommand, StoreError, UsersLine,
+    KeyCommand, MemberArgs, StoreError, UsersLine,
     evidence::{self, Presence, Verdict},
 };
 
@@ -30,46 +30,62 @@ const KEY_NOT_FOUND: u32 = 100;
 const NOT_A_DIRECTORY: u32 = 104;
 const UNAUTHORIZED: u32 = 110;
 
-const UNUSED_NOTE: &str = "Note: this command applies to the v2 API, because the store has no keys or users \
-    yet. Set ETCDCTL_API=3 for the v3 API, or ETCDCTL_API=2 to hide this note.";
-
 #[derive(Debug, Parser)]
 struct KeyLine {
     #[command(subcommand)]
     command: KeyCommand,
 }
 
-/// Returns the API for a `get`, `watch`, `user`, `role` or `auth` command line that is valid for both. If the
-/// store does not tell, prints why, and returns the exit code instead.
-pub fn detect_api(argv: &[OsString]) -> Result<Api, Exit> {
-    let (store, key) = match parse::<KeyLine>(argv).map(|line| line.command) {
-        Ok(KeyCommand::Get(args)) if args.key.is_some() => (args.store, args.key),
-        Ok(KeyCommand::Watch(args)) if args.key.is_some() => (args.store, args.key),
-        _ => match parse::<UsersLine>(argv) {
-            Ok(line) => (line.store, None),
-            // The v2 command reports a missing key.
-            Err(_) => return Ok(Api::V2),
-        },
-    };
-    // The v2 command reports invalid settings.
-    let Some(client) = client_without_prompt(&store) else { return Ok(Api::V2) };
+#[derive(Debug, Parser)]
+enum MemberLine {
+    Member(MemberArgs),
+}
+
+/// The data that a command operates on.
+#[derive(Debug, PartialEq, Eq)]
+enum Subject {
+    Key(String),
+    Users,
+    /// Both APIs have the same members, so the choice affects only the output and the exit code.
+    Members,
+}
+
+/// Returns the API for a `get`, `watch`, `user`, `role`, `auth` or `member` command line that is valid for
+/// both, or `default` if the store's contents point to neither. If the store does not respond, or a guess
+/// could use the wrong keys or users, prints why, and returns the exit code instead.
+pub fn detect_api(argv: &[OsString], default: Api) -> Result<Api, Exit> {
+    // The v2 command reports a missing key.
+    let Some((store, subject)) = parse_subject(argv) else { return Ok(Api::V2) };
+    // The command itself reports invalid settings. Only v3 accepts an endpoint without a URL scheme.
+    let Some(client) = client_without_prompt(&store) else { return Ok(default) };
 
     let limit = connect::total_timeout(&store);
-    let asked = async { tokio::time::timeout(limit, ask_store(&client, key.as_deref())).await };
+    let asked = async { tokio::time::timeout(limit, ask_store(&client, &subject)).await };
     let error = match with_runtime(false, asked).map_err(|error| fail(&error.into()))? {
         Ok(Ok(Verdict::Only(api))) => return Ok(api),
-        Ok(Ok(Verdict::Neither)) => {
-            // A missing key is reported by `get`, and `watch` warns when the v3 key appears.
-            if key.is_none() {
-                print_stderr(UNUSED_NOTE);
-            }
-            return Ok(Api::V2);
-        }
-        Ok(Ok(Verdict::Both)) => StoreError::Arguments(ambiguity(key.as_deref())),
+        Ok(Ok(Verdict::Neither)) => return Ok(default),
+        Ok(_) if subject == Subject::Members => return Ok(default),
+        Ok(Ok(Verdict::Both)) => StoreError::Arguments(ambiguity(&subject)),
         Ok(Err(error)) => StoreError::Connect(ConnectError::Sync(error)),
         Err(_) => StoreError::TotalTimeout(limit),
     };
     Err(fail(&error))
+}
+
+/// Returns the command's connection options and its subject, or `None` if it lacks its key.
+fn parse_subject(argv: &[OsString]) -> Option<(StoreArgs, Subject)> {
+    if let Ok(line) = parse::<UsersLine>(argv) {
+        return Some((line.store, Subject::Users));
+    }
+    if let Ok(MemberLine::Member(member)) = parse::<MemberLine>(argv) {
+        return Some((member.store, Subject::Members));
+    }
+
+    match parse::<KeyLine>(argv).map(|line| line.command) {
+        Ok(KeyCommand::Get(get)) => Some((get.store, Subject::Key(get.key?))),
+        Ok(KeyCommand::Watch(watch)) => Some((watch.store, Subject::Key(watch.key?))),
+        _ => None,
+    }
 }
 
 fn fail(error: &StoreError) -> Exit {
@@ -77,10 +93,11 @@ fn fail(error: &StoreError) -> Exit {
     error.exit()
 }
 
-fn ambiguity(key: Option<&str>) -> String {
-    let cause = match key {
-        Some(key) => format!("this store uses both the v2 and the v3 API, and {key} may be a key of either"),
-        None => "this store uses both the v2 and the v3 API, which have separate users".to_owned(),
+fn ambiguity(subject: &Subject) -> String {
+    let cause = if let Subject::Key(key) = subject {
+        format!("this store uses both the v2 and the v3 API, and {key} may be a key of either")
+    } else {
+        "this store uses both the v2 and the v3 API, which have separate users".to_owned()
     };
     format!("{cause}: set ETCDCTL_API=3 for the API of `put`, or ETCDCTL_API=2 for the API of `set`")
 }
@@ -96,22 +113,31 @@ fn client_without_prompt(store: &StoreArgs) -> Option<Client> {
     Client::new(Config { username: None, password: None, ..config }).ok()
 }
 
-/// For a key, only local reads are used, because the v2 commands work without a quorum too.
-async fn ask_store(client: &Client, key: Option<&str>) -> Result<Verdict, ClientError> {
+/// For a key and for the members, only local reads are used, so that they need no quorum.
+async fn ask_store(client: &Client, subject: &Subject) -> Result<Verdict, ClientError> {
     let client = &failover::prefer_responsive(client).await;
     let apis = client.apis().await?;
     if !apis.v2 || !apis.v3 {
         return Ok(Verdict::Only(if apis.v3 { Api::V3 } else { Api::V2 }));
     }
 
-    let Some(key) = key else { return used_api(client).await };
+    let key = match subject {
+        Subject::Key(key) => key,
+        Subject::Users => return used_api(client).await,
+        Subject::Members => return api_with_keys(client).await,
+    };
     let (v2, v3) = tokio::try_join!(v2_key(client, key), v3_keys(client, key.as_bytes(), b""))?;
     if let Some(verdict) = evidence::by_key(v2, v3) {
         return Ok(verdict);
     }
 
+    Ok(evidence::without_key(v2, v3, api_with_keys(client).await?))
+}
+
+/// Finds the APIs that have keys.
+async fn api_with_keys(client: &Client) -> Result<Verdict, ClientError> {
     let (v2_keys, v3_keys) = tokio::try_join!(any_key(client, Api::V2), any_key(client, Api::V3))?;
-    Ok(evidence::without_key(v3, evidence::by_use(&[v2_keys], &[v3_keys])))
+    Ok(evidence::by_use(&[v2_keys], &[v3_keys]))
 }
 
 /// Finds the APIs that have keys or users.
@@ -137,6 +163,10 @@ async fn any_key(client: &Client, api: Api) -> Result<Presence, ClientError> {
 }
 
 async fn v2_key(client: &Client, key: &str) -> Result<Presence, ClientError> {
+    // The root directory exists in every store, so it counts only if it contains something.
+    if key.trim_matches('/').is_empty() {
+        return any_key(client, Api::V2).await;
+    }
     presence(client.v2().get(key, GetOptions::default()).await.map(|_| true))
 }
 

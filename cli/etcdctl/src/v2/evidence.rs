@@ -45,7 +45,29 @@ pub(super) fn by_use(v2: &[Presence], v3: &[Presence]) -> Verdict {
 }
 
 /// Judges a command whose key neither API shows. `used` is the result of [`by_use`].
-pub(super) fn without_key(v3_key: Presence, used: Verdict) -> Verdict {
-    // The v2 command cannot miss a v3 key that does not exist.
-    if used == Verdict::Both && v3_key == Presence::Absent { Verdict::Neither } else { used }
+pub(super) fn without_key(v2_key: Presence, v3_key: Presence, used: Verdict) -> Verdict {
+    if used != Verdict::Both || v3_key != Presence::Absent {
+        return used;
+    }
+
+    // The v2 command reports the denied read, whereas the v3 command would succeed and print nothing.
+    if v2_key == Presence::Hidden { Verdict::Only(Api::V2) } else { Verdict::Neither }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Presence::{Absent, Hidden};
+
+    #[test]
+    fn a_key_that_may_be_hidden_is_not_taken_for_missing() {
+        for (v2, v3, expected) in [
+            (Absent, Absent, Verdict::Neither),
+            (Hidden, Absent, Verdict::Only(Api::V2)),
+            (Absent, Hidden, Verdict::Both),
+            (Hidden, Hidden, Verdict::Both),
+        ] {
+            assert_eq!(without_key(v2, v3, Verdict::Both), expected, "{v2:?}, {v3:?}");
+        }
+    }
 }

@@ -24,7 +24,8 @@ use super::{
     max_term_width = 100,
     after_help = "With ETCDCTL_API=2, the commands use etcd's v2 API instead. If the variable is not set, a \
                   command line that is valid for both APIs, such as `get KEY`, uses the API that has the \
-                  key, or the only one that is in use."
+                  key, or the only one that is in use. Otherwise it uses v3, unless it has a v2 option such \
+                  as --ca-file."
 )]
 pub struct Etcdctl {
     #[command(subcommand)]
