@@ -103,8 +103,8 @@ fn run(config: Config, is_dns_only: bool) -> anyhow::Result<()> {
     Ok(outcome?)
 }
 
-/// Tells `cli` on this host how to reach the store. A failure does not stop the daemon, because `cli` also
-/// has options.
+/// Tells `cli` on this host how to reach the store, and where the network's keys are. A failure does not stop
+/// the daemon, because `cli` also has options.
 fn publish_settings(config: &Config) {
     if config.kube.is_some() {
         return;
@@ -115,6 +115,7 @@ fn publish_settings(config: &Config) {
         ca: tls.ca,
         cert: tls.cert,
         key: tls.key,
+        prefix: Some(config.prefix.clone()),
         ..LocalSettings::default()
     };
     if let Err(error) = settings.publish(Daemon::Overlayd) {

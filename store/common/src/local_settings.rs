@@ -49,6 +49,8 @@ pub struct LocalSettings {
     pub cluster: Option<u64>,
     /// The addresses on which a member listens for clients.
     pub listeners: Vec<SocketAddr>,
+    /// The key prefix of overlayd's network, without a trailing slash. An overlayd of 0.8.0 does not send it.
+    pub prefix: Option<String>,
 }
 
 impl LocalSettings {
@@ -97,6 +99,7 @@ mod tests {
             key: Some("/key.pem".into()),
             cluster: Some(u64::MAX),
             listeners: vec![SocketAddr::from(([0, 0, 0, 0], 2379))],
+            prefix: Some("/blue/network".to_owned()),
         };
         let message = serde_json::to_vec(&settings).expect("the paths are UTF-8");
 
@@ -104,5 +107,13 @@ mod tests {
             assert_eq!(LocalSettings::decode(&message[..length]), None, "{length} bytes");
         }
         assert_eq!(LocalSettings::decode(&[br#"{"later":1,"#, &message[1..]].concat()), Some(settings));
+    }
+
+    #[test]
+    fn a_message_without_a_prefix_is_decoded() {
+        let message =
+            br#"{"endpoints":["a"],"ca":null,"cert":null,"key":null,"cluster":null,"listeners":[]}"#;
+        let expected = LocalSettings { endpoints: vec!["a".to_owned()], ..LocalSettings::default() };
+        assert_eq!(LocalSettings::decode(message), Some(expected));
     }
 }

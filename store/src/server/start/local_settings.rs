@@ -17,6 +17,7 @@ pub(super) fn publish(config: &Config, cluster: u64) {
         key: clients.key.clone(),
         cluster: Some(cluster),
         listeners: config.listen_client.iter().filter_map(Url::listen_addr).collect(),
+        prefix: None,
     };
     if let Err(error) = settings.publish(Daemon::Store) {
         tracing::warn!("`cli` needs --endpoints on this host, because it cannot ask this member: {error}");
