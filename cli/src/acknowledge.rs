@@ -8,7 +8,6 @@ use clap::Args;
 use cli_common::{
     connect::StoreArgs,
     exit::Exit,
-    hosts,
     network::Network,
     output::{OutputFormat, print_json},
     protection,
@@ -30,15 +29,17 @@ pub(crate) struct AcknowledgeArgs {
     /// The protections that have ended
     #[arg(required = true, value_name = "PROTECTION", value_parser = protection::name_parser())]
     ended: Vec<Protection>,
-    /// Key prefix of the overlay network in the store
-    #[arg(long, value_name = "KEY", default_value = hosts::NETWORK_PREFIX)]
-    prefix: String,
+    /// Key prefix of the overlay network in the store [default: the local overlayd's, or /coreos.com/network]
+    #[arg(long, value_name = "KEY")]
+    prefix: Option<String>,
     #[command(flatten)]
     pub(crate) store: StoreArgs,
 }
 
 pub(crate) async fn run(args: &AcknowledgeArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
-    let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(Exit::Usage) };
+    let Some(network) = Network::open(&args.store, args.prefix.as_deref()).await? else {
+        return Ok(Exit::Usage);
+    };
     let key = format!("{}/config", network.prefix);
     let (config, _) = network
         .with_timeout(network.keys.value(&key))

@@ -9,7 +9,6 @@ use clap::Args;
 use cli_common::{
     connect::StoreArgs,
     exit::Exit,
-    hosts,
     network::Network,
     network_config::{Edited, Setting},
     output::{OutputFormat, print_json},
@@ -55,15 +54,17 @@ pub(crate) struct ConfigArgs {
     /// Show the change without writing it
     #[arg(long)]
     dry_run: bool,
-    /// Key prefix of the overlay network in the store
-    #[arg(long, value_name = "KEY", default_value = hosts::NETWORK_PREFIX)]
-    prefix: String,
+    /// Key prefix of the overlay network in the store [default: the local overlayd's, or /coreos.com/network]
+    #[arg(long, value_name = "KEY")]
+    prefix: Option<String>,
     #[command(flatten)]
     pub(crate) store: StoreArgs,
 }
 
 pub(crate) async fn run(args: &ConfigArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
-    let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(Exit::Usage) };
+    let Some(network) = Network::open(&args.store, args.prefix.as_deref()).await? else {
+        return Ok(Exit::Usage);
+    };
     let keys = &network.keys;
     let key = format!("{}/config", network.prefix.trim_end_matches('/'));
     let stored = match network.with_timeout(keys.get(&key)).await? {

@@ -171,6 +171,44 @@ fn advice_works_on_the_tutorials_cluster() -> Result<()> {
 }
 
 #[test]
+fn the_commands_for_the_network_use_the_prefix_of_overlayd() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let setup = TutorialHosts::new(&fabric, Server::Weft)?;
+    let _member = start_lone_member(&setup, "", 2379, "")?;
+    run(&setup, MASTER, "cli health")?.ok()?;
+
+    // While overlayd waits for its config, the network is not healthy.
+    let script =
+        "exec /opt/kubernetes/bin/flanneld -etcd-endpoints http://127.0.0.1:2379 -etcd-prefix /own/net/";
+    let mut overlayd = Process::spawn("overlayd", shell(&setup, MASTER, script)?, &setup.log("overlayd"))?;
+    wait_prints(&setup, MASTER, "cli health", "write it to the key /own/net/config")?.exits(1)?;
+
+    run(&setup, MASTER, &format!("cli set /own/net/config '{NETWORK_CONFIG}'"))?.ok()?;
+    for (script, expected) in [
+        ("cli health", "hosts: 1 of 1 report"),
+        ("WEFT_ENDPOINTS=http://127.0.0.1:2379 cli health", "hosts: 1 of 1 report"),
+        ("cli ping-mesh", "/own/net/subnets"),
+        ("cli overlay config", "vxlan"),
+    ] {
+        wait_prints(&setup, MASTER, script, expected)?;
+    }
+
+    // The option wins, and only root learns the prefix. Neither command passes without a network.
+    let without_root = format!("{} cli health", as_user("nobody"));
+    for script in ["cli health --prefix /coreos.com/network", without_root.as_str()] {
+        let out = run(&setup, MASTER, script)?;
+        ensure!(out.exits(1)?.contains("[config-invalid] there is no network config"), "{out}");
+    }
+
+    // The same holds for an overlayd that does not respond.
+    overlayd.signal(Signal::SIGSTOP)?;
+    let out = run(&setup, MASTER, "cli health")?;
+    ensure!(out.exits(1)?.contains("[config-invalid] there is no network config"), "{out}");
+    overlayd.kill9()?;
+    Ok(())
+}
+
+#[test]
 fn only_a_trusted_daemon_directs_cli() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
     let setup = TutorialHosts::new(&fabric, Server::Weft)?;

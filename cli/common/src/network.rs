@@ -11,7 +11,7 @@ use overlay_api::{
 use store_client::v3::Client;
 
 use crate::{
-    connect::{self, ConnectError, StoreArgs},
+    connect::{self, ConnectError, StoreArgs, own_cluster::LocalNetworks},
     hosts,
     output::{OutputFormat, print_stderr, wrong_usage},
 };
@@ -27,14 +27,14 @@ pub struct Network {
 }
 
 impl Network {
-    /// Connects and finds the network under `prefix`. On a usage error, prints it and returns `None`.
-    pub async fn open(args: &StoreArgs, prefix: &str) -> Result<Option<Self>> {
+    /// Connects and finds the network under `prefix`, which defaults to that of this host's overlayd. On a
+    /// usage error, prints it and returns `None`.
+    pub async fn open(args: &StoreArgs, prefix: Option<&str>) -> Result<Option<Self>> {
         if args.output == OutputFormat::Extended {
             wrong_usage("--output extended is for key commands; this command supports simple and json");
             return Ok(None);
         }
         let limit = connect::total_timeout(args);
-        let prefix = prefix.trim_end_matches('/');
         let store = match with_timeout(limit, connect::synced_store(args)).await? {
             Err(error @ ConnectError::Settings(_)) => {
                 wrong_usage(error);
@@ -44,7 +44,11 @@ impl Network {
             // twice.
             store => store.map_err(|error| anyhow!("{error}"))?,
         };
-        let found = with_timeout(limit, search::find(&store, prefix, EtcdApi::Auto)).await?;
+        let prefix = match prefix {
+            Some(given) => given.trim_end_matches('/').to_owned(),
+            None => LocalNetworks::find(args, store.endpoints()).default_prefix().to_owned(),
+        };
+        let found = with_timeout(limit, search::find(&store, &prefix, EtcdApi::Auto)).await?;
         let found = found.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?;
         let report_timeout = connect::report_timeout(args);
         Ok(Some(Self { store, keys: found.keys, prefix: found.prefix, limit, report_timeout }))

@@ -61,9 +61,9 @@ pub struct DrainArgs {
     /// addresses, the command waits at least 2s
     #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = connect::duration)]
     wait: Duration,
-    /// Key prefix of the overlay network in the store
-    #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
-    prefix: String,
+    /// Key prefix of the overlay network in the store [default: the local overlayd's, or /coreos.com/network]
+    #[arg(long, value_name = "KEY")]
+    prefix: Option<String>,
     #[command(flatten)]
     accepted: AcceptArgs,
     #[command(flatten)]
@@ -75,7 +75,9 @@ pub fn run(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
 }
 
 async fn run_async(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
-    let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(Exit::Usage) };
+    let Some(network) = Network::open(&args.store, args.prefix.as_deref()).await? else {
+        return Ok(Exit::Usage);
+    };
     let inventory = read_inventory(&network).await?;
     let (host, id) = select_target(&inventory, &args.name)?;
     let hostname = host

@@ -69,9 +69,9 @@ attach them, the names that several hosts use, and the hosts whose containers ar
 Exit codes: 0 the store responded, even if some hosts' lists are missing; 1 the store did not respond, or \
     --forget matches no stopped service; 2 usage")]
 pub struct ContainersArgs {
-    /// Key prefix of the overlay network in the store
-    #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
-    prefix: String,
+    /// Key prefix of the overlay network in the store [default: the local overlayd's, or /coreos.com/network]
+    #[arg(long, value_name = "KEY")]
+    prefix: Option<String>,
     /// Remove the DNS names of a stopped Compose service (db.shop), project (shop) or container. The names
     /// may then resolve to other containers or to internet hosts
     #[arg(long, value_name = "NAME")]
@@ -94,7 +94,9 @@ pub fn run(args: &ContainersArgs, out: &mut (dyn Write + Send)) -> Result<Exit> 
 }
 
 async fn run_async(args: &ContainersArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
-    let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(Exit::Usage) };
+    let Some(network) = Network::open(&args.store, args.prefix.as_deref()).await? else {
+        return Ok(Exit::Usage);
+    };
     let inventory = read_inventory(&network).await?;
     let Network { store, prefix, .. } = &network;
     let out = &mut Printable::lines(out);

@@ -37,7 +37,7 @@ pub(crate) struct Containers {
 }
 
 /// Connects to the store and reads the inventory. Returns `None` after printing a usage error.
-pub(crate) async fn open(args: &StoreArgs, prefix: &str) -> Result<Option<Containers>> {
+pub(crate) async fn open(args: &StoreArgs, prefix: Option<&str>) -> Result<Option<Containers>> {
     let Some(network) = Network::open(args, prefix).await? else { return Ok(None) };
     Ok(Some(Containers { inventory: read_inventory(&network).await?, network }))
 }

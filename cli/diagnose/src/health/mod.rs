@@ -41,14 +41,17 @@ mod verdict;
 use std::{
     collections::BTreeSet,
     io::{self, Write},
-    path::{Path, PathBuf},
+    path::PathBuf,
     time::Duration,
 };
 
 use clap::Args;
 use cli_common::{
     backup::rotation::BackupRecord,
-    connect::{self, StoreArgs, own_cluster},
+    connect::{
+        self, StoreArgs,
+        own_cluster::{self, LocalNetworks, is_managed},
+    },
     exit::Exit,
     hosts::{self, Host, NETWORK_PREFIX},
     output::{OutputFormat, wrong_usage},
@@ -97,9 +100,9 @@ Risks such as an expiring certificate, an old backup or a slow disk \
 are shown, but do not change the exit code without --strict; `cli help problems` explains the codes. With \
 --kube, healthy means that every Node has reported, and that no Node has a problem")]
 pub struct HealthArgs {
-    /// Key prefix of the overlay network in the store
-    #[arg(long, value_name = "KEY", default_value = NETWORK_PREFIX)]
-    prefix: String,
+    /// Key prefix of the overlay network in the store [default: the local overlayd's, or /coreos.com/network]
+    #[arg(long, value_name = "KEY")]
+    prefix: Option<String>,
     /// Exit with 1 if there is any problem, or if something could not be checked
     #[arg(long)]
     strict: bool,
@@ -162,7 +165,7 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
         return report_store(out, &checks, args.store.output);
     }
 
-    let (roster, collected) = collect(args, &store, report::is_any_healthy(&checks)).await;
+    let (roster, collected) = collect(args, &store, &checks).await;
     let mut extras = evaluate(&args.store, &checks, &roster, collected);
     if let Some(overlay) = &mut extras.overlay
         && overlay.network.is_some()
@@ -219,19 +222,17 @@ struct Collected {
 }
 
 /// Reads the roster and the state of the cluster, and asks the hosts for their reports.
-async fn collect(args: &HealthArgs, store: &v3::Client, has_quorum: bool) -> (Vec<Host>, Collected) {
+async fn collect(args: &HealthArgs, store: &v3::Client, checks: &[MemberCheck]) -> (Vec<Host>, Collected) {
     let mut roster = Vec::new();
     let mut collected = Collected::default();
     let sections = &mut collected.sections;
 
     let timeout = connect::total_timeout(&args.store);
-    let prefix = args.prefix.trim_end_matches('/');
-    // A store may be used without an overlay, but a managed cluster or a custom `--prefix` implies one.
-    let is_expected = args.strict && (is_managed() || prefix != NETWORK_PREFIX);
+    let has_quorum = report::is_any_healthy(checks);
+    let advertised: Vec<String> = checks.iter().flat_map(|check| check.member.client_urls.clone()).collect();
 
     // Without a quorum, a quorum read would never complete.
-    if has_quorum
-        && let (keys, prefix, Some(overlay)) = read_overlay(store, prefix, is_expected, timeout).await
+    if has_quorum && let (keys, prefix, Some(overlay)) = Box::pin(find_overlay(args, store, advertised)).await
     {
         let leases = &overlay.in_use;
         if overlay.network.is_some() || !leases.is_empty() {
@@ -353,6 +354,32 @@ async fn read_backups(store: &v3::Client, roster: &[Host]) -> Option<backups::Ba
     Some(section)
 }
 
+/// Chooses the network, and calls [`read_overlay`] for it. `advertised` are the members' client URLs.
+async fn find_overlay(
+    args: &HealthArgs,
+    store: &v3::Client,
+    advertised: Vec<String>,
+) -> (Keys, String, Option<OverlayReport>) {
+    let timeout = connect::total_timeout(&args.store);
+    let local = LocalNetworks::find(&args.store, advertised);
+    let prefix = args.prefix.as_deref().unwrap_or_else(|| local.default_prefix()).trim_end_matches('/');
+
+    // A store may be used without an overlay, but an overlayd, a managed cluster or a custom `--prefix`
+    // implies one.
+    let is_expected = local.is_store_used() || args.strict && (is_managed() || prefix != NETWORK_PREFIX);
+    let (keys, prefix, report) = read_overlay(store, prefix, is_expected, timeout).await;
+
+    // An overlayd may reach this store under another name, and its network must not go unchecked.
+    if report.is_none() && args.prefix.is_none() {
+        for other in local.other_prefixes() {
+            if let (keys, prefix, Some(report)) = read_overlay(store, other, false, timeout).await {
+                return (keys, prefix, Some(report));
+            }
+        }
+    }
+    (keys, prefix, report)
+}
+
 /// Locates the network's keys and checks them. Returns the key client, the actual prefix and the report. The
 /// report is `None` if there is no overlay network and `is_expected` is false.
 async fn read_overlay(
@@ -369,8 +396,10 @@ async fn read_overlay(
         Ok(Ok((mut state, found))) => {
             if is_expected && state.is_empty() {
                 let key = format!("{prefix}/config");
-                let line =
-                    format!("there is no network config: write it to the key {key}, or correct --prefix");
+                let line = format!(
+                    "there is no network config: write it to the key {key}, or set --prefix to overlayd's \
+                     -etcd-prefix"
+                );
                 state.problems.add(Code::ConfigInvalid, [key], line);
             }
             return (found.keys, found.prefix, (!state.is_empty()).then(|| overlay::evaluate(&state)));
@@ -386,11 +415,6 @@ impl HealthArgs {
         let fails = !is_healthy || self.strict && problems.any(Problems::is_serious);
         if fails { Exit::Failure } else { Exit::Success }
     }
-}
-
-/// Returns whether this machine belongs to a cluster that was installed with `cli cluster`.
-fn is_managed() -> bool {
-    Path::new(hosts::FILE).exists() || own_cluster::uses_inventory_file()
 }
 
 /// How long an endpoint may take to present its certificate, after it has failed to list the members.

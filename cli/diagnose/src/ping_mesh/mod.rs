@@ -86,9 +86,9 @@ attempts in which both hosts took part; otherwise it is `not tested`. `cli help 
 Exit codes: 0 every probed path works; 1 one fails or is not tested, or there are fewer than two hosts; 2 \
     usage")]
 pub struct PingMeshArgs {
-    /// Key prefix of the overlay network in the store
-    #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
-    prefix: String,
+    /// Key prefix of the overlay network in the store [default: the local overlayd's, or /coreos.com/network]
+    #[arg(long, value_name = "KEY")]
+    prefix: Option<String>,
     /// Number of probes from each host to every other host
     #[arg(long, value_name = "N", default_value_t = 3)]
     count: u32,
@@ -185,7 +185,7 @@ async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Option<(M
     if args.kube.is_given() {
         return Ok(Some((kube::gather(args, request).await?, String::new())));
     }
-    let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(None) };
+    let Some(network) = Network::open(&args.store, args.prefix.as_deref()).await? else { return Ok(None) };
     let Network { store, keys, prefix, report_timeout, .. } = &network;
     let state = network.with_timeout(NetworkState::read(keys, prefix, false)).await?;
     let state = state.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?;

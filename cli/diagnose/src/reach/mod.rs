@@ -62,9 +62,9 @@ pub struct ReachArgs {
     /// List the recent connections that `cli cluster up --isolate` would block
     #[arg(long, conflicts_with_all = ["from", "kubernetes"])]
     if_isolated: bool,
-    /// Key prefix of the overlay network in the store
-    #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
-    prefix: String,
+    /// Key prefix of the overlay network in the store [default: the local overlayd's, or /coreos.com/network]
+    #[arg(long, value_name = "KEY")]
+    prefix: Option<String>,
     #[command(flatten)]
     accepted: AcceptArgs,
     #[command(flatten)]
@@ -114,7 +114,7 @@ async fn run_async(args: &ReachArgs, out: &mut (dyn Write + Send)) -> Result<Exi
         return Box::pin(explain(&kube::reach::open(&args.kube, &args.store).await?, endpoints, args, out))
             .await;
     }
-    let Some(hosts) = Box::pin(containers::reach::open(&args.store, &args.prefix)).await? else {
+    let Some(hosts) = Box::pin(containers::reach::open(&args.store, args.prefix.as_deref())).await? else {
         return Ok(Exit::Usage);
     };
     if let Some(endpoints) = endpoints {

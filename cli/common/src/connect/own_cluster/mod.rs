@@ -18,7 +18,7 @@ use crate::hosts::locate::{Inventory, Scope, named_cluster};
 
 pub use self::admin::{Access, is_found as uses_inventory_file, is_in_memory_file, open};
 pub(crate) use self::local::member_binary;
-pub use self::local::prefer_overlayd;
+pub use self::local::{LocalNetworks, prefer_overlayd};
 
 const SETTINGS: &str = "/etc/weft";
 /// The variables that get defaults: endpoints, CA, certificate and key. Each is followed by its aliases.
@@ -62,6 +62,11 @@ fn default_values(has_files: bool) -> anyhow::Result<Option<Vec<String>>> {
 /// inventory.
 pub fn has_endpoints() -> bool {
     is_set(VARIABLES[0], &env_var) || own_host_defaults().is_some()
+}
+
+/// Returns whether this machine belongs to a cluster that was installed with `cli cluster`.
+pub fn is_managed() -> bool {
+    Path::new(crate::hosts::FILE).exists() || uses_inventory_file()
 }
 
 /// Returns whether variables name the CA, a certificate and its key.

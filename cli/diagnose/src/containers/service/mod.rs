@@ -68,9 +68,9 @@ Exit codes: 0 success; 1 refused, or the store is unreachable; 2 usage")]
 pub struct ServiceArgs {
     #[command(subcommand)]
     command: ServiceCommand,
-    /// Key prefix of the overlay network in the store
-    #[arg(long, global = true, value_name = "KEY", default_value = hosts::NETWORK_PREFIX)]
-    prefix: String,
+    /// Key prefix of the overlay network in the store [default: the local overlayd's, or /coreos.com/network]
+    #[arg(long, global = true, value_name = "KEY")]
+    prefix: Option<String>,
     #[command(flatten)]
     pub store: StoreArgs,
 }
@@ -246,7 +246,9 @@ pub fn run(args: &ServiceArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
 }
 
 async fn run_async(args: &ServiceArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
-    let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(Exit::Usage) };
+    let Some(network) = Network::open(&args.store, args.prefix.as_deref()).await? else {
+        return Ok(Exit::Usage);
+    };
     let Network { store, keys, prefix, .. } = &network;
     let snapshot = network.with_timeout(Snapshot::read(store, keys, prefix)).await??;
     let (cluster, inventory) = (snapshot.cluster(), &snapshot.inventory);

@@ -61,6 +61,22 @@ pub(super) fn daemons(daemon: Daemon) -> Vec<Found> {
     found
 }
 
+/// Asks the daemons as a user other than root, who cannot find out whether they run in a container.
+///
+/// The result only shows that a daemon uses a store, and must not direct a command. So it has only endpoints.
+pub(super) fn unverified_daemons(daemon: Daemon) -> Vec<Found> {
+    let ask = |name: &String| {
+        let stream = connect(name).ok()?;
+        let listener = socket::getsockopt(&stream, sockopt::PeerCredentials).ok()?;
+        if !is_trusted(Uid::from_raw(listener.uid())) {
+            return None;
+        }
+        let settings = LocalSettings { endpoints: read(&stream)?.endpoints, ..LocalSettings::default() };
+        Some(Found { pid: listener.pid(), is_root: false, settings: Some(settings) })
+    };
+    socket_names(daemon).iter().filter_map(ask).collect()
+}
+
 /// Returns the TCP addresses on which the processes of root and of the daemons' accounts listen.
 pub(super) fn trusted_listeners() -> Vec<SocketAddr> {
     const UID_COLUMN: usize = 7;
@@ -99,14 +115,15 @@ fn receive(stream: &UnixStream) -> Option<Found> {
         return None;
     }
 
-    let read = || {
-        stream.set_nonblocking(false).ok()?;
-        stream.set_read_timeout(Some(DEFAULT_DIAL_TIMEOUT)).ok()?;
-        let mut message = Vec::new();
-        stream.take(MAX_MESSAGE_BYTES).read_to_end(&mut message).ok()?;
-        LocalSettings::decode(&message)
-    };
-    Some(Found { pid: listener.pid(), is_root: uid.is_root(), settings: read() })
+    Some(Found { pid: listener.pid(), is_root: uid.is_root(), settings: read(stream) })
+}
+
+fn read(stream: &UnixStream) -> Option<LocalSettings> {
+    stream.set_nonblocking(false).ok()?;
+    stream.set_read_timeout(Some(DEFAULT_DIAL_TIMEOUT)).ok()?;
+    let mut message = Vec::new();
+    stream.take(MAX_MESSAGE_BYTES).read_to_end(&mut message).ok()?;
+    LocalSettings::decode(&message)
 }
 
 fn is_trusted(uid: Uid) -> bool {

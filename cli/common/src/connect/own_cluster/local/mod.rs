@@ -3,9 +3,12 @@
 //! 1. A command for the network uses overlayd's store, which has that network's keys.
 //! 2. If a trusted process listens on the default endpoint, that store is used, as etcdctl would use it.
 //! 3. Otherwise the store of this host's members is used, or else that of its overlayd.
+//!
+//! [`LocalNetworks`] supplies the default of `--prefix` from the same answers.
 
 mod ask;
 mod choose;
+mod networks;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,7 +20,9 @@ use time::OffsetDateTime;
 use weft_common::local_settings::{Daemon, LocalSettings};
 use weft_common::url::is_tls;
 
+use self::ask::Found;
 use self::choose::Undecided;
+pub use self::networks::LocalNetworks;
 use super::{SETTINGS, admin::certificates};
 use crate::output::print_stderr;
 
@@ -55,8 +60,21 @@ pub(crate) fn member_binary() -> Option<PathBuf> {
     Some(binary.to_str()?.trim_end_matches(" (deleted)").into())
 }
 
+/// Asks the overlayd processes only once, because one that does not respond delays the command.
+fn overlayds() -> &'static [Found] {
+    static FOUND: OnceLock<Vec<Found>> = OnceLock::new();
+
+    FOUND.get_or_init(|| {
+        if geteuid().is_root() {
+            ask::daemons(Daemon::Overlayd)
+        } else {
+            ask::unverified_daemons(Daemon::Overlayd)
+        }
+    })
+}
+
 fn find() -> Result<Option<LocalSettings>, Undecided> {
-    let of_overlayd = || Ok(choose::unanimous(&ask::daemons(Daemon::Overlayd))?.cloned());
+    let of_overlayd = || Ok(choose::unanimous(overlayds())?.cloned());
     if IS_FOR_NETWORK.load(Ordering::Relaxed)
         && let Ok(Some(settings)) = of_overlayd()
     {
