@@ -16,7 +16,7 @@ services:
     x-hosts: web2
     init: true
     restart: unless-stopped
-    volumes: [data:/data]
+    volumes: [data:/data, cache:/cache]
     healthcheck: {test: busybox netstat -ltn | busybox grep -q 5432, interval: 1s}
     command: [sh, -c, 'test "$$(busybox cat /data/format)" -gt $$V && exit 1
       ; echo $$V >/data/format; exec busybox nc -ll -p 5432 -e sh']
@@ -34,6 +34,7 @@ services:
     command: [sleep, '9999']
 volumes:
   data:
+  cache:
 "#;
 
 /// The service has no restart policy.
@@ -65,7 +66,9 @@ fn releases(site: &Site<'_>) -> Result<()> {
     let expect_data = |format_and_schema: &str| {
         site.expect("cli exec db.shop busybox cat /data/format /data/schema | xargs", 0, format_and_schema)
     };
-    site.ok("V=1 SCHEMA=a cli deploy shop --yes; cli volume backup shop --yes | gzip >one.tar.gz")?;
+    // The cache that the backup lacks must not keep a restore from returning to the release.
+    site.ok("V=1 SCHEMA=a cli deploy shop --yes")?;
+    site.ok("cli volume backup shop --exclude shop_cache --yes | gzip >one.tar.gz")?;
 
     // The newer job may be the reason for the restore, so it runs only on request.
     site.ok("V=1 SCHEMA=b cli deploy shop --yes; cli volume restore shop one.tar.gz --yes")?;
@@ -90,7 +93,7 @@ fn releases(site: &Site<'_>) -> Result<()> {
     site.expect("V=1 SCHEMA=b cli deploy shop", 0, "shop is up to date")?;
 
     site.ok("V=2 SCHEMA=b cli deploy shop --yes; V=3 SCHEMA=b cli deploy shop --yes")?;
-    site.expect("cli volume restore shop one.tar.gz", 3, "The hosts no longer have that release")?;
+    site.expect("cli volume restore shop one.tar.gz --yes", 3, "The hosts no longer have that release")?;
 
     let prune = block("docs/guides/volumes.md#deleting-old-data", 0)?.command()?;
     site.expect(&format!("{prune} --yes"), 0, "_data.weft-old3")?;

@@ -68,7 +68,8 @@ Examples:
   cli volume restore shop --restic-env restic.env --host web2      in a new cluster
 
 The present data stays until all of the backup is unpacked and verified, and is then kept as an old copy. \
-If the images have changed since the backup, the project returns to its release. See `cli help volumes`.
+If the images have changed since the backup, the project returns to its release, or the restore refuses. \
+See `cli help volumes`.
 
 Exit codes: 0 success; 1 incomplete, a dump is not loaded, or a restart has failed; 2 usage; 3 nothing was \
 changed")]

@@ -1,8 +1,9 @@
 //! Decides which release runs on restored data. The jobs run again, because one may be a migration. A newer
-//! image or job may convert the data at once, so a restore returns to the backup's release if it can.
+//! image or job may convert the data at once, so a restore returns to the backup's release, or refuses.
 
 use std::{collections::BTreeSet, slice};
 
+use anyhow::{Result, ensure};
 use cli_protocol::projects::{
     Container, CopyMode,
     release::{History, Release, Service},
@@ -41,6 +42,8 @@ pub(crate) struct Restoring<'a> {
     pub(crate) history: &'a History,
     /// Whether the operator has passed `--keep-release`.
     pub(crate) keeps_release: bool,
+    /// Whether the operator has passed `--missing`, in order to go on with the data that has survived.
+    pub(crate) is_for_missing: bool,
 }
 
 /// Returns whether the services that both releases have run the same images, even under another name. Other
@@ -121,38 +124,87 @@ impl<'a> Restoring<'a> {
         needs
     }
 
-    /// Returns the sequel of restoring `items`, and the notes that the operator must read beforehand.
-    pub(crate) fn decide(self, items: &[Item], world: &World) -> (Sequel, Vec<String>) {
+    /// Returns the sequel of restoring `items`, and the notes that the operator must read beforehand. Fails
+    /// if another release than the backup's would run on the data, unless the operator has asked for that.
+    pub(crate) fn decide(self, items: &[Item], world: &World) -> Result<(Sequel, Vec<String>)> {
         let project = self.project;
         let Some(current) = &self.history.current else {
             let note = |saved| format!("the backup is from {}", rollback::summary(project, saved, None));
-            return (Sequel::Restart, self.saved.map(note).into_iter().collect());
+            return Ok((Sequel::Restart, self.saved.map(note).into_iter().collect()));
         };
 
-        let mut notes = Vec::new();
         let reason = match self.target() {
-            Some(target) => match obstacle_to_return(target, items, world) {
+            Some(target) => match self.obstacle_to_return(target, items, world) {
                 Some(obstacle) => format!("The restore cannot return to it, because {obstacle}"),
-                None => return (Sequel::Return(target.clone()), notes),
+                None => return Ok((Sequel::Return(target.clone()), Vec::new())),
             },
             None if self.keeps_release => "--keep-release does not return to it".to_owned(),
             None => "The hosts no longer have that release".to_owned(),
         };
-
-        match self.saved {
-            _ if self.runs_saved_images() && self.target().is_none() => {}
-            Some(saved) => notes.push(format!(
-                "the backup is from {}. {reason}, so the present release may convert the restored data. To \
-                 prevent that, run `cli stop {project}` before the restore, and deploy that release after it",
-                rollback::summary(project, saved, Some(current))
-            )),
-            None => notes.push(
-                "the backup does not record its release. If the images have changed since, the present ones \
-                 may convert the restored data"
-                    .to_owned(),
-            ),
+        if self.runs_saved_images() && self.target().is_none() {
+            return Ok(self.keep(current, items, world, Vec::new()));
         }
 
+        let risk = match self.saved {
+            Some(saved) => format!(
+                "the backup is from {}. {reason}, so the present release may convert the restored data",
+                rollback::summary(project, saved, Some(current))
+            ),
+            None => "the backup does not record its release. If the images have changed since, the present \
+                     ones may convert the restored data"
+                .to_owned(),
+        };
+        ensure!(
+            self.keeps_release || self.is_for_missing,
+            "{risk}. To accept that, add --keep-release. To prevent it, run `cli stop {project}`, restore \
+             with --keep-release, and deploy the backup's release"
+        );
+
+        let note = format!(
+            "{risk}. To prevent that, run `cli stop {project}` before the restore, and deploy the backup's \
+             release after it"
+        );
+        Ok(self.keep(current, items, world, vec![note]))
+    }
+
+    /// Returns why the `target` cannot run on the restored data, and on the data that stays as it is.
+    fn obstacle_to_return(self, target: &Release, items: &[Item], world: &World) -> Option<String> {
+        let untouched = volumes::untouched(items, world);
+        for own in &untouched {
+            let shown = volumes::shown(&own.key, &world.ledger, &world.project_dir);
+            if self.is_for_missing {
+                return Some(format!(
+                    "{shown} is not restored, and the present release may have converted it"
+                ));
+            }
+
+            // The rollout would refuse to start a service without its data, but only after the swap.
+            let copies = || untouched.iter().chain(items).filter(|copy| copy.key == own.key);
+            for (name, service) in &target.services {
+                if service.total_replicas() == 0 || !Usage::of_service(name, service).mounts(&own.key) {
+                    continue;
+                }
+                if !copies().any(|copy| service.replicas.contains_key(&copy.host)) {
+                    return Some(format!("{shown} has moved to {} since", own.host));
+                }
+                if service.replicas.contains_key(&own.host)
+                    && let Some(doubt) = volumes::doubt(own, world)
+                {
+                    return Some(format!("{shown} {doubt}"));
+                }
+            }
+        }
+        obstacle(target, items, world)
+    }
+
+    /// Returns the sequel with which the `current` release stays, and adds to the `notes`.
+    fn keep(
+        self,
+        current: &Release,
+        items: &[Item],
+        world: &World,
+        mut notes: Vec<String>,
+    ) -> (Sequel, Vec<String>) {
         let jobs: Vec<&String> = jobs(current).collect();
         if jobs.is_empty() && !has_dump(items) {
             return (Sequel::Restart, notes);
@@ -186,14 +238,6 @@ impl<'a> Restoring<'a> {
             && is_in_place
             && obstacle(&involved, items, world).is_none()
     }
-}
-
-fn obstacle_to_return(target: &Release, items: &[Item], world: &World) -> Option<String> {
-    if let Some(own) = volumes::untouched(items, world).first() {
-        let shown = volumes::shown(&own.key, &world.ledger, &world.project_dir);
-        return Some(format!("{shown} is not restored, and the present release may have converted it"));
-    }
-    obstacle(target, items, world)
 }
 
 /// Returns why a release cannot run on its recorded hosts, and on the restored data.

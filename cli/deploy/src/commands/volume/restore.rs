@@ -157,6 +157,7 @@ fn restoring<'a>(session: &'a Session<'_>, manifest: &'a Manifest, args: &Restor
         saved: manifest.release.as_ref(),
         history: &session.history,
         keeps_release: args.keep_release,
+        is_for_missing: args.missing,
     }
 }
 
@@ -193,7 +194,7 @@ impl Restore {
 
         let hosts = || session.cluster.docker_hosts();
         source.check_hosts(hosts().filter(|host| items.iter().any(|item| item.host == host.name())))?;
-        let (sequel, mut notes) = restoring(session, &source.manifest, args).decide(&items, world);
+        let (sequel, mut notes) = restoring(session, &source.manifest, args).decide(&items, world)?;
         check_dumps(session, &source.manifest, &items, sequel.release(world))?;
         let users = Users::new(sequel.users(&items, world), world);
         users.check_others(session, &items, false).await?;

@@ -47,14 +47,33 @@ fn world(history: &History) -> World {
     }
 }
 
+fn restoring<'a>(saved: Option<&'a Release>, history: &'a History) -> Restoring<'a> {
+    Restoring { project: "shop", saved, history, keeps_release: false, is_for_missing: false }
+}
+
+fn outcome(restoring: Restoring<'_>, world: &World) -> Result<(Sequel, String)> {
+    let (sequel, notes) = restoring.decide(&volumes::items_of(&"shop_data".into(), None, "web1"), world)?;
+    Ok((sequel, notes.join("\n")))
+}
+
 fn decide(saved: Option<&Release>, history: &History, world: &World) -> (Sequel, String) {
-    let restoring = Restoring { project: "shop", saved, history, keeps_release: false };
-    let (sequel, notes) = restoring.decide(&volumes::items_of(&"shop_data".into(), None, "web1"), world);
-    (sequel, notes.join("\n"))
+    outcome(restoring(saved, history), world).unwrap()
+}
+
+fn refusal(saved: Option<&Release>, history: &History, world: &World) -> String {
+    outcome(restoring(saved, history), world).unwrap_err().to_string()
+}
+
+/// Returns a world that also has `shop_files` on this host.
+fn world_with_files(history: &History, host: &str) -> World {
+    let mut world = world(history);
+    world.ledger.data.insert("shop_files".into(), from_value(json!({"current": {host: ""}})).unwrap());
+    world.hosts.get_mut(host).unwrap().survey.data.insert("shop_files".to_owned());
+    world
 }
 
 #[test]
-fn other_images_never_start_on_restored_data_without_a_note() {
+fn other_images_start_on_restored_data_only_on_request() {
     let history = history(release("two", ""), release("three", ""));
     let world = world(&history);
 
@@ -63,12 +82,21 @@ fn other_images_never_start_on_restored_data_without_a_note() {
         decide(Some(&release("two", "x")), &history, &world),
         (Sequel::Return(release("two", "")), String::new())
     );
-    for (saved, note) in [
+    for (saved, risk) in [
         (Some(&release("one", "")), "db has the image one (one) instead of three (three)"),
         (None, "does not record its release"),
     ] {
-        let (sequel, notes) = decide(saved, &history, &world);
-        assert!(sequel == Sequel::RunJobs && notes.contains(note), "{sequel:?} {notes}");
+        let text = refusal(saved, &history, &world);
+        assert!(text.contains(risk), "{text}");
+        assert!(text.contains("add --keep-release"), "{text}");
+
+        let plain = restoring(saved, &history);
+        for asked in [Restoring { keeps_release: true, ..plain }, Restoring { is_for_missing: true, ..plain }]
+        {
+            let (sequel, notes) = outcome(asked, &world).unwrap();
+            assert_eq!(sequel, Sequel::RunJobs);
+            assert!(notes.contains(risk), "{notes}");
+        }
     }
 }
 
@@ -86,9 +114,7 @@ fn job_that_has_changed_since_the_backup_does_not_run_on_its_data() {
 #[test]
 fn host_of_a_job_is_needed_unless_the_job_has_run_on_the_saved_data() {
     let history = history(release("one", ""), release("two", ""));
-    let needs = |saved: Option<&Release>| {
-        Restoring { project: "shop", saved, history: &history, keeps_release: false }.needs(&[])
-    };
+    let needs = |saved: Option<&Release>| restoring(saved, &history).needs(&[]);
 
     let mut saved_while_due = release("two", "");
     mark_jobs_due(&mut saved_while_due);
@@ -116,21 +142,43 @@ fn restore_undoes_an_unfinished_deployment() {
 }
 
 #[test]
-fn earlier_release_does_not_start_without_its_files_or_on_newer_data() {
+fn restore_refuses_if_the_earlier_release_lacks_its_files() {
     let history = history(release("one", ""), release("two", ""));
-    let mut without_files = world(&history);
-    without_files.hosts.get_mut("web1").unwrap().survey.revisions.retain(|(_, own)| own.as_str() == "two");
+    let mut world = world(&history);
+    world.hosts.get_mut("web1").unwrap().survey.revisions.retain(|(_, own)| own.as_str() == "two");
 
-    let mut with_more_data = world(&history);
-    let record = from_value(json!({"current": {"web2": ""}})).unwrap();
-    with_more_data.ledger.data.insert("shop_files".into(), record);
+    let text = refusal(history.previous.as_ref(), &history, &world);
+    assert!(text.contains("web1 no longer has"), "{text}");
+}
 
-    for (world, why) in
-        [(without_files, "web1 no longer has"), (with_more_data, "shop_files is not restored")]
-    {
-        let (sequel, notes) = decide(history.previous.as_ref(), &history, &world);
-        assert!(sequel == Sequel::RunJobs && notes.contains(why), "{sequel:?} {notes}");
-    }
+#[test]
+fn data_that_is_not_restored_keeps_the_present_release_only_with_missing() {
+    let history = history(release("one", ""), release("two", ""));
+    let (saved, world) = (history.previous.as_ref(), world_with_files(&history, "web2"));
+    assert_eq!(decide(saved, &history, &world).0, Sequel::Return(release("one", "")));
+
+    let for_missing = Restoring { is_for_missing: true, ..restoring(saved, &history) };
+    let (sequel, notes) = outcome(for_missing, &world).unwrap();
+    assert_eq!(sequel, Sequel::RunJobs);
+    assert!(notes.contains("shop_files is not restored"), "{notes}");
+}
+
+#[test]
+fn restore_refuses_if_the_earlier_release_would_lack_data_that_is_not_restored() {
+    let mut saved = release("one", "");
+    let mount = json!({"target": "/files", "data": {"volume": "shop_files"}, "is_writable": true});
+    saved.services.get_mut("db").unwrap().mounts.push(from_value(mount).unwrap());
+    let history = history(saved.clone(), release("two", ""));
+
+    let mut world = world_with_files(&history, "web1");
+    assert_eq!(decide(Some(&saved), &history, &world).0, Sequel::Return(saved.clone()));
+
+    world.hosts.get_mut("web1").unwrap().survey.data.remove("shop_files");
+    let text = refusal(Some(&saved), &history, &world);
+    assert!(text.contains("shop_files no longer exists on web1"), "{text}");
+
+    let text = refusal(Some(&saved), &history, &world_with_files(&history, "web2"));
+    assert!(text.contains("shop_files has moved to web2"), "{text}");
 }
 
 #[test]
