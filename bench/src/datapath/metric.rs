@@ -90,10 +90,6 @@ pub(super) enum Route {
     Published,
     /// From a container to the other host's own address, masqueraded.
     Outside,
-    /// `Published` with `-datapath-fast-path-external=false`.
-    PublishedOff,
-    /// `Outside` with `-datapath-fast-path-external=false`.
-    OutsideOff,
 }
 
 /// A row of the table, written `METRIC` or `METRIC@ROUTE`.
@@ -131,11 +127,9 @@ impl Row {
         if self.route == Route::Direct { title.to_owned() } else { format!("{}: {title}", name(&self.route)) }
     }
 
-    /// Returns the testbed settings that this row needs: the underlay MTU and an optional extra flag for
-    /// overlayd.
-    pub(super) fn testbed_settings(self) -> (u32, Option<&'static str>) {
-        let is_off = matches!(self.route, Route::PublishedOff | Route::OutsideOff);
-        (self.metric.mtu(), is_off.then_some("-datapath-fast-path-external=false"))
+    /// Returns the underlay MTU that this row needs.
+    pub(super) fn mtu(self) -> u32 {
+        self.metric.mtu()
     }
 }
 

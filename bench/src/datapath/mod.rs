@@ -43,8 +43,7 @@ pub(crate) struct DatapathBenchArgs {
     /// Measure only these rows, separated by commas: METRIC or METRIC@ROUTE.
     ///
     /// Metrics besides the default: tcp16, udp1400, nginx, ping, jumbo1, jumbo4. Routes: direct, service,
-    /// local, local-service, published, outside; and with -datapath-fast-path-external=false: published-off,
-    /// outside-off.
+    /// local, local-service, published, outside.
     #[arg(long, value_parser = Row::parse, value_delimiter = ',')]
     #[arg(default_value = "redis1,redis50,tcp1,tcp4,pingpong,udp64,bulk,connect,flows")]
     only: Vec<Row>,
@@ -97,12 +96,11 @@ pub(crate) fn run(args: &DatapathBenchArgs) -> Result<BenchReport> {
     let mut samples = Vec::new();
     let mut method = method(args);
     let rows = if args.routes { Row::for_all_routes() } else { args.only.clone() };
-    // Consecutive rows that need the same MTU and overlayd flag share a testbed.
-    for group in rows.chunk_by(|a, b| a.testbed_settings() == b.testbed_settings()) {
-        let (mtu, flag) = group[0].testbed_settings();
-        method.extend(flag.map(|flag| format!("routes that end in -off: with {flag}")));
+    // Consecutive rows that need the same MTU share a testbed.
+    for group in rows.chunk_by(|a, b| a.mtu() == b.mtu()) {
+        let mtu = group[0].mtu();
         let hosts = [testbed::hosts(mtu, args.whole)?, testbed::hosts(mtu, args.whole)?];
-        let testbed = Testbed::new(args, mtu, flag, &hosts)?;
+        let testbed = Testbed::new(args, mtu, &hosts)?;
         for round in 1..=args.rounds {
             for &row in group {
                 samples.push(measure_row(args, &testbed, row, round)?);

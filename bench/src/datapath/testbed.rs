@@ -128,8 +128,8 @@ impl<'h> Pair<'h> {
             Route::Service => (&local.ns, &remote.ns, SERVICES[0]),
             Route::Local => (&local.ns, &neighbour.ns, neighbour.address),
             Route::LocalService => (&local.ns, &neighbour.ns, SERVICES[1]),
-            Route::Published | Route::PublishedOff => (&hosts[0].ns, &remote.ns, PUBLISHED),
-            Route::Outside | Route::OutsideOff => (&local.ns, &hosts[1].ns, hosts[1].address),
+            Route::Published => (&hosts[0].ns, &remote.ns, PUBLISHED),
+            Route::Outside => (&local.ns, &hosts[1].ns, hosts[1].address),
         };
         Path { from, to, address: address.into() }
     }
@@ -163,11 +163,10 @@ impl<'h> Network<'h> {
     pub(super) fn start(setup: &Setup<'_>, hosts: &'h [Host; 2]) -> Result<Self> {
         let mut store = Cluster::single(&hosts[0].ns, Server::Weft, hosts[0].address)?;
         store.start()?;
-        let mut backend = match setup.backend {
+        let backend = match setup.backend {
             "direct" => json!({"Type": "vxlan", "DirectRouting": true, "StrictDirectRouting": true}),
             name => json!({"Type": name}),
         };
-        backend["ExternalFastPath"] = true.into();
         let config = json!({"Network": "172.17.0.0/16", "Backend": backend});
         store.members[0].endpoint().set(CONFIG_KEY, &config.to_string())?;
         let (first, local) = Daemon::start(setup, &hosts[0], hosts[0].address)?;
@@ -212,12 +211,11 @@ impl<'h> Testbed<'h> {
     pub(super) fn new(
         args: &DatapathBenchArgs,
         mtu: u32,
-        flag: Option<&str>,
         [flannel_hosts, overlayd_hosts]: &'h [[Host; 2]; 2],
     ) -> Result<Self> {
         let flannel =
             baseline::flannel(flannel_hosts.each_ref(), &args.backend.replace("direct", "host-gw"), mtu)?;
-        let flags: Vec<&str> = args.flags().into_iter().chain(flag).collect();
+        let flags = args.flags();
         let overlayd = programs::ours("overlayd")?;
         let setup = Setup {
             backend: &args.backend,

@@ -22,7 +22,7 @@ use weft_tests::wait::TIMEOUT;
 use weft_tests::{command, pki, programs};
 
 pub(super) const MEMBERS: usize = HOSTS.len();
-const CONFIG: &str = r#"{"Network": "10.77.0.0/16", "Backend": {"Type": "vxlan", "Datapath": "rust", "ExternalFastPath": true}}"#;
+const CONFIG: &str = r#"{"Network": "10.77.0.0/16", "Backend": {"Type": "vxlan", "Datapath": "rust"}}"#;
 
 #[derive(Clone, Copy)]
 pub(super) struct Rival<'a> {
