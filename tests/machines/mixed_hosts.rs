@@ -106,10 +106,13 @@ fn direct_routing_ends_when_a_host_joins_whose_switch_port_drops_it() -> Result<
             .ok()?;
         site.run_expecting("cli cluster up --yes --direct-routing", &["mesh is complete"])?;
         ensure!(is_direct()?);
-        // overlayd has just restarted, and turns that path on only when the firewall rules have stopped
-        // changing.
-        wait_for("the external fast path", SOON, || {
-            expect_stdout(&machines[0].run("cli overlay datapath")?, "external fast path on for TCP")
+        // overlayd has just restarted, and turns the fast path on only when the firewall rules have
+        // stopped changing.
+        wait_for("the fast path", SOON, || {
+            let report = machines[0].run("cli overlay datapath")?;
+            ensure!(!report.ok()?.contains("slow path while"), "{report}");
+            ensure!(!report.ok()?.contains("TCP stays on the slow path"), "{report}");
+            expect_stdout(&report, "fast path on at")
         })?;
 
         site.fabric.outside.nft(

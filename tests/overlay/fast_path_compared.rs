@@ -17,7 +17,7 @@ use weft_tests::flows::udp::set_option;
 use weft_tests::flows::{check_no_checksum_errors, payload_filter};
 use weft_tests::ns::Namespace;
 use weft_tests::rng::Rng;
-use weft_tests::testbed::{A, B, HOST_GW, KERNEL, RUST, RUST_OUTSIDE, VXLAN};
+use weft_tests::testbed::{A, B, HOST_GW, KERNEL, RUST, VXLAN};
 use weft_tests::trips::{CHECKSUM_AT_SOURCE, CHECKSUM_ON_ARRIVAL, Family, Trip, Trips, with_both_families};
 use weft_tests::wait::{SOON, wait_for};
 
@@ -31,22 +31,17 @@ const SIZES: [usize; 5] = [300, 1, 64, 701, 1350];
 
 #[test]
 fn fast_path_matches_the_kernel_with_vxlan() -> Result<()> {
-    compare(0, VXLAN, RUST, Ipv6::InOverlay)
+    compare(0, VXLAN, Ipv6::InOverlay)
 }
 
 #[test]
-fn fast_path_matches_the_kernel_with_vxlan_and_external_traffic() -> Result<()> {
-    compare(1, VXLAN, RUST_OUTSIDE, Ipv6::InOverlay)
-}
-
-#[test]
-fn fast_path_matches_the_kernel_with_host_gw_and_external_traffic() -> Result<()> {
-    compare(2, HOST_GW, RUST_OUTSIDE, Ipv6::InOverlay)
+fn fast_path_matches_the_kernel_with_host_gw() -> Result<()> {
+    compare(2, HOST_GW, Ipv6::InOverlay)
 }
 
 #[test]
 fn fast_path_matches_the_kernel_with_ipv6_outside_the_overlay() -> Result<()> {
-    compare(3, VXLAN, RUST_OUTSIDE, Ipv6::Outside)
+    compare(3, VXLAN, Ipv6::Outside)
 }
 
 /// Where the containers get their IPv6 addresses from.
@@ -56,11 +51,11 @@ enum Ipv6 {
     Outside,
 }
 
-fn compare(test: u64, backend: &str, flags: &[&str], ipv6: Ipv6) -> Result<()> {
+fn compare(test: u64, backend: &str, ipv6: Ipv6) -> Result<()> {
     let seed: u64 = std::env::var("WEFT_FAULT_SEED").map_or(Ok(1), |text| text.parse())?;
     let fabrics = [Fabric::new(&HOSTS[..2])?, Fabric::new(&HOSTS[..2])?];
     // The source ports of masqueraded flows are compared too.
-    let [kernel, fast] = [KERNEL, flags].map(|flags| [flags, &["-ip-masq-fully-random-disable"]].concat());
+    let [kernel, fast] = [KERNEL, RUST].map(|flags| [flags, &["-ip-masq-fully-random-disable"]].concat());
     let new = if ipv6 == Ipv6::InOverlay { Trips::new } else { Trips::with_ipv6_outside_the_overlay };
     let networks = [new(&fabrics[0], backend, &kernel)?, new(&fabrics[1], backend, &fast)?];
     // Namespaces that receive mirrored packets must not forward them.

@@ -183,7 +183,10 @@ fn each_part_of_an_address_is_translated_in_both_directions() -> Result<()> {
     for (listening, (from, _, target, dialled, source)) in (7000..).zip(cases) {
         let path = testbed.path(from, if from == A { B } else { A });
         let ports = Ports { listening, dialled: Some(SocketAddr::from(dialled)), source: 0 };
-        let seen = check_fast_path_at(path, ports, &through(&testbed.nodes)).context(target.clone())?;
+        // Host B takes its slow path if it sees one of host A's own addresses.
+        let is_between_containers = dialled.0 != bridge && source != base;
+        let hosts = if is_between_containers { &testbed.nodes[..] } else { &testbed.nodes[A..=A] };
+        let seen = check_fast_path_at(path, ports, &through(hosts)).context(target.clone())?;
         ensure!(seen == source, "{target}: the receiver sees the source {seen}");
     }
     Ok(())

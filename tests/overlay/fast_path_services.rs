@@ -1,5 +1,5 @@
-//! Tests the eBPF fast path for traffic through Kubernetes-style Services (NAT), between the containers of
-//! one host, and to and from external addresses.
+//! Tests the eBPF fast path for traffic through Kubernetes-style Services (NAT), and between the containers
+//! of one host.
 
 use std::io::{ErrorKind, Read, Write};
 use std::slice;
@@ -8,12 +8,12 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use nix::errno::Errno;
 use weft_tests::fabric::{Fabric, HOSTS, NIC_LIKE_OFFLOADS};
-use weft_tests::fast_path::{check_not_taken, counts_during, in_a_second, sent_by, wait_listed, wait_taken};
+use weft_tests::fast_path::{counts_during, in_a_second, sent_by, wait_listed, wait_taken};
 use weft_tests::flows::connection::Connection;
 use weft_tests::flows::stamped::{FlowOptions, SAMPLE_SIZE, StampedFlow, wait_for_arrivals};
 use weft_tests::flows::udp::{SocketPair, datagrams};
 use weft_tests::flows::{Path, Ports};
-use weft_tests::testbed::{A, B, HOST_GW, RUST, RUST_OUTSIDE, VXLAN, WIREGUARD};
+use weft_tests::testbed::{A, B, HOST_GW, RUST, VXLAN, WIREGUARD};
 use weft_tests::trips::Trip::{
     self, Direct, Hairpin, Local, LocalService, Masqueraded, Outside, Published, Service,
 };
@@ -25,34 +25,29 @@ use crate::fast_path_rules::{conntrack_entry, iptables_dual_stack, wait_entry_ex
 
 #[test]
 fn services_use_the_fast_path_with_vxlan() -> Result<()> {
-    check_with_each_offload(VXLAN, RUST, &[Service, Masqueraded])
+    check_with_each_offload(VXLAN, &[Service, Masqueraded])
 }
 
 #[test]
 fn services_use_the_fast_path_with_host_gw() -> Result<()> {
-    check_with_each_offload(HOST_GW, RUST, &[Service])
+    check_with_each_offload(HOST_GW, &[Service])
 }
 
 #[test]
 fn services_use_the_fast_path_with_wireguard() -> Result<()> {
-    check_with_each_offload(WIREGUARD, RUST, &[Service])
+    check_with_each_offload(WIREGUARD, &[Service])
 }
 
 #[test]
 fn containers_of_one_host_use_the_fast_path() -> Result<()> {
-    check_with_each_offload(VXLAN, RUST, &[Local, LocalService])
-}
-
-#[test]
-fn external_traffic_uses_the_fast_path_when_enabled() -> Result<()> {
-    check_with_each_offload(VXLAN, RUST_OUTSIDE, &[Published, Outside])
+    check_with_each_offload(VXLAN, &[Local, LocalService])
 }
 
 /// Checks that the `chosen` kinds of traffic take the fast path with each offload setting. NAT must update
 /// both kinds of checksum: a partial one that is offloaded to the NIC, and a complete one.
-fn check_with_each_offload(backend: &str, flags: &[&str], chosen: &[Trip]) -> Result<()> {
+fn check_with_each_offload(backend: &str, chosen: &[Trip]) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let trips = Trips::new(&fabric, backend, flags)?;
+    let trips = Trips::new(&fabric, backend, RUST)?;
     for (offloads, [begin, end]) in
         [("tso on", CHECKSUM_ON_ARRIVAL), (NIC_LIKE_OFFLOADS, CHECKSUM_AT_SOURCE), ("tx off", ["", ""])]
     {
@@ -69,19 +64,6 @@ fn check_with_each_offload(backend: &str, flags: &[&str], chosen: &[Trip]) -> Re
             );
         }
         trips.containers().iter().try_for_each(|container| container.ns.sh(end))?;
-    }
-    Ok(())
-}
-
-#[test]
-fn external_traffic_uses_the_slow_path_when_disabled() -> Result<()> {
-    let fabric = Fabric::new(&HOSTS[..2])?;
-    let trips = Trips::new(&fabric, VXLAN, &["-datapath=rust", "-datapath-fast-path-external=false"])?;
-    drop(trips.testbed.flows_on_the_fast_path(FlowOptions::default())?);
-    for (trip, family) in with_both_families(&[Published, Outside]) {
-        let (path, ports) = trips.open(trip, family)?;
-        check_not_taken(&trips.directions(trip), || check_fast_path_at(path, ports, &[]).map(drop))
-            .with_context(|| format!("{trip:?}, {family:?}"))?;
     }
     Ok(())
 }
@@ -156,8 +138,8 @@ fn client_port_can_be_reused_immediately_for_another_endpoint() -> Result<()> {
     )
 }
 
-/// Reconnects only after the conntrack entry has been closed. An earlier SYN is held back for as long as
-/// overlayd sends heartbeats, which `tests/machines/fast_path.sh` tests on virtual time.
+/// Reconnects only after the conntrack entry has been closed. An earlier SYN is held back for up to a
+/// second, which `tests/machines/fast_path.sh` tests on virtual time.
 #[test]
 fn client_port_can_be_reused_after_a_reset() -> Result<()> {
     check_port_reuse(Connection::reset, true)
@@ -196,7 +178,7 @@ fn check_port_reuse(end: fn(Connection) -> Result<()>, has_resets: bool) -> Resu
 #[test]
 fn reset_from_either_side_closes_the_conntrack_entry_of_a_nat_connection() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let trips = Trips::new(&fabric, VXLAN, RUST_OUTSIDE)?;
+    let trips = Trips::new(&fabric, VXLAN, RUST)?;
     iptables_dual_stack(trips.host(), "-I DOCKER-USER -m conntrack --ctstate INVALID -j DROP")?;
     let mut ended = Vec::new();
     for (trip, family) in with_both_families(&[Service, Masqueraded, LocalService, Published, Outside]) {
@@ -204,7 +186,11 @@ fn reset_from_either_side_closes_the_conntrack_entry_of_a_nat_connection() -> Re
             let (path, ports) = trips.open(trip, family)?;
             let mut connection = Connection::at(path, ports)?;
             let name = format!("{trip:?}, {family:?}, by the {by}");
-            wait_connection_on_fast_path(&trips, trip, &connection).context(name.clone())?;
+            if matches!(trip, Published | Outside) {
+                connection.exchange(1 << 20).context(name.clone())?;
+            } else {
+                wait_connection_on_fast_path(&trips, trip, &connection).context(name.clone())?;
+            }
             conntrack_entry(trips.host(), path.address, ports.listening)?;
             if by == "server" {
                 std::mem::swap(&mut connection.client, &mut connection.server);

@@ -12,7 +12,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use weft_tests::command;
 use weft_tests::fabric::{Container, Fabric, HOSTS, Host, ROUTER, ping};
-use weft_tests::fast_path::{in_a_second, through, wait_external_enabled, wait_taken};
+use weft_tests::fast_path::{in_a_second, through, wait_taken, wait_tcp_enabled};
 use weft_tests::flows::connection::Connection;
 use weft_tests::flows::stamped::{StampedFlow, wait_for_arrivals};
 use weft_tests::flows::{self, numbered::NumberedFlow};
@@ -22,8 +22,7 @@ use weft_tests::ns::Namespace;
 use weft_tests::testbed::RUST;
 use weft_tests::wait::{SILENCE, SOON, TIMEOUT, wait_for};
 
-const CONFIG: &str =
-    r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan", "ExternalFastPath": true}}"#;
+const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 const UNBLOCKED_MESSAGE: &str = "the overlay's packets are no longer blocked";
 /// The final arguments of an iptables command that accepts all traffic between containers.
 const ACCEPT_OVERLAY: &str = "-s 172.17.0.0/16 -d 172.17.0.0/16 -j ACCEPT";
@@ -389,7 +388,7 @@ fn check_firewall_applies_to_fast_path(
         node.start_with(RUST)?;
     }
     wait_reachable(containers)?;
-    wait_external_enabled(&nodes[1])?;
+    wait_tcp_enabled(&nodes[1])?;
     let [forward, reverse] = [(&containers[0], &containers[1]), (&containers[1], &containers[0])]
         .map(|(from, to)| flows::Path { from: &from.ns, to: &to.ns, address: to.address.into() });
     // These firewalls reject packets that conntrack considers invalid, and conntrack sees few packets of this

@@ -671,41 +671,43 @@ fn reach_says_when_nothing_listens() -> Result<()> {
 }
 
 #[test]
-fn published_port_of_a_remote_replica_uses_the_fast_path_with_vxlan() -> Result<()> {
-    check_transit_on_the_fast_path(VXLAN)
+fn published_port_of_a_remote_replica_takes_the_slow_path_with_vxlan() -> Result<()> {
+    check_transit_on_the_slow_path(VXLAN)
 }
 
 #[test]
-fn published_port_of_a_remote_replica_uses_the_fast_path_with_host_gw() -> Result<()> {
-    check_transit_on_the_fast_path(HOST_GW)
+fn published_port_of_a_remote_replica_takes_the_slow_path_with_host_gw() -> Result<()> {
+    check_transit_on_the_slow_path(HOST_GW)
 }
 
 #[test]
-fn published_port_of_a_remote_replica_uses_the_fast_path_with_wireguard() -> Result<()> {
-    check_transit_on_the_fast_path(WIREGUARD)
+fn published_port_of_a_remote_replica_takes_the_slow_path_with_wireguard() -> Result<()> {
+    check_transit_on_the_slow_path(WIREGUARD)
 }
 
-fn check_transit_on_the_fast_path(backend: &str) -> Result<()> {
+fn check_transit_on_the_slow_path(backend: &str) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     fabric.set_offloads(NIC_LIKE_OFFLOADS)?;
-    let backend = backend.replace('}', r#", "ExternalFastPath": true}"#);
-    let fixture = Fixture::new(&fabric, &backend, "--publish 80:9000")?;
+    let fixture = Fixture::new(&fabric, backend, "--publish 80:9000")?;
     fixture.wait_for_rules(&[FAR])?;
 
     // These packets pass no container of the first host, so its status does not count them.
-    let host = &fabric.hosts[A].ns;
-    host.nft("table inet slow { chain c { type filter hook forward priority 0; counter accept; }; }")?;
+    let rules = "table inet slow { chain c { type filter hook forward priority 0; counter accept; }; }";
+    fabric.hosts.iter().try_for_each(|host| host.ns.nft(rules))?;
 
     for (target, _) in published()? {
         let path = Path { from: &fabric.outside, to: fixture.ns(FAR), address: fixture.address(FAR, target) };
         let connection = Connection::at(path, Ports { listening: 9000, dialled: Some(target), source: 0 })?;
-        wait_for("the fast path in both directions", SOON, || {
-            let before = host.nft_packet_count("inet slow")?;
+        for host in &fabric.hosts {
+            let before = host.ns.nft_packet_count("inet slow")?;
             [1, 64, 1301, 100_000].repeat(25).into_iter().try_for_each(|bytes| connection.exchange(bytes))?;
-            let forwarded = host.nft_packet_count("inet slow")? - before;
-            ensure!(forwarded < 20, "the firewall saw {forwarded} packets of 100 exchanges with {target}");
-            Ok(())
-        })?;
+            let forwarded = host.ns.nft_packet_count("inet slow")? - before;
+            ensure!(
+                forwarded >= 200,
+                "{} saw {forwarded} packets of 100 exchanges with {target}",
+                host.address
+            );
+        }
 
         connection.close()?;
         [path.from, path.to].into_iter().try_for_each(check_no_checksum_errors)?;

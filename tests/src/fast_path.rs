@@ -103,14 +103,17 @@ pub fn wait_listed(node: &Node<'_>, list: &str, port: &str) -> Result<()> {
     })
 }
 
-/// Waits until overlayd considers the host's rules safe for the external fast path.
+/// Waits until overlayd has read the host's current rules, and lets TCP take the fast path.
 ///
 /// # Errors
 /// Fails if the wait times out.
-pub fn wait_external_enabled(node: &Node<'_>) -> Result<()> {
-    wait_for("the external fast path", SOON, || {
+pub fn wait_tcp_enabled(node: &Node<'_>) -> Result<()> {
+    wait_for("the fast path for TCP", SOON, || {
         let status = status(node)?;
-        ensure!(status["external"]["tcp"] == true, "{status}");
+        let reason = status["reason"].to_string();
+        ensure!(status["on"] == true, "{status}");
+        ensure!(!reason.contains("TCP stays on the slow path"), "{status}");
+        ensure!(!reason.contains("rules are changing"), "{status}");
         Ok(())
     })
 }

@@ -25,9 +25,6 @@ pub const B: usize = 1;
 pub const K: usize = 2;
 /// The flags for the Rust data path.
 pub const RUST: &[&str] = &["-datapath=rust"];
-/// The flags for the Rust data path, with the fast path also enabled for published ports and external
-/// traffic.
-pub const RUST_OUTSIDE: &[&str] = &["-datapath=rust", "-datapath-fast-path-external"];
 /// The flags for the kernel data path.
 pub const KERNEL: &[&str] = &["-datapath=kernel"];
 /// The flags for the user-space data path. With them, the fixtures also simulate a kernel that is too old for
@@ -40,8 +37,6 @@ pub const DATA_PATH_COMBINATIONS: [[&[&str]; 3]; 3] =
 
 /// The `Backend` object of a network config for VXLAN.
 pub const VXLAN: &str = r#"{"Type": "vxlan"}"#;
-/// The `Backend` object for VXLAN, with the external fast path wherever it is safe.
-pub const VXLAN_EXTERNAL: &str = r#"{"Type": "vxlan", "ExternalFastPath": true}"#;
 /// The `Backend` object for `host-gw`.
 pub const HOST_GW: &str = r#"{"Type": "host-gw"}"#;
 /// The `Backend` object for `wireguard`.

@@ -155,9 +155,10 @@ impl<'f> Trips<'f> {
         [&self.testbed.containers[A], &self.neighbour, &self.testbed.containers[B]]
     }
 
-    /// Returns both directions through each host that the trip crosses.
+    /// Returns both directions through each host that the trip crosses. B is left out of a masqueraded trip,
+    /// because it sees A's own address, and so keeps that trip on the slow path.
     pub fn directions(&self, trip: Trip) -> Vec<HostDirection<'_>> {
-        let is_remote = matches!(trip, Trip::Direct | Trip::Service | Trip::Masqueraded);
+        let is_remote = matches!(trip, Trip::Direct | Trip::Service);
         through(&self.testbed.nodes[..=if is_remote { B } else { A }])
     }
 

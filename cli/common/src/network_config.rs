@@ -24,6 +24,7 @@ const KEYS_WITHOUT_CONTAINER_RESTART: [&str; 16] = [
     "PublishedPortsOnly",
     "Backend.Datapath",
     "Backend.DirectRouting",
+    // This key is ignored, but `cli cluster up` of Weft 0.8.0 has stored it.
     "Backend.ExternalFastPath",
     "Backend.GBP",
     "Backend.Learning",

@@ -157,7 +157,7 @@ fn learned_entry(bytes: &[u8]) -> FlowEntry {
 }
 
 #[test]
-fn only_overlay_traffic_is_eligible_unless_external_traffic_is_enabled() {
+fn only_traffic_of_the_overlays_containers_is_eligible() {
     for (from, to, outbound, inbound) in [
         ("172.21.1.130", "172.22.2.2", true, false),
         ("172.21.1.130", "172.21.1.127", true, false),
@@ -165,6 +165,13 @@ fn only_overlay_traffic_is_eligible_unless_external_traffic_is_enabled() {
         ("172.21.1.130", "172.24.0.1", false, false),
         ("172.23.255.254", "172.21.1.130", false, true),
         ("192.0.2.1", "172.21.1.130", false, false),
+        // The first two addresses of a subnet belong to its host.
+        ("172.21.1.130", "172.22.2.0", false, false),
+        ("172.22.2.0", "172.21.1.130", false, false),
+        ("172.22.2.129", "172.21.1.130", false, false),
+        ("fd00:17:0:2::", "fd00:17:0:1::2", false, false),
+        ("fd00:17:0:1::2", "fd00:17:0:2::1", false, false),
+        ("fd00:17:0:1::2", "fd00:17:0:2:0:1:0:1", true, false),
         ("fd00:17:0:1::2", "fd00:17:0:2::2", true, false),
         ("fd00:17:0:1::2", "fd00:18::2", false, false),
         ("fd00:17:0:2::2", "fd00:17:0:1::2", false, true),
@@ -172,11 +179,7 @@ fn only_overlay_traffic_is_eligible_unless_external_traffic_is_enabled() {
         let bytes = ip_packet(from, to, None, HEAD_BYTES);
         let flow = parse(&bytes).flow;
         assert!(!inbound || !settings().ignores_inbound(&read_at(&bytes, 0)));
-        assert!(
-            !Settings { external_flows: Protocols::ALL, ..settings() }.ignores_inbound(&read_at(&bytes, 0))
-        );
         let allowed = |settings: Settings| [settings.allows_outbound(&flow), settings.allows_inbound(&flow)];
-        assert_eq!(allowed(Settings { external_flows: Protocols::ALL, ..settings() }), [true, true]);
         assert_eq!(allowed(settings()), [outbound, inbound], "from {from} to {to}");
         assert_eq!(
             allowed(Settings::default()),
@@ -411,15 +414,23 @@ fn flow_that_a_container_only_routes_is_not_cached() {
     assert!(!is_cacheable("10.8.0.2"));
 }
 
-/// Tries every pair of addresses, translation, ingress and egress, with the most permissive settings.
+/// Tries every pair of addresses, translation, ingress and egress.
 #[test]
-fn only_flows_with_an_end_in_the_hosts_subnet_are_cached() {
-    let permissive = Settings { external_flows: Protocols::ALL, transit_flows: Protocols::ALL, ..settings() };
-    // The first address of each family is in the host's subnet.
-    let ipv4 = ["172.21.1.130", "172.22.2.2", "10.88.0.2", "0.0.0.0", "255.255.255.255"];
-    let ipv6 = ["fd00:17:0:1::2", "fd00:17:0:2::2", "fd00:d::2", "::", "fe80::2"];
-    let only_ipv4 = Settings { ipv6: Prefixes::default(), ..permissive };
-    let only_ipv6 = Settings { ipv4: Prefixes::default(), ..permissive };
+fn only_flows_between_a_local_container_and_another_container_are_cached() {
+    // Each family begins with a local and a remote container, and the addresses of their hosts.
+    let ipv4 = [
+        "172.21.1.130",
+        "172.22.2.2",
+        "172.21.1.129",
+        "172.22.2.0",
+        "10.88.0.2",
+        "0.0.0.0",
+        "255.255.255.255",
+    ];
+    let ipv6 =
+        ["fd00:17:0:1::2", "fd00:17:0:2::2", "fd00:17:0:1::1", "fd00:17:0:2::", "fd00:d::2", "::", "fe80::2"];
+    let only_ipv4 = Settings { ipv6: Prefixes::default(), ..settings() };
+    let only_ipv6 = Settings { ipv4: Prefixes::default(), ..settings() };
 
     for (addresses, with_family, without_family) in
         [(ipv4, only_ipv4, only_ipv6), (ipv6, only_ipv6, only_ipv4)]
@@ -440,7 +451,9 @@ fn only_flows_with_an_end_in_the_hosts_subnet_are_cached() {
                     let case = format!("{before:?} from {ingress:?} as {after:?}, to a port: {to_port}");
                     assert!(!sampled.is_cacheable(&packet, to_port, &without_family), "{case}");
                     if sampled.is_cacheable(&packet, to_port, &with_family) {
-                        assert!([before, after].as_flattened().contains(&addresses[0]), "{case}");
+                        let ends = [before[0], after[1]];
+                        assert!(ends.contains(&addresses[0]), "{case}");
+                        assert!(ends.iter().all(|end| addresses[..2].contains(end)), "{case}");
                         cached += 1;
                     }
                 }
@@ -534,9 +547,6 @@ fn only_untranslated_destinations_outside_the_overlay_count_as_external() {
         let sampled = sample(&ip_packet(from, to, None, 0), NOW);
         let packet = parse(&ip_packet(from, translated, None, 0));
         assert_eq!(sampled.has_left_overlay(&packet, &settings()), expected, "{to}");
-        assert!(
-            !sampled.has_left_overlay(&packet, &Settings { external_flows: Protocols::ALL, ..settings() })
-        );
     }
 }
 
@@ -579,14 +589,8 @@ fn sample_with_other_header_changes_is_not_cached() {
         let sample = sample(&bytes, NOW);
         let passed = forwarded(&bytes);
         let is_cached = |bytes: &[u8]| {
-            let is_accepted = |packet| {
-                sample.matches(&packet, HASH)
-                    && sample.is_cacheable(
-                        &packet,
-                        false,
-                        &Settings { external_flows: Protocols::ALL, ..settings() },
-                    )
-            };
+            let is_accepted =
+                |packet| sample.matches(&packet, HASH) && sample.is_cacheable(&packet, false, &settings());
             parse_with(bytes, 0, 0).is_some_and(is_accepted)
         };
         assert!(is_cached(&passed) && !is_cached(&bytes));
@@ -598,9 +602,12 @@ fn sample_with_other_header_changes_is_not_cached() {
             let mut changed = passed.clone();
             changed[offset] ^= 1 << bit;
             let is_accepted = is_cached(&changed);
+            // Another destination is cached only if it is a remote container too.
+            let is_remote =
+                parse_with(&changed, 0, 0).is_some_and(|packet| settings().allows_outbound(&packet.flow));
             assert_eq!(
                 is_accepted,
-                is_translated || is_psh_or_cwr,
+                (is_translated && is_remote) || is_psh_or_cwr,
                 "bit {bit} of byte {offset} in {passed:?}"
             );
         }
@@ -736,29 +743,5 @@ proptest! {
         }
         let [one, other] = [0, 0xff].map(|stale| parse_with(&bytes[..length], segment, stale).filter(|packet| packet.is_eligible));
         prop_assert_eq!(one, other);
-    }
-}
-
-#[test]
-fn transit_is_allowed_only_between_an_external_client_and_a_remote_replica() {
-    let [client, host, base, replica, other] =
-        ["192.0.2.9", "192.0.2.1", "172.21.1.128", "172.22.2.2", "172.22.3.2"];
-    for (before, after, expected) in [
-        ([client, host], [base, replica], true),
-        ([replica, base], [host, client], true),
-        ([client, host], [client, host], false),
-        ([other, replica], [other, replica], false),
-        ([other, base], [base, replica], false),
-    ] {
-        let allows = |transit_flows, tcp: Option<TcpHeader>| {
-            let [before, after] =
-                [before, after].map(|[from, to]| parse(&ip_packet(from, to, tcp.clone(), 0)).flow);
-            Settings { transit_flows, ..settings() }.allows_transit(&before, &after)
-        };
-
-        assert_eq!(allows(Protocols::TCP, Some(ack_header())), expected, "{before:?} to {after:?}");
-        assert_eq!(allows(Protocols::ALL, None), expected, "{before:?} to {after:?}");
-        assert!(!allows(Protocols::TCP, None));
-        assert!(!allows(Protocols::NONE, Some(ack_header())));
     }
 }

@@ -62,9 +62,15 @@ impl Prefixes {
         self.local.mask[0] != 0
     }
 
-    /// Returns whether the address is in the overlay, but outside this host's subnet.
-    fn is_remote<const WORDS: usize>(&self, address: &Address) -> bool {
-        self.network.contains::<WORDS>(address) && !self.local.contains::<WORDS>(address)
+    /// Returns whether the address is in the overlay, and is not one of the first two of a host's subnet.
+    /// Those belong to the host, which also masquerades external clients to them.
+    fn is_container<const WORDS: usize>(&self, address: &Address) -> bool {
+        let host_bits = |word: usize| {
+            let lowest_bit = if word == WORDS - 1 { 1_u32.to_be() } else { 0 };
+            address[word] & !self.local.mask[word] & !lowest_bit
+        };
+        self.network.contains::<WORDS>(address)
+            && (0..WORDS).any(|word| value_barrier(host_bits(word).into()) != 0)
     }
 }
 
@@ -140,13 +146,9 @@ pub struct Settings {
     pub decap_flags: u64,
     /// The protocols that may take the fast path.
     pub protocols: Protocols,
-    /// The protocols whose flows may also come from, or go to, addresses outside the overlay.
-    pub external_flows: Protocols,
     /// Always 0. It is the key of the maps that have a single entry, because a key on the BPF stack would cost
     /// a speculation barrier.
     pub zero: u32,
-    /// The protocols whose external flows may also pass through this host to another host's container.
-    pub transit_flows: Protocols,
     /// Non-zero if the overlay device is an L3 device that needs a route attached to each packet, as `ipip`
     /// does.
     pub needs_route: u32,
@@ -189,54 +191,37 @@ impl Settings {
         }
     }
 
+    /// Returns whether an address of this IP version may belong to a container on any host of the overlay.
+    pub fn is_container(&self, address: &Address, version: u8) -> bool {
+        if version == 4 { self.ipv4.is_container::<1>(address) } else { self.ipv6.is_container::<4>(address) }
+    }
+
     /// Returns whether an address of this IP version belongs to another host's containers.
     fn is_remote(&self, address: &Address, version: u8) -> bool {
-        if version == 4 { self.ipv4.is_remote::<1>(address) } else { self.ipv6.is_remote::<4>(address) }
+        self.is_container(address, version) && !self.is_local(address, version)
     }
 
     /// Returns whether the flow's destination keeps it on the slow path, unless NAT changes that destination.
     pub fn is_external(&self, flow: &Flow) -> bool {
-        let address = &flow.destination;
-        !self.external_flows.includes(flow.protocol)
-            && !if flow.version == 4 {
-                self.ipv4.network.contains::<1>(address)
-            } else {
-                self.ipv6.network.contains::<4>(address)
-            }
+        !self.is_container(&flow.destination, flow.version)
     }
 
-    /// Returns whether [`Self::allows_inbound`] is certain to be false for the packet that begins with `head`.
-    /// This saves parsing the host's own IPv4 traffic.
+    /// Returns whether [`Self::allows_inbound`] is certain to be false for the packet that begins with
+    /// `head`. This saves parsing the host's own IPv4 traffic.
     pub fn ignores_inbound(&self, head: &[u8; HEAD_BYTES]) -> bool {
         let destination = [u32::from_ne_bytes(read_at(head, 16)), 0, 0, 0];
-        head[0] >> 4 == 4 && !self.external_flows.includes(head[9]) && !self.is_local(&destination, 4)
+        head[0] >> 4 == 4 && !self.is_local(&destination, 4)
     }
 
     /// Returns whether a flow that arrives from the network may take the fast path to a container.
     pub fn allows_inbound(&self, flow: &Flow) -> bool {
-        self.external_flows.includes(flow.protocol)
-            || self.is_local(&flow.destination, flow.version) && self.is_remote(&flow.source, flow.version)
+        self.is_local(&flow.destination, flow.version) && self.is_remote(&flow.source, flow.version)
     }
 
     /// Returns whether a container's flow may take the fast path to the network. `flow` has the addresses
     /// after NAT.
     pub fn allows_outbound(&self, flow: &Flow) -> bool {
-        self.external_flows.includes(flow.protocol) || self.is_remote(&flow.destination, flow.version)
-    }
-
-    /// Returns whether a flow may take the fast path from the network back to the network. That is allowed only
-    /// for a published port whose replica is on another host, which sees an address of this host's subnet.
-    pub fn allows_transit(&self, before: &Flow, after: &Flow) -> bool {
-        if !self.transit_flows.includes(before.protocol) {
-            return false;
-        }
-
-        let version = before.version;
-        if self.is_remote(&before.source, version) {
-            self.is_local(&before.destination, version) && !self.is_remote(&after.destination, version)
-        } else {
-            self.is_local(&after.source, version) && self.is_remote(&after.destination, version)
-        }
+        self.is_remote(&flow.destination, flow.version)
     }
 
     /// Returns whether the overlay has this IP version. overlayd reads no firewall rules of another one.

@@ -72,7 +72,7 @@ mod plain {
         u64: 8,
         packet::Flow: 40,
         endpoint::Endpoint: 28,
-        fast_path::Settings: 400,
+        fast_path::Settings: 392,
         fast_path::Activity: 16,
         fast_path::RawCpuState: 840,
         tunnel::PeerKey: 8,

@@ -122,18 +122,15 @@ impl Sample {
         // Routing decrements the TTL by 1. Bridging between two local containers leaves it unchanged.
         let ttl_decrement = before.ttl.wrapping_sub(after.ttl);
         packet.is_eligible
-            // Conntrack must see all packets of a flow that a container only routes, or for which it has an
-            // address outside the host's subnet. Such a flow has the host's short timeouts.
-            && (!from_port || settings.is_local(&before.source, before.version))
+            // The source before NAT and the destination after NAT are the flow's real ends. Unless both are
+            // containers, the flow has the host's short timeouts, and conntrack must see all of its packets.
+            && settings.is_container(&before.source, before.version)
+            && settings.is_container(&after.destination, after.version)
+            && settings.is_local(&before.source, before.version) == from_port
+            && settings.is_local(&after.destination, after.version) == to_port
+            && (from_port || to_port)
             && before.class == after.class
             && (ttl_decrement == 1 || (ttl_decrement == 0 && from_port && to_port))
-            && if to_port {
-                settings.is_local(&after.destination, after.version)
-            } else if from_port {
-                settings.allows_outbound(after)
-            } else {
-                settings.allows_transit(before, after)
-            }
             && !settings.helper_ports.matches_either(before, after)
     }
 }

@@ -80,7 +80,6 @@ pub struct FastPathReport {
     pub sent: PathCounts,
     /// All packets to containers, including those at excluded ports.
     pub received: PathCounts,
-    pub external: Option<ExternalReport>,
     pub flow_cache: Option<FlowCacheReport>,
 }
 
@@ -95,15 +94,6 @@ pub struct FlowCacheReport {
     pub is_full: bool,
     /// How long the cache has been full since overlayd started, in milliseconds.
     pub full_ms: u64,
-}
-
-/// Whether published ports and connections to external addresses use the fast path while that is on.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExternalReport {
-    pub tcp: bool,
-    pub udp: bool,
-    /// Why neither protocol uses it.
-    pub reason: String,
 }
 
 /// The number of packets on the wire that took each path through the host.

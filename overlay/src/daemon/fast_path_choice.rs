@@ -5,7 +5,7 @@ use overlay_api::config::Config;
 use overlay_api::config::network::{BackendConfig, NetworkConfig};
 use overlay_types::DatapathChoice;
 
-use crate::backend::fast_path::{Options, Policy};
+use crate::backend::fast_path::Options;
 
 /// Returns the options of the fast path, or why the host keeps the kernel's path and how to change that.
 pub(super) fn choose(config: &Config, network: &NetworkConfig) -> Result<Options, &'static str> {
@@ -28,11 +28,5 @@ pub(super) fn choose(config: &Config, network: &NetworkConfig) -> Result<Options
         return Err("it does not support Backend.GBP and Backend.Learning");
     }
 
-    let external = match (flags.fast_path_external, network.external_fast_path) {
-        (Some(true), _) => Policy::Always,
-        (Some(false), _) | (None, Some(false)) => Policy::Never,
-        (None, Some(true) | None) => Policy::WhenSafe,
-    };
-    let has_transit = flags.fast_path_external.or(network.external_fast_path) == Some(true);
-    Ok(Options { is_requested, external, has_transit, max_flows: flags.max_flows })
+    Ok(Options { is_requested, max_flows: flags.max_flows })
 }

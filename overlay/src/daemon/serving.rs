@@ -135,7 +135,7 @@ impl Startup<'_> {
         }
         let checks = stacks.iter().filter_map(|stack| stack.source_check.clone()).collect();
         let source = Arc::new(SourceCheckStatus { source, checks });
-        let source = setup.fast_path(&stacks, source, tasks)?;
+        let source = setup.fast_path(&stacks, &probe_contexts, source, tasks)?;
         self.status_tx.send_replace(Some(Arc::clone(&source)));
         let mtu = self.leases.containers_mtu(primary_mtu, ipv6_mtu);
         let env =

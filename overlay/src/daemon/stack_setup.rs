@@ -209,6 +209,7 @@ impl StackSetup<'_> {
     pub(super) fn fast_path(
         &self,
         stacks: &[Stack],
+        contexts: &[ProbeContext],
         source: Arc<dyn Source>,
         tasks: &mut JoinSet<()>,
     ) -> Result<Arc<dyn Source>, DaemonError> {
@@ -228,7 +229,8 @@ impl StackSetup<'_> {
         };
 
         let choice = fast_path_choice::choose(self.config, self.network);
-        let (source, task) = fast_path::start(host, choice, source);
+        let leases = contexts.iter().map(|context| context.targets.clone()).collect();
+        let (source, task) = fast_path::start(host, leases, choice, source);
         tasks.spawn(task);
         Ok(source)
     }

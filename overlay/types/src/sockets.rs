@@ -11,7 +11,6 @@ const DELIVERED: [&str; 2] = ["05", "06"];
 
 pub struct Socket<'a> {
     pub address: SocketAddr,
-    pub remote: SocketAddr,
     /// Whether the socket accepts new clients.
     pub is_listening: bool,
     /// Whether the socket is a connection whose peer may still expect data.
@@ -26,13 +25,7 @@ pub fn parse(line: &str) -> Option<Socket<'_>> {
     let is_listening = state == LISTEN || state == UNCONNECTED && remote.ends_with(":0000");
 
     let is_open = state != LISTEN && state != UNCONNECTED && !DELIVERED.contains(&state);
-    Some(Socket {
-        address: parse_address(local)?,
-        remote: parse_address(remote)?,
-        is_listening,
-        is_open,
-        inode,
-    })
+    Some(Socket { address: parse_address(local)?, is_listening, is_open, inode })
 }
 
 fn parse_address(text: &str) -> Option<SocketAddr> {

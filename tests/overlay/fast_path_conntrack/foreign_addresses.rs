@@ -48,9 +48,13 @@ fn check(network_config: &str) -> Result<()> {
     fabric.outside.nft(FAULT_RULES)?;
     let host = &fabric.hosts[A];
     host.ns.nft("table inet published { chain pre { type nat hook prerouting priority -101; }; }")?;
+    // Conntrack must already be on for both families, because overlayd writes no policy that turns it on.
+    host.ns.nft(&format!("add rule inet published pre tcp dport 9 dnat ip to {}", FOREIGN[0]))?;
+    host.ns.nft(&format!("add rule inet published pre tcp dport 9 dnat ip6 to {}", FOREIGN[1]))?;
     host.add_docker0("10.88.0.1/24", 1400)?;
     let mut container = host.add_container("box", "10.88.0.1/24", 1400)?;
     host.add_ipv6(&mut container, "fd00:d::1/64")?;
+    let neighbour = host.add_neighbour(&container)?;
 
     // overlayd tells its programs about the bridge's neighbours, so make these addresses neighbours first.
     let foreign: [IpAddr; 2] = [FOREIGN[0].parse()?, FOREIGN[1].parse()?];
@@ -60,26 +64,31 @@ fn check(network_config: &str) -> Result<()> {
 
     let overlay = Overlay::new(&fabric, network_config)?;
     let (_daemon, gateways) = start_overlayd(&overlay, &host.ns)?;
-    let mut in_overlay = Vec::new();
+    let mut in_overlay: Vec<IpAddr> = Vec::new();
     for gateway in gateways {
         let address = gateway.replace("1/", "2/");
         host.ns.ip(&format!("address add {gateway} dev docker0"))?;
         container.ns.ip(&format!("address add {address} dev eth0"))?;
+        neighbour.ns.ip(&format!("address add {} dev eth0", gateway.replace("1/", "3/")))?;
         in_overlay.push(address.split('/').next().context("no address")?.parse()?);
     }
 
     let status_socket = overlay.file("overlayd.sock");
     let mut visitor = Visitor { fabric: &fabric, container: &container.ns, status_socket, port: 7000 };
     for address in foreign {
-        // The fast path is on, and takes the same traffic for the overlay's addresses.
-        for address in &in_overlay {
-            let connection = visitor.connect(*address)?;
+        // The fast path is on, and takes the traffic between the overlay's addresses.
+        for &address in &in_overlay {
+            let connection = Connection::open(Path { from: &neighbour.ns, to: &container.ns, address })?;
             wait_for("packets to take the fast path", SOON, || {
                 let count = visitor.fast_path_packets(&connection)?;
                 ensure!(count > 1000, "only {count} packets of {address}");
                 Ok(())
             })?;
         }
+
+        let connection = Connection::open(Path { from: &neighbour.ns, to: &container.ns, address })?;
+        let count = visitor.fast_path_packets(&connection)?;
+        ensure!(count < 20, "{count} packets from the neighbour to {address} took the fast path");
 
         let mut connection = visitor.connect(address)?;
         let count = visitor.fast_path_packets(&connection)?;

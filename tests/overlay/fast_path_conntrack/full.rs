@@ -20,8 +20,9 @@ use weft_tests::testbed::{A, B, RUST, Testbed, VXLAN};
 use weft_tests::trips::{Trip, Trips, with_both_families};
 use weft_tests::wait::{SOON, TIMEOUT, wait_for};
 
-use super::dead::{close_silently, established_entries, wait_for_pass};
+use super::dead::established_entries;
 use super::faults::{Daemons, TINY_CACHE, during_churn, while_repeating};
+use crate::fast_path_rules::wait_entry_expires_soon;
 
 /// The servers' ports in the tests with many connections. Each has a thread, and its own table of file
 /// descriptors.
@@ -101,14 +102,18 @@ fn ports_are_reusable_after_more_resets_than_the_programs_can_record() -> Result
 
         // overlayd finds the old resets only now, and must not close the entries of the new connections.
         daemons.signal(Signal::SIGCONT)?;
-        wait_for_pass(&[&fabric.hosts[A].ns, &fabric.hosts[B].ns], path)?;
+        // Once it has handled a later reset, it has handled those too.
+        let later = Connection::at(path, Ports { listening: 7000, ..Ports::default() })?;
+        wait_taken(&through(&testbed.nodes), || later.exchange(1 << 20))?;
+        later.reset()?;
+        fabric.hosts.iter().try_for_each(|host| wait_entry_expires_soon(&host.ns, path.address, 7000))?;
         check_lasting_entries(&fabric, PORTS.len() * usize::from(EACH))?;
         crowd.run(greet)
     })
 }
 
 #[test]
-fn hundred_thousand_connections_keep_their_entries_until_they_die() -> Result<()> {
+fn hundred_thousand_connections_keep_their_entries_until_their_containers_are_gone() -> Result<()> {
     const EACH: u16 = 2000;
     let total = PORTS.len() * usize::from(EACH);
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -124,19 +129,16 @@ fn hundred_thousand_connections_keep_their_entries_until_they_die() -> Result<()
         let fast_packets = status(&testbed.nodes[A])?["sent"]["shortcut"].as_u64().unwrap_or(0);
         ensure!(fast_packets > total as u64 / 10, "only {fast_packets} packets have taken the fast path");
 
-        wait_for_pass(&[&fabric.hosts[A].ns, &fabric.hosts[B].ns], path)?;
-        crowd.run(|_, connections| {
-            for Connection { client, server } in connections.split_off(connections.len() / 2) {
-                close_silently(client)?;
-                close_silently(server)?;
-            }
-            Ok(())
-        })?;
-        wait_for("the release of the dead half", TIMEOUT, || {
+        crowd.run(greet)?;
+        check_lasting_entries(&fabric, total)?;
+
+        for (host, container) in fabric.hosts.iter().zip(&testbed.containers) {
+            host.ns.ip(&format!("link delete {}", container.port()))?;
+        }
+        wait_for("the release of the entries", TIMEOUT, || {
             thread::sleep(Duration::from_secs(2));
-            check_lasting_entries(&fabric, total / 2)
-        })?;
-        crowd.run(greet)
+            check_lasting_entries(&fabric, 0)
+        })
     })
 }
 

@@ -20,11 +20,11 @@ use std::thread;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use nix::sys::signal::Signal;
 use weft_tests::fabric::{Fabric, HOSTS};
-use weft_tests::fast_path::{counts_during, through, wait_external_enabled, wait_listed};
+use weft_tests::fast_path::{counts_during, through, wait_listed, wait_tcp_enabled};
 use weft_tests::nodes::Node;
 use weft_tests::ns::Namespace;
 use weft_tests::rng::Rng;
-use weft_tests::testbed::{A, B, KERNEL, RUST, VXLAN_EXTERNAL};
+use weft_tests::testbed::{A, B, KERNEL, RUST, VXLAN};
 use weft_tests::trips::{Family, Trip, Trips};
 use weft_tests::wait::{TIMEOUT, wait_for};
 
@@ -156,7 +156,7 @@ impl<'f> Comparison<'f> {
         for (host, container) in [A, A, B].into_iter().zip(self.networks[1].containers()) {
             wait_listed(&nodes[host], "ports", &container.port())?;
         }
-        wait_external_enabled(&nodes[A])
+        wait_tcp_enabled(&nodes[A])
     }
 
     /// Plays a phase of all lives at once, and checks that it uses the fast path.
@@ -240,7 +240,7 @@ fn network<'f>(fabric: &'f Fabric, flags: &[&str]) -> Result<Trips<'f>> {
         }
     }
 
-    let trips = Trips::new(fabric, VXLAN_EXTERNAL, flags)?;
+    let trips = Trips::new(fabric, VXLAN, flags)?;
     fabric.outside.nft(FAULT_RULES)?;
     trips.containers().iter().try_for_each(|container| container.ns.nft(FAULT_RULES))?;
     Ok(trips)

@@ -2,7 +2,7 @@
 //! no other connection ever has them.
 
 use std::io::Write as _;
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, ensure};
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER};
@@ -10,10 +10,9 @@ use weft_tests::fast_path::{wait_blocker_reported, wait_listed};
 use weft_tests::flows::connection::Connection;
 use weft_tests::flows::{Path, Ports};
 use weft_tests::ns::Namespace;
-use weft_tests::testbed::{A, B, KERNEL, RUST, RUST_OUTSIDE, Testbed, VXLAN};
+use weft_tests::testbed::{A, B, KERNEL, RUST, Testbed, VXLAN};
 use weft_tests::wait::{SOON, TIMEOUT, wait_for};
 
-use super::dead::{close_silently, established_entries};
 use super::player::FAULT_RULES;
 use crate::fast_path_rules::{conntrack_entry, wait_entry_lasts_days};
 
@@ -37,6 +36,7 @@ enum Route {
     FromHost,
     ToOtherHostsContainer,
     FromContainer,
+    FromContainerToOutside,
 }
 
 /// A stalled connection, with the server's address and port.
@@ -81,13 +81,18 @@ impl<'f> Fixture<'f> {
 
     fn stall(&mut self, route: Route) -> Result<Stalled> {
         self.opened += 1;
-        let port = 30_000 + self.opened;
+        // The rule for the forwarded ports would also translate a connection to the outside.
+        let first_port = if matches!(route, Route::FromContainerToOutside) { 31_000 } else { 30_000 };
+        let port = first_port + self.opened;
         let (host, outside) = (self.host(), &self.fabric.outside);
         let mut ports = Ports { listening: port, dialled: None, source: port };
         let path = match route {
             Route::ToHost => Path { from: outside, to: host, address: HOSTS[A].into() },
             Route::FromHost => Path { from: host, to: outside, address: ROUTER.into() },
             Route::FromContainer => self.testbed.path(A, B),
+            Route::FromContainerToOutside => {
+                Path { from: &self.testbed.containers[A].ns, to: outside, address: ROUTER.into() }
+            }
             Route::ToOtherHostsContainer => {
                 ports.dialled = Some((HOSTS[A], port).into());
                 Path { from: outside, ..self.testbed.path(A, B) }
@@ -123,7 +128,9 @@ impl<'f> Fixture<'f> {
     }
 
     fn check_all_routes(&mut self) -> Result<()> {
-        for route in [Route::ToHost, Route::FromHost, Route::ToOtherHostsContainer] {
+        for route in
+            [Route::ToHost, Route::FromHost, Route::ToOtherHostsContainer, Route::FromContainerToOutside]
+        {
             self.check_own_timeout(route)?;
         }
         self.check_raised_timeout(Route::FromContainer)
@@ -168,24 +175,62 @@ fn connection_loses_the_hosts_timeouts_before_it_can_take_the_fast_path() -> Res
     let host = fixture.host();
 
     // The exemptions expire when overlayd has been gone for long, as after a return to flanneld.
-    let expire: fn(&Namespace) -> Result<()> = |host| host.nft(&format!("flush set {TABLE} fast_path"));
-    let keep: fn(&Namespace) -> Result<()> = |_| Ok(());
-    for (route, meanwhile, flags) in
-        [(Route::FromContainer, expire, RUST), (Route::ToOtherHostsContainer, keep, RUST_OUTSIDE)]
-    {
-        fixture.testbed.nodes[A].stop()?;
-        meanwhile(host)?;
-        let Stalled(Connection { mut client, server: _server }, address, port) =
-            fixture.check_own_timeout(route)?;
+    fixture.testbed.nodes[A].stop()?;
+    host.nft(&format!("flush set {TABLE} fast_path"))?;
+    let Stalled(Connection { mut client, server: _server }, address, port) =
+        fixture.check_own_timeout(Route::FromContainer)?;
 
-        fixture.testbed.nodes[A].start_with(flags)?;
-        fixture.wait_for_fast_path()?;
-        wait_entry_lasts_days(host, address, port).with_context(|| format!("{route:?}"))?;
+    fixture.testbed.nodes[A].start()?;
+    fixture.wait_for_fast_path()?;
+    wait_entry_lasts_days(host, address, port)?;
+    client.write_all(b"still nobody?")?;
+    wait_entry_lasts_days(host, address, port).context("after more data")?;
+    fixture.check_raised_timeout(Route::FromContainer)
+}
+
+/// B sees the overlay address of A, which has masqueraded the client.
+#[test]
+fn external_client_gets_the_hosts_timeouts_on_the_containers_host_too() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut fixture = Fixture::new(&fabric)?;
+    let host = &fabric.hosts[B].ns;
+    wait_for("the policy on B", SOON, || {
+        host.sh(&format!("nft list table {TABLE} | grep 'ct timeout set'"))
+    })?;
+
+    let Stalled(_connection, address, port) = fixture.stall(Route::ToOtherHostsContainer)?;
+    wait_for("the kernel's default timeout", SOON, || {
+        let (state, seconds) = conntrack_entry(host, address, port)?;
+        ensure!(seconds <= 300, "{state} for {seconds} s");
+        Ok(())
+    })
+}
+
+/// Weft 0.8.0 sped up external connections, after which conntrack may take their data for unacknowledged.
+#[test]
+fn external_connections_of_0_8_0_keep_the_raised_timeouts() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut fixture = Fixture::new(&fabric)?;
+    let host = fixture.host();
+
+    fixture.testbed.nodes[A].stop()?;
+    let network = "172.17.0.0/16";
+    host.nft(&format!(
+        r#"flush chain {TABLE} new_connections
+        add rule {TABLE} new_connections ip saddr {network} return comment "{network}"
+        add rule {TABLE} new_connections ip daddr {network} return comment "{network}"
+        add rule {TABLE} new_connections ct timeout set "host""#
+    ))?;
+    let open = [fixture.stall(Route::FromContainerToOutside)?, fixture.stall(Route::ToOtherHostsContainer)?];
+
+    fixture.testbed.nodes[A].start()?;
+    fixture.wait_for_table(&format!(" in {network}"))?;
+    fixture.wait_for_fast_path()?;
+    for Stalled(Connection { mut client, server: _server }, address, port) in open {
         client.write_all(b"still nobody?")?;
-        wait_entry_lasts_days(host, address, port).with_context(|| format!("{route:?} after more data"))?;
-        fixture.check_raised_timeout(route)?;
+        wait_entry_lasts_days(host, address, port)?;
     }
-    Ok(())
+    fixture.check_all_routes()
 }
 
 /// Weft 0.8.0 gave the policy to some connections on the fast path.
@@ -230,57 +275,4 @@ fn policy_of_another_program_wins() -> Result<()> {
     ))?;
     wait_blocker_reported(&fixture.testbed.nodes[A], "nft list chain ip own c")?;
     fixture.check_own_timeout(Route::ToHost).map(drop)
-}
-
-/// The kernel's limit applies to all namespaces, so it cannot be lowered, and UDP flows fill the table.
-#[test]
-fn nearly_full_table_loses_the_longest_idle_entries_without_a_socket() -> Result<()> {
-    let fabric = Fabric::new(&HOSTS[..2])?;
-    let mut fixture = Fixture::new(&fabric)?;
-    let host = fixture.host();
-    fixture.restart(RUST_OUTSIDE)?;
-    fixture.wait_for_fast_path()?;
-
-    // Each connection's last packet leaves its entry as if it had been idle for that long.
-    let set_idle_seconds =
-        |seconds: u32| host.sysctl(&format!("{PREFIX}_established"), &(432_000 - seconds).to_string());
-    set_idle_seconds(100_000)?;
-    let live = Connection::at(fixture.testbed.path(A, B), Ports { listening: 7000, ..Ports::default() })?;
-    let mut ports = vec![7000];
-
-    // Host A cannot know that these connections are dead.
-    for idle_seconds in [1000, 10] {
-        set_idle_seconds(idle_seconds)?;
-        let Stalled(Connection { client, server }, _, port) = fixture.stall(Route::ToOtherHostsContainer)?;
-        close_silently(client)?;
-        close_silently(server)?;
-        ports.push(port);
-    }
-    set_idle_seconds(0)?;
-
-    let number = |name| {
-        Ok::<u32, anyhow::Error>(
-            host.run("sysctl", &format!("-n net.netfilter.{name}"))?.ok()?.trim().parse()?,
-        )
-    };
-    let flows = number("nf_conntrack_max")? / 100 * 91;
-    host.sysctl("net/netfilter/nf_conntrack_udp_timeout", "600")?;
-    host.enter(|| {
-        let socket = UdpSocket::bind("127.0.0.1:0")?;
-        (0..flows)
-            .try_for_each(|flow| socket.send_to(&[], (Ipv4Addr::from_bits(0x7f01_0000 + flow), 9)).map(drop))
-    })??;
-
-    wait_for("the last resort", TIMEOUT, || {
-        let mut kept: Vec<_> = established_entries(host)?
-            .into_iter()
-            .filter(|(_, seconds)| *seconds > 300_000)
-            .map(|(port, _)| port)
-            .collect();
-        kept.retain(|port| ports.contains(port));
-        kept.sort_unstable();
-        ensure!(kept == [ports[0], ports[2]], "{kept:?} of {ports:?} are kept");
-        Ok(())
-    })?;
-    live.exchange(1000)
 }

@@ -83,7 +83,7 @@ fn reset_that_is_handled_late_spares_a_connection_that_has_closed_in_order() -> 
 }
 
 /// Sends a RST with the addresses and ports of `end`, and an arbitrary sequence number.
-pub(super) fn send_stray_reset(namespace: &Namespace, end: &TcpStream, ttl: u8) -> Result<()> {
+fn send_stray_reset(namespace: &Namespace, end: &TcpStream, ttl: u8) -> Result<()> {
     let (from, to) = (end.local_addr()?, end.peer_addr()?);
     let (family, headers) = match (from.ip(), to.ip()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => {

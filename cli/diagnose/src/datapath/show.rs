@@ -28,19 +28,11 @@ pub(super) fn print_text(out: &mut dyn Write, report: &Report) -> io::Result<()>
 /// Prints whether the fast path is enabled, which ports are excluded from it, and how many packets have taken
 /// it.
 fn print_fast_path(out: &mut dyn Write, fast_path: &FastPathReport) -> io::Result<()> {
-    let FastPathReport { on, reason, ports, shaped_ports, sent, received, external, flow_cache } = fast_path;
+    let FastPathReport { on, reason, ports, shaped_ports, sent, received, flow_cache } = fast_path;
     let state = if *on { format!("on at {}", plural(ports.len(), "port")) } else { "OFF".to_owned() };
     let why = if reason.is_empty() { String::new() } else { format!(": {reason}") };
     writeln!(out)?;
     writeln!(out, "  fast path {state}{why}")?;
-    if *on && let Some(external) = external {
-        let state = match (external.tcp, external.udp) {
-            (true, true) => "on".to_owned(),
-            (true, false) => "on for TCP".to_owned(),
-            (false, _) => format!("off: {}", external.reason),
-        };
-        writeln!(out, "  external fast path {state}")?;
-    }
     if let Some(cache) = flow_cache {
         writeln!(out, "  flow cache {}", describe_flow_cache(cache))?;
     }

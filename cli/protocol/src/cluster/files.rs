@@ -246,7 +246,7 @@ pub fn network_config(network: Subnet, ipv6: Option<Subnet>, mtu: Option<u16>, e
     let mtu = mtu.map_or(String::new(), |mtu| format!(", \"MTU\": {mtu}"));
     format!(
         "{{\"Network\": \"{network}\"{ipv6}, \"PublishedPortsOnly\": true, \"Backend\": {{\"Type\": \
-         {backend}, \"Datapath\": \"rust\", \"ExternalFastPath\": true{mtu}}}}}"
+         {backend}, \"Datapath\": \"rust\"{mtu}}}}}"
     )
 }
 

@@ -19,7 +19,7 @@ const MIN_FLOWS: u32 = 16;
 const MAX_FLOWS: u32 = 1 << 22;
 
 /// Obsolete flags that are still accepted but have no effect.
-const OBSOLETE_FLAGS: [&str; 2] = ["datapath-inject", "datapath-tier"];
+const OBSOLETE_FLAGS: [&str; 3] = ["datapath-fast-path-external", "datapath-inject", "datapath-tier"];
 
 pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
     let choice = parsed.value("datapath");
@@ -52,7 +52,6 @@ pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
         cpus: cpus(parsed.value("datapath-cpus"), queues)?,
         source_check: parsed.bool("datapath-source-check"),
         fast_path: given_bool(parsed, "datapath-fast-path").unwrap_or(true),
-        fast_path_external: given_bool(parsed, "datapath-fast-path-external"),
         max_flows,
         user_space,
         obsolete_flags: OBSOLETE_FLAGS.into_iter().filter(|name| parsed.source(name).is_some()).collect(),
@@ -154,9 +153,6 @@ pub struct DatapathOptions {
     /// `-datapath-fast-path`: whether packets of established flows may bypass the host's bridge, firewall and
     /// routing.
     pub fast_path: bool,
-    /// `-datapath-fast-path-external`: whether the fast path also handles packets from and to addresses
-    /// outside the overlay. If it is `None`, the network config decides.
-    pub fast_path_external: Option<bool>,
     /// `-datapath-flows`: the capacity of the fast path's flow cache.
     pub max_flows: u32,
     /// `-datapath-user-space`: whether VXLAN is forwarded in user space although the kernel could do it.
@@ -176,7 +172,6 @@ impl Default for DatapathOptions {
             cpus: Vec::new(),
             source_check: true,
             fast_path: true,
-            fast_path_external: None,
             max_flows: 65_536,
             user_space: false,
             obsolete_flags: Vec::new(),

@@ -274,20 +274,13 @@ pub(crate) const FLAGS: &[Flag] = &[
          flow, and takes about 330 bytes of kernel memory",
     ),
     flag(
-        "datapath-fast-path-external",
-        Kind::Bool,
-        "",
-        "use the fast path for published ports and external connections even if a firewall rule needs all \
-         of their packets, or with false, never; by default, TCP uses it where the rules allow that. If \
-         given, it overrides Backend.ExternalFastPath",
-    ),
-    flag(
         "wireguard-implementation",
         Kind::Value,
         "auto",
         "wireguard backend: kernel, built-in, wireguard-go, or auto, which is kernel if the module is \
          available and otherwise built-in",
     ),
+    flag("datapath-fast-path-external", Kind::Bool, "false", "accepted; has no effect any more"),
     flag("datapath-inject", Kind::Bool, "true", "accepted; has no effect any more"),
     flag("datapath-tier", Kind::Value, "auto", "accepted; has no effect any more"),
     flag(

@@ -23,7 +23,7 @@ const GROUPS: &[Group] = &[
     ("Health and logging", &["healthz-*", "monitor-paths", "status-socket", "log-*", "v"]),
 ];
 
-const WITHOUT_EFFECT: &[&str] = &["datapath-inject", "datapath-tier"];
+const WITHOUT_EFFECT: &[&str] = &["datapath-fast-path-external", "datapath-inject", "datapath-tier"];
 
 /// The text that `-help` prints.
 pub fn usage() -> String {

@@ -154,7 +154,6 @@ fn the_data_path_is_chosen_and_tuned_by_flags() {
     let expected = DatapathOptions {
         wireguard: None,
         site: None,
-        fast_path_external: None,
         choice: Some(DatapathChoice::Rust),
         spin: Duration::ZERO,
         queues: 2,

@@ -26,6 +26,7 @@ const TOP_LEVEL_KEYS: &[&str] = &[
     "Backend",
 ];
 
+/// `ExternalFastPath` is ignored without a warning, because `cli cluster up` of Weft 0.8.0 has stored it.
 const COMMON_BACKEND_KEYS: &[&str] = &["Type", "Datapath", "ExternalFastPath"];
 
 /// The other keys of each backend. `Name`, `MacPrefix` and `DNSServerList` are for flanneld on Windows hosts

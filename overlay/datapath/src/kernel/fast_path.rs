@@ -58,7 +58,7 @@ pub struct Programs {
     settings: Map<u32, Settings>,
     cpu_states: PerCpu<RawCpuState>,
     endpoints: Map<Endpoint, u32>,
-    resets: Map<Flow, u32>,
+    resets: Map<Flow, u64>,
     reported_resets: Map<u32, u64>,
     activity: Map<u32, Activity>,
     /// The settings that depend on the kernel alone.
@@ -133,7 +133,7 @@ impl Programs {
 
     /// Passes the two socket addresses of each TCP connection that was reset since the last call to `report`,
     /// and then forgets them. Returns `None` if there are none. Until `report` returns, the programs block
-    /// new connections between the same addresses.
+    /// new connections between the same addresses, but for at most a second after the reset.
     pub fn drain_resets<T>(&self, report: impl FnOnce(&[[SocketAddr; 2]]) -> T) -> Option<T> {
         // Read the count first. If the set is empty afterwards, all of those resets have been reported.
         let recorded = self.activity.get(0).ok()?.resets;

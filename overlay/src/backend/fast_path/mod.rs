@@ -31,7 +31,7 @@ use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
 use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join};
 use overlay_api::wire::problem::Code;
 use overlay_bpf::vxlan::Vtep;
 use overlay_datapath::kernel::fast_path::Programs;
@@ -40,13 +40,12 @@ use overlay_datapath::status::Source;
 use overlay_types::{Subnet, Vni};
 use tracing::info;
 
-pub(crate) use self::firewall::Policy;
 use self::permission::Permission;
 use self::plan::AttachPlan;
 use self::reconciler::{PolledState, Reconciler};
 use self::switch::Switch;
 pub use self::timeouts::restore_timeouts;
-use self::timeouts::{Releaser, TimeoutPolicy};
+use self::timeouts::{Leases, ResetHandler, TimeoutPolicy, release_departed};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::notifications::TopologyChanges;
 use crate::host::kernel::topology::LinkInfo;
@@ -85,10 +84,6 @@ pub(crate) struct Options {
     /// Whether the operator has asked for the fast path, so that its status says "off" instead of "declined",
     /// and a failure to load it is a problem.
     pub is_requested: bool,
-    pub external: Policy,
-    /// Whether external traffic includes that which the host passes on to another host's container. It has no
-    /// socket here, so its dead connections keep their conntrack entries for long.
-    pub has_transit: bool,
     pub max_flows: u32,
 }
 
@@ -100,22 +95,17 @@ pub(crate) struct Host {
     pub support: FastPathSupport,
 }
 
-impl Host {
-    /// Returns the subnets in which each connection on the fast path has an end.
-    fn reach(&self, has_transit: bool) -> Vec<Subnet> {
-        self.families.iter().map(|config| if has_transit { config.network } else { config.subnet }).collect()
-    }
-}
-
 /// Sets up the fast path, or keeps the kernel's path for the reason in `choice`. Returns a status source that
 /// adds the fast path's status to `source`, and the future that maintains the fast path as long as it is
 /// polled.
 pub(crate) fn start(
     host: Host,
+    leases: Leases,
     choice: Result<Options, &str>,
     source: Arc<dyn Source>,
 ) -> (Arc<dyn Source>, BoxFuture<'static, ()>) {
     let switch = Arc::new(Switch::new(source, choice.map_or(0, |options| options.max_flows)));
+    let subnets = host.families.iter().map(|config| config.subnet).collect();
     let task = match choice {
         Ok(options) => {
             if options.is_requested {
@@ -131,11 +121,11 @@ pub(crate) fn start(
             stay_off(host).boxed()
         }
     };
-    (switch, task)
+    (switch, join(task, release_departed(subnets, leases)).map(drop).boxed())
 }
 
 async fn run(host: Host, options: Options, switch: Arc<Switch>) {
-    let Prepared { programs, releaser, tunnel, changes } = match prepare(&host, options).await {
+    let Prepared { programs, resets, tunnel, changes } = match prepare(&host, options).await {
         Ok(prepared) => prepared,
         Err(why) => {
             if options.is_requested {
@@ -155,15 +145,13 @@ async fn run(host: Host, options: Options, switch: Arc<Switch>) {
     };
 
     let reconciler = Reconciler {
-        reach: host.reach(options.has_transit),
-        has_transit: options.has_transit,
         timeouts: TimeoutPolicy::default(),
         netlink: host.netlink,
         slot: Slot::fast_path(host.vni),
         families: host.families,
         tunnel,
         is_requested: options.is_requested,
-        permission: Permission::new(options.external),
+        permission: Permission::default(),
         programs: Arc::clone(&programs),
         switch,
         polled: PolledState::default(),
@@ -171,12 +159,12 @@ async fn run(host: Host, options: Options, switch: Arc<Switch>) {
         attached: BTreeMap::new(),
         last_logged: None,
     };
-    tokio::join!(releaser.run(Some(programs)), reconciler.run(changes));
+    tokio::join!(resets.run(programs), reconciler.run(changes));
 }
 
 struct Prepared {
     programs: Arc<Programs>,
-    releaser: Releaser,
+    resets: ResetHandler,
     tunnel: Option<Vtep>,
     changes: TopologyChanges,
 }
@@ -188,11 +176,10 @@ async fn prepare(host: &Host, options: Options) -> anyhow::Result<Prepared> {
         FastPathSupport::Device => (None, None),
         FastPathSupport::Uplink { vtep, peers } => (Some(vtep), Some(peers)),
     };
-    let reach = host.reach(options.has_transit);
     let loading = tokio::task::spawn_blocking(move || {
-        Ok((Programs::load(peers, options.max_flows)?, Releaser::open(reach)?))
+        Ok((Programs::load(peers, options.max_flows)?, ResetHandler::open()?))
     });
-    let (programs, releaser) =
+    let (programs, resets) =
         loading.await.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| {
             anyhow!(
                 "cannot load the eBPF programs, which need Linux 5.10 or later, and root or CAP_BPF: {error}"
@@ -200,13 +187,12 @@ async fn prepare(host: &Host, options: Options) -> anyhow::Result<Prepared> {
         })?;
     let changes = TopologyChanges::open()
         .map_err(|error| anyhow!("cannot subscribe to device notifications: {error}"))?;
-    Ok(Prepared { programs: Arc::new(programs), releaser, tunnel, changes })
+    Ok(Prepared { programs: Arc::new(programs), resets, tunnel, changes })
 }
 
 /// Cleans up after the fast path of an earlier overlayd process: removes its idle tc filters, and keeps
-/// releasing the entries of dead connections if it has raised conntrack's timeouts.
+/// the timeout policy up to date if it has raised conntrack's timeouts.
 async fn stay_off(host: Host) {
-    let reach = host.reach(false);
     let Host { netlink, vni, .. } = host;
     let slot = Slot::fast_path(vni);
     let devices = netlink.topology().await.unwrap_or_default();
@@ -214,7 +200,7 @@ async fn stay_off(host: Host) {
         let _ = netlink.remove_filter(device, hook, slot).await;
     }
 
-    tokio::join!(TimeoutPolicy::default().maintain(), Releaser::run_without_programs(reach));
+    TimeoutPolicy::default().maintain().await;
 }
 
 /// Returns the devices and directions that have a tc filter with the priority and handle of `slot`.

@@ -13,7 +13,7 @@ use overlay_bpf::fast_path::{Prefix, Prefixes, Protocols, Settings};
 use overlay_bpf::vxlan::{SourcePorts, Vtep};
 use overlay_datapath::kernel::fast_path::{Program, Programs, count_tcx_programs};
 use overlay_datapath::kernel::shared_files::close_later;
-use overlay_datapath::status::{ExternalReport, FastPathReport, Source as _};
+use overlay_datapath::status::{FastPathReport, Source as _};
 use overlay_types::{Family, Subnet};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
@@ -77,10 +77,6 @@ pub(super) struct Reconciler {
     /// The priority and handle of this network's tc filters.
     pub(super) slot: Slot,
     pub(super) families: Vec<FamilyConfig>,
-    /// The subnets in which each connection on the fast path has an end.
-    pub(super) reach: Vec<Subnet>,
-    /// See [`super::Options::has_transit`].
-    pub(super) has_transit: bool,
     pub(super) timeouts: TimeoutPolicy,
     pub(super) tunnel: Option<Vtep>,
     /// See [`super::Options::is_requested`].
@@ -168,7 +164,7 @@ impl Reconciler {
     /// Reads the firewall rules of this generation. Returns whether their effects on the plan have changed.
     async fn read_rules(&mut self, generation: Option<u32>) -> io::Result<bool> {
         let families: Vec<Family> = self.families.iter().map(|config| config.network.family()).collect();
-        let kinds = self.permission.analysed_traffic();
+        let kinds = Traffic::ALL;
         let read = move || {
             let unsafe_rules = firewall::unsafe_rules(&kinds, &families).unwrap_or_else(|error| {
                 let reason = format!("the firewall rules cannot be read: {error}");
@@ -316,8 +312,8 @@ impl Reconciler {
         let is_usable = *has_conntrack && user_policy.is_none() && self.plan.blocker.is_none();
         // Until the rules have been read, nothing is known about other policies or the use of conntrack.
         if self.polled.rules_due.is_some() {
-            let reach = if is_usable { &self.reach[..] } else { &[] };
-            self.timeouts.update(reach, &foreign.rules, *generation)?;
+            let families = if is_usable { &self.families[..] } else { &[] };
+            self.timeouts.update(families, &foreign.rules, *generation)?;
         }
 
         ensure!(
@@ -389,13 +385,7 @@ impl Reconciler {
             ports.map(|(_, name)| name.clone()).collect()
         };
         let unattached_ports = names(false);
-        let external_flows = self.permission.external_flows(self.polled.are_rules_current);
         let report = FastPathReport {
-            external: Some(ExternalReport {
-                tcp: external_flows.is_ok(),
-                udp: external_flows == Ok(Protocols::ALL),
-                reason: external_flows.err().unwrap_or_default().to_owned(),
-            }),
             on: is_on,
             reason,
             ports: names(true),
@@ -403,7 +393,6 @@ impl Reconciler {
             ..FastPathReport::default()
         };
 
-        let external_flows = external_flows.unwrap_or(Protocols::NONE);
         let (first, last) = sysctl::local_ports().unwrap_or_default();
         let settings = Settings {
             ipv4: self.prefixes(Family::V4),
@@ -411,8 +400,6 @@ impl Reconciler {
             tunnel: self.plan.tunnel_device.and(self.tunnel).unwrap_or_default(),
             tunnel_device: self.plan.tunnel_device.unwrap_or(0),
             source_ports: SourcePorts { first, last },
-            external_flows,
-            transit_flows: if self.has_transit { external_flows } else { Protocols::NONE },
             detach_socket: self.plan.queues_by_socket.into(),
             helper_ports: self.plan.helper_ports,
             protocols,

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use netlink_sys::Socket;
 use nix::libc::NETLINK_ROUTE;
-use nix::libc::{EACCES, EINVAL, ENODEV, IFF_LOOPBACK, IFF_UP};
+use nix::libc::{EACCES, EINVAL, ENODEV};
 use overlay_types::{Family, Subnet};
 
 use super::bulk::{REQUEST_ACK, REQUEST_DUMP, query};
@@ -227,23 +227,16 @@ pub(super) fn addresses_by_namespace() -> io::Result<Vec<(IpAddr, Option<u32>)>>
     Ok(found)
 }
 
-/// Returns whether all active devices of another namespace, except for `lo`, lead to this host.
+/// Returns whether the host has a device with this interface index.
 ///
 /// # Errors
-/// Fails if a netlink request fails.
-pub(super) fn has_only_devices_to_host(namespace: u32) -> io::Result<bool> {
-    let socket = Socket::new(NETLINK_ROUTE)?;
-    socket.set_netlink_strict_chk(true)?;
-    let peer_inside = |link: Link| link.peer.filter(|_| link.namespace == Some(namespace));
-    let peers = query(&socket, LINKS, 0, &[0; 12], |body| peer_inside(parse_link(body, &[])?))?;
-
-    // Attribute 46 is `IFLA_TARGET_NETNSID`. The flags of `struct ifinfomsg` follow the index.
-    let request = [&[0; 12], &attribute(46, &namespace.to_ne_bytes())[..]].concat();
-    let active = empty_if_inaccessible(query(&socket, LINKS, 0, &request, |body| {
-        let flags = read_u32(body, 8)?.cast_signed();
-        (flags & (IFF_UP | IFF_LOOPBACK) == IFF_UP).then_some(read_u32(body, 4)?)
-    }))?;
-    Ok(!active.is_empty() && active.iter().all(|index| peers.contains(index)))
+/// Fails if the netlink request fails.
+pub(crate) fn has_device(index: u32) -> io::Result<bool> {
+    let link = [&index.to_ne_bytes()[..], &[0; 8]].concat();
+    match query(&Socket::new(NETLINK_ROUTE)?, [LINKS[0], REQUEST_ACK], 0, &link, |_| Some(())) {
+        Err(error) if error.raw_os_error() == Some(ENODEV) => Ok(false),
+        outcome => outcome.map(|_| true),
+    }
 }
 
 /// Sets the `IFLA_LINKINFO` attributes of a device, unless it has just been deleted.

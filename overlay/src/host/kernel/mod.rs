@@ -43,7 +43,6 @@ mod route_tags;
 pub(crate) mod rule_effects;
 pub(crate) mod ruleset_watch;
 mod service_routes;
-mod socket_tables;
 pub(crate) mod stale_neighbours;
 pub(crate) mod state;
 pub(crate) mod sysctl;

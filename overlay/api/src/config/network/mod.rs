@@ -35,9 +35,6 @@ pub struct NetworkConfig {
     pub backend: BackendConfig,
     /// `Backend.Datapath`.
     pub datapath: Option<DatapathChoice>,
-    /// `Backend.ExternalFastPath`: whether external traffic uses the fast path on the hosts whose firewall
-    /// rules allow that. If it is `None`, that of their own containers does.
-    pub external_fast_path: Option<bool>,
     /// Whether the config has no `Backend`, in which case `backend` is the default, `vxlan`.
     pub is_backend_missing: bool,
     /// `EnableNFTables`: manage the firewall rules with nftables even if `iptables` is installed.
@@ -138,17 +135,12 @@ impl NetworkConfig {
         };
         let is_backend_missing = gojson::field(&map, "Backend").is_none();
         let (backend, datapath) = backend(&map)?;
-        let external_fast_path = match gojson::field(&map, "Backend") {
-            Some(Value::Object(options)) => gojson::boolean(options, "ExternalFastPath")?,
-            _ => None,
-        };
         Ok(Self {
             network,
             range,
             ipv6,
             backend,
             datapath,
-            external_fast_path,
             is_backend_missing,
             nftables,
             unmasqueraded,

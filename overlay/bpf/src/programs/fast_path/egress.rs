@@ -86,7 +86,12 @@ impl CpuState {
     /// translated, but its reversed tuple is the one with which packets of the other direction arrive.
     fn record_reset(&mut self) -> Option<()> {
         self.reset_key.set_to_reply_of(&self.packet.flow);
-        (self.packet.tcp_event == TcpEvent::Reset).then(|| RESETS.set(&self.reset_key, &self.sample_id))?;
+        if self.packet.tcp_event != TcpEvent::Reset {
+            return None;
+        }
+        // A validity period is shorter than the second after which a client retransmits its SYN.
+        self.reset_deadline = kernel::jiffies() + u64::from(SETTINGS.validity_jiffies);
+        RESETS.set(&self.reset_key, &self.reset_deadline);
         // Count the reset only now, so that overlayd never sees the new count together with an empty set.
         kernel::atomic_add(&mut ACTIVITY.get(&SETTINGS.zero)?.resets, 1);
         Some(())

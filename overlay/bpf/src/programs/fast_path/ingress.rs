@@ -168,7 +168,7 @@ impl CpuState {
         match tcp_event {
             // This SYN reuses the ports of a connection whose reset overlayd has not reported yet. Conntrack
             // would treat it as part of the old connection, and skip the firewall rules. Drop it, and the
-            // client retransmits it.
+            // client retransmits it. That retransmission passes even if overlayd is late.
             TcpEvent::Syn
                 if self.follows_reset(entry) && kernel::monotonic_ns() < SETTINGS.learning_deadline =>
             {
@@ -250,19 +250,36 @@ impl CpuState {
         if !has_resets() {
             return false;
         }
-        self.reset_key = self.packet.flow;
-        self.reset_key.class = 0;
-        self.reset_key.ttl = 0;
+        self.set_key_of_receivers_reset();
         RESETS.get(&self.reset_key).is_some()
     }
 
-    /// Returns whether either end of the entry's previous connection has sent a RST that overlayd has yet to
-    /// report to conntrack.
+    /// Builds the key under which a RST from the packet's receiver is recorded, in `self.reset_key`.
+    fn set_key_of_receivers_reset(&mut self) {
+        self.reset_key = self.packet.flow;
+        self.reset_key.class = 0;
+        self.reset_key.ttl = 0;
+    }
+
+    /// Returns whether the reset at `self.reset_key` was recorded within the last second.
+    fn is_reset_recent(&self) -> bool {
+        let Some(&mut deadline) = RESETS.get(&self.reset_key) else { return false };
+        kernel::jiffies() < deadline
+    }
+
+    /// Returns whether either end of the entry's previous connection has just sent a RST that overlayd has
+    /// yet to report to conntrack.
     fn follows_reset(&mut self, entry: &FlowEntry) -> bool {
-        entry.device != 0 && has_resets() && {
-            self.reset_key.set_to_reply_of(&entry.rewrite.to);
-            RESETS.get(&self.reset_key).is_some() || self.has_pending_reset()
+        if entry.device == 0 || !has_resets() {
+            return false;
         }
+
+        self.reset_key.set_to_reply_of(&entry.rewrite.to);
+        if self.is_reset_recent() {
+            return true;
+        }
+        self.set_key_of_receivers_reset();
+        self.is_reset_recent()
     }
 
     /// Inserts a blank entry for a new flow, unless the packet cannot be sampled.

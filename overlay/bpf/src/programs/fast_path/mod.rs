@@ -43,9 +43,10 @@ extern_maps! {
     CPU_STATES: Map<u32, CpuState>;
     /// The set of known local endpoints. The values are unused.
     ENDPOINTS: Map<Endpoint, u32>;
-    /// The set of TCP connections that were reset. The values are unused. Conntrack trusts a RST only if it
-    /// has seen the preceding packets, so overlayd reads this set and updates conntrack itself.
-    RESETS: Map<Flow, u32>;
+    /// The TCP connections that were reset, each with the time in jiffies until which a SYN with the same
+    /// ports is dropped. Conntrack trusts a RST only if it has seen the preceding packets, so overlayd reads
+    /// this map and updates conntrack itself.
+    RESETS: Map<Flow, u64>;
     /// The value of [`Activity::resets`] when overlayd last found `RESETS` empty.
     REPORTED_RESETS: Map<u32, u64>;
     ACTIVITY: Map<u32, Activity>;
@@ -74,6 +75,8 @@ struct CpuState {
     peer_key: FlowKey,
     /// The key for lookups in `RESETS`.
     reset_key: Flow,
+    /// The value for a new entry of `RESETS`.
+    reset_deadline: u64,
     /// The current packet, parsed from `frame`.
     packet: Packet,
     /// The template for new entries. It starts as all zeros, which is an entry that has learned nothing.
@@ -84,8 +87,7 @@ struct CpuState {
     endpoint: Endpoint,
     /// The number of samples that this CPU has taken. It selects the next slot of the ring.
     sample_count: u32,
-    /// The key for lookups in the map of samples. It also serves as the dummy value for the maps that are
-    /// sets.
+    /// The key for lookups in the map of samples. It also serves as the dummy value for `ENDPOINTS`.
     sample_id: u32,
     /// The key for lookups in `EXTERNAL`.
     external_slot: u32,

@@ -59,9 +59,8 @@ pub(super) fn check(table: &Table, family: Family, traffic: Traffic) -> Result<(
 fn hooks(traffic: Traffic, is_bridged: bool) -> &'static [u32] {
     match (traffic, is_bridged) {
         (Traffic::Tcp | Traffic::Udp, true) => &[PREROUTING, INPUT, FORWARD, OUTPUT, POSTROUTING],
-        // The host routes external traffic, so for a bridge it is input and output.
-        (Traffic::External, true) | (Traffic::Tunnel, false) => &[PREROUTING, INPUT, OUTPUT, POSTROUTING],
-        (Traffic::Tcp | Traffic::Udp | Traffic::External, false) => &[PREROUTING, FORWARD, POSTROUTING],
+        (Traffic::Tunnel, false) => &[PREROUTING, INPUT, OUTPUT, POSTROUTING],
+        (Traffic::Tcp | Traffic::Udp, false) => &[PREROUTING, FORWARD, POSTROUTING],
         (Traffic::Tunnel, true) => &[],
     }
 }

@@ -23,15 +23,6 @@ pub(super) use self::packet::Traffic;
 use crate::host::kernel::nftables::ruleset;
 use crate::host::kernel::rule_effects;
 
-/// When a kind of traffic uses the fast path.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Policy {
-    Never,
-    /// Only while no firewall rule needs all of its packets.
-    WhenSafe,
-    Always,
-}
-
 /// For each kind of traffic, describes the first nftables rule that may need every packet.
 pub(super) fn unsafe_rules(kinds: &[Traffic], families: &[Family]) -> io::Result<BTreeMap<Traffic, String>> {
     let mut found = BTreeMap::new();

@@ -24,23 +24,23 @@ pub(in crate::backend::fast_path) enum Traffic {
     Tcp,
     /// UDP between containers.
     Udp,
-    /// TCP to published ports and to external addresses.
-    External,
     /// The outer packets of VXLAN.
     Tunnel,
 }
 
 impl Traffic {
+    pub(in crate::backend::fast_path) const ALL: [Self; 3] = [Self::Tcp, Self::Udp, Self::Tunnel];
+
     fn protocol(self) -> u8 {
         match self {
-            Self::Tcp | Self::External => TCP,
+            Self::Tcp => TCP,
             Self::Udp | Self::Tunnel => UDP,
         }
     }
 
     pub(super) fn describe(self) -> &'static str {
         match self {
-            Self::Tcp | Self::External => "established connections",
+            Self::Tcp => "established connections",
             Self::Udp => "UDP flows",
             Self::Tunnel => "the host's own UDP flows",
         }

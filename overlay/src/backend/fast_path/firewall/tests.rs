@@ -11,10 +11,10 @@ fn after<T: Send + 'static>(script: String, read: fn() -> T) -> T {
     })
 }
 
-/// Returns what prevents the external fast path after the script has run.
+/// Returns what keeps TCP on the slow path after the script has run.
 fn obstacle_after(script: String) -> Option<String> {
     after(script, || {
-        let rule = unsafe_rules(&[Traffic::External], &Family::ALL).unwrap().into_values().next();
+        let rule = unsafe_rules(&[Traffic::Tcp], &Family::ALL).unwrap().into_values().next();
         rule.or_else(|| legacy_table(Family::V4))
     })
 }
@@ -134,25 +134,22 @@ fn ipset_is_safe_unless_a_rule_compares_its_counters() {
 #[test]
 #[ignore = "needs root: tests/run"]
 fn each_kind_of_traffic_is_held_back_only_by_the_rules_that_it_reaches() {
-    use Traffic::{External, Tcp, Tunnel, Udp};
+    use Traffic::{Tcp, Tunnel, Udp};
 
     let iptables = |rules: &str| format!("iptables-nft {}", rules.replace(';', "; iptables-nft"));
     let nft = |family, rule| {
         format!("nft 'table {family} t {{ chain c {{ type filter hook forward priority 0; {rule}; }}; }}'")
     };
     let cases: [(String, &[Traffic]); 14] = [
-        (iptables("-A FORWARD -j LOG"), &[Tcp, Udp, External]),
-        (iptables("-A FORWARD -p tcp --dport 80 -j LOG"), &[Tcp, External]),
+        (iptables("-A FORWARD -j LOG"), &[Tcp, Udp]),
+        (iptables("-A FORWARD -p tcp --dport 80 -j LOG"), &[Tcp]),
         (iptables("-A FORWARD -p udp --dport 53 -m limit -j ACCEPT"), &[Udp]),
         (iptables("-A FORWARD -m conntrack --ctstate ESTABLISHED -j ACCEPT; -A FORWARD -j LOG"), &[Udp]),
         (iptables("-A FORWARD -m state --state NEW,RELATED,ESTABLISHED -j ACCEPT; -A FORWARD -j LOG"), &[]),
         (iptables("-A FORWARD -m conntrack --ctstate INVALID -j LOG"), &[]),
         (iptables("-A INPUT -p tcp -j LOG; -A OUTPUT -p icmp -j LOG"), &[]),
         (iptables("-A INPUT -p udp --dport 8472"), &[Tunnel]),
-        (
-            iptables("-t mangle -A POSTROUTING -m length --length 1400: -j DROP"),
-            &[Tcp, Udp, External, Tunnel],
-        ),
+        (iptables("-t mangle -A POSTROUTING -m length --length 1400: -j DROP"), &[Tcp, Udp, Tunnel]),
         ("ip6tables-nft -A INPUT -j LOG".to_owned(), &[]),
         (nft("bridge", "counter"), &[Tcp, Udp]),
         (nft("inet", "ct state invalid log"), &[]),
@@ -161,8 +158,7 @@ fn each_kind_of_traffic_is_held_back_only_by_the_rules_that_it_reaches() {
     ];
 
     for (script, expected) in cases {
-        let found =
-            after(script.clone(), || unsafe_rules(&[Tcp, Udp, External, Tunnel], &Family::ALL).unwrap());
+        let found = after(script.clone(), || unsafe_rules(&Traffic::ALL, &Family::ALL).unwrap());
         assert_eq!(found.keys().copied().collect::<Vec<_>>(), expected, "{script}: {found:?}");
     }
 }

@@ -9,13 +9,16 @@
 //! | file | purpose |
 //! |---|---|
 //! | `policy` | raises the timeouts, and gives the host's own to all traffic that cannot take the fast path |
-//! | `releaser` | releases the entries of the other connections when they are dead |
-//! | `verdict` | decides which connections are dead |
+//! | `exemptions` | describes the connections that keep the raised timeouts |
+//! | `resets` | closes the entries of connections that were reset |
+//! | `departures` | releases the entries of removed containers, and of hosts without a lease |
 
+mod departures;
+mod exemptions;
 mod policy;
-mod releaser;
-mod verdict;
+mod resets;
 
+pub(super) use self::departures::{Leases, release_departed};
 pub(super) use self::policy::TimeoutPolicy;
 pub use self::policy::restore_timeouts;
-pub(super) use self::releaser::Releaser;
+pub(super) use self::resets::ResetHandler;

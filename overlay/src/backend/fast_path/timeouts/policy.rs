@@ -9,10 +9,11 @@
 //! no exemptions, because none of its connections takes the fast path.
 //!
 //! When the policy is deleted, its connections fall back to the raised sysctls. A firewall reload is thus
-//! safe, and so is a new exemption, because each write replaces the policy.
+//! safe, and so is a new exemption, because each write replaces the policy. Only a connection's first packet
+//! gets the policy, so the connections that are open when an exemption is removed keep the raised timeouts.
 
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
@@ -23,8 +24,10 @@ use overlay_types::{Family, Subnet};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
+use super::exemptions::{Exemptions, RULES_PER_EXEMPTION};
+use crate::backend::fast_path::FamilyConfig;
 use crate::host::kernel::conntrack::{CLOSED_SECONDS, tcp};
-use crate::host::kernel::nftables::expression::{Expression, Field, is_in};
+use crate::host::kernel::nftables::expression::{Expression, Field};
 use crate::host::kernel::nftables::table::{Element, Hook, NetlinkTable, SetKind, TableChange};
 use crate::host::kernel::nftables::{TIMEOUTS, means_no_nftables};
 use crate::host::kernel::rule_effects::{self, RuleEffects};
@@ -33,7 +36,7 @@ use crate::problem::{log_info, log_warn};
 
 const POLICY: &str = "host";
 const CHAIN: &str = "new_connections";
-/// The comment of the rule that assigns the policy. Weft 0.8.0 wrote none, and also gave the policy to some
+/// The comment of the rules that assign the policy. Weft 0.8.0 wrote none, and also gave the policy to some
 /// connections on the fast path: those of containers with an address outside the overlay.
 const POLICY_COMMENT: &str = "slow path only";
 /// The base chains. They see a packet after DNAT and IPVS have chosen its server, and before SNAT. They
@@ -65,7 +68,8 @@ pub(in crate::backend::fast_path) struct TimeoutPolicy {
 #[derive(PartialEq, Eq)]
 struct Inputs {
     sysctls: TcpTimeouts,
-    subnets: Vec<Subnet>,
+    /// The host's subnets, each with its overlay network.
+    subnets: Vec<(Subnet, Subnet)>,
     generation: Option<u32>,
 }
 
@@ -88,19 +92,19 @@ enum Selection {
 }
 
 impl TimeoutPolicy {
-    /// Prepares conntrack for the fast path of the connections that have an end in `subnets`. Without
-    /// subnets, it only maintains what an earlier fast path has left. `rules` are those of this `generation`.
-    /// It must be called from a tokio runtime.
+    /// Prepares conntrack for the fast path of these `families`. Without any, it only maintains what an
+    /// earlier fast path has left. `rules` are those of this `generation`. It must be called from a tokio
+    /// runtime.
     ///
     /// # Errors
-    /// Fails if these connections could get the short timeouts. TCP must then stay on the slow path.
+    /// Fails if their connections could get the short timeouts. TCP must then stay on the slow path.
     pub(in crate::backend::fast_path) fn update(
         &mut self,
-        subnets: &[Subnet],
+        families: &[FamilyConfig],
         rules: &RuleEffects,
         generation: Option<u32>,
     ) -> anyhow::Result<()> {
-        if subnets.is_empty() && !sysctl::are_tcp_timeouts_raised() {
+        if families.is_empty() && !sysctl::are_tcp_timeouts_raised() {
             return Ok(());
         }
         // A rule could load conntrack later, with the default values.
@@ -111,13 +115,14 @@ impl TimeoutPolicy {
         }
 
         let changed =
-            if subnets.is_empty() { Vec::new() } else { sysctl::track_sampled_connections(&sysctls)? };
+            if families.is_empty() { Vec::new() } else { sysctl::track_sampled_connections(&sysctls)? };
         for setting in &changed {
             log_info(&format!("the fast path needs {setting}, which is set now"));
         }
 
         self.own = Some(own_timeouts(&sysctls, None, self.own.as_ref()));
-        let inputs = Inputs { sysctls, subnets: subnets.to_vec(), generation };
+        let subnets = families.iter().map(|config| (config.subnet, config.network)).collect();
+        let inputs = Inputs { sysctls, subnets, generation };
         let mut may_have_short_entries = !changed.is_empty();
         if self.updated.as_ref().is_none_or(|(last, due)| *last != inputs || *due <= Instant::now()) {
             for family in Family::ALL {
@@ -132,8 +137,9 @@ impl TimeoutPolicy {
             self.updated = Some((inputs, Instant::now() + RENEWAL_CHECK_INTERVAL));
         }
 
-        if may_have_short_entries && !subnets.is_empty() {
-            self.extend_short_entries(Selection::Subnets(subnets.to_vec()));
+        if may_have_short_entries && !families.is_empty() {
+            let subnets = families.iter().map(|config| config.subnet).collect();
+            self.extend_short_entries(Selection::Subnets(subnets));
         }
         Ok(())
     }
@@ -211,23 +217,32 @@ fn write_table(
     let own = own_timeouts(&inputs.sysctls, listed_policy.as_ref(), remembered.as_ref());
     let own = &*remembered.insert(own);
 
-    // The rules of an exemption have its subnet as their comment.
     let listed_rules = table.rules()?;
-    let mut exempt: BTreeSet<Subnet> =
-        listed_rules.iter().filter_map(|rule| rule.comment.parse().ok()).collect();
-    let subnets: Vec<_> = inputs.subnets.iter().filter(|subnet| subnet.family() == family).collect();
-    exempt.extend(subnets.iter().copied());
+    let listed = Exemptions::parse(listed_rules.iter().map(|rule| rule.comment.as_str()));
+    let subnets: Vec<_> = inputs.subnets.iter().filter(|(subnet, _)| subnet.family() == family).collect();
+    let mut wanted = listed.clone();
+    for (subnet, network) in &subnets {
+        wanted.insert(*subnet, *network);
+    }
 
-    let needs_upgrade = may_upgrade
-        && !listed_rules.is_empty()
-        && listed_rules.iter().all(|rule| rule.comment != POLICY_COMMENT);
-    let is_current =
-        listed_rules.len() == HOOKS.len() + 2 * exempt.len() + 1 && listed_policy.as_ref() == Some(own);
+    let is_of_0_8_0 =
+        !listed_rules.is_empty() && listed_rules.iter().all(|rule| rule.comment != POLICY_COMMENT);
+    let needs_upgrade = may_upgrade && is_of_0_8_0;
+    // Weft 0.8.0 assigns the policy with one rule, and this release with two. After a rollback, 0.8.0 thus
+    // finds an unexpected number of rules, and writes the wider exemptions that it needs.
+    let other_rules = HOOKS.len() + RULES_PER_EXEMPTION * listed.count();
+    let has_all_rules = if is_of_0_8_0 {
+        listed_rules.len() == other_rules + 1 && subnets.iter().all(|(subnet, _)| listed.contains(*subnet))
+    } else {
+        listed_rules.len() == other_rules + 2 && listed == wanted
+    };
+
+    let is_current = has_all_rules && listed_policy.as_ref() == Some(own);
     if is_current && !needs_upgrade && (subnets.is_empty() || renew(table).unwrap_or(false)) {
         return Ok(Outcome::Unchanged);
     }
-    let comments: Vec<_> = exempt.into_iter().map(|subnet| (subnet, subnet.to_string())).collect();
-    table.change(&replacement(own, &comments))?;
+    let exempt = wanted.rules();
+    table.change(&replacement(own, &exempt))?;
     Ok(if needs_upgrade { Outcome::Upgraded } else { Outcome::Replaced })
 }
 
@@ -247,7 +262,10 @@ fn element() -> Element {
 
 /// Returns the changes that write the table, whether or not it exists. They keep its base chains, because the
 /// deletion of one makes the kernel drop all packets that wait in a netfilter queue.
-fn replacement<'a>(own: &'a TcpTimeouts, exempt: &'a [(Subnet, String)]) -> Vec<TableChange<'a>> {
+fn replacement<'a>(
+    own: &'a TcpTimeouts,
+    exempt: &'a [(Vec<Expression<'static>>, String)],
+) -> Vec<TableChange<'a>> {
     /// The bit of the conntrack state `NEW`.
     const NEW: u32 = 8;
 
@@ -264,15 +282,16 @@ fn replacement<'a>(own: &'a TcpTimeouts, exempt: &'a [(Subnet, String)]) -> Vec<
     if !exempt.is_empty() {
         changes.push(TableChange::Add(ACTIVE, vec![element()]));
     }
-    for (subnet, comment) in exempt {
-        for field in [Field::Source(subnet.family()), Field::Destination(subnet.family())] {
-            let expressions = vec![
-                is_in(field, *subnet),
-                Expression::In(vec![Field::Protocol], ACTIVE),
-                Expression::Return,
-            ];
-            changes.push(TableChange::Rule { chain: CHAIN, expressions, comment });
-        }
+    let has_expired = Expression::NotIn(vec![Field::Protocol], ACTIVE);
+    changes.push(TableChange::Rule {
+        chain: CHAIN,
+        expressions: vec![has_expired, Expression::SetTimeouts(POLICY), Expression::Return],
+        comment: POLICY_COMMENT,
+    });
+    for (matches, comment) in exempt {
+        let mut expressions: Vec<Expression<'a>> = matches.clone();
+        expressions.push(Expression::Return);
+        changes.push(TableChange::Rule { chain: CHAIN, expressions, comment });
     }
     changes.push(TableChange::Rule {
         chain: CHAIN,

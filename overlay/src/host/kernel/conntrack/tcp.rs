@@ -26,7 +26,7 @@ const LAST_ACK: u8 = 6;
 const TIME_WAIT: u8 = 7;
 
 /// Identifies the entry of a TCP connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key {
     /// The local and the remote address of the client's socket, and those of the server's socket. NAT makes
     /// the two pairs differ.
