@@ -157,7 +157,7 @@ pub struct DeployArgs {
     /// Succeed even if a domain responds with errors or has lost its page, as with a maintenance page
     #[arg(long)]
     pub(crate) accept_errors: bool,
-    /// Make no backup before a job runs, or before a service with data gets another image
+    /// Make no backup before a job runs, or before a service gets another image
     #[arg(long, conflicts_with = "rollback")]
     pub(crate) no_backup: bool,
     /// Read only this Compose file. Repeatable [default: the files that `docker compose` would read]

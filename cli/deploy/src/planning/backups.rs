@@ -194,18 +194,14 @@ fn check_dump(name: &String, target: &String, release: &Release) -> Option<Strin
     ))
 }
 
-/// Returns whether a plan runs a job, or gives a service with data another image. Either may convert data.
+/// Returns whether a plan runs a job, or starts an image that is new to its service. Either may convert data,
+/// because even a service without any can migrate a database.
 pub(crate) fn may_convert_data(plan: &Plan, world: &World) -> bool {
     steps::starts(&plan.stages).into_iter().any(|(name, _)| {
         let service = &plan.release.services[name];
-        match world.current_service(name) {
-            Some(current) => {
-                let has_data = current.has_local_data() || service.has_local_data();
-                service.is_job || current.is_job || has_data && current.image.tag != service.image.tag
-            }
-            // A new service may be an old one under another name.
-            None => service.is_job || service.may_be_job || service.has_local_data(),
-        }
+        // A new service may be an old one under another name.
+        let Some(current) = world.current_service(name) else { return true };
+        service.is_job || current.is_job || current.image.tag != service.image.tag
     })
 }
 

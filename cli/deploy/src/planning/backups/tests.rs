@@ -121,6 +121,20 @@ fn changed_method_replaces_nothing_and_only_jobs_and_images_may_convert_data() {
 }
 
 #[test]
+fn new_image_of_a_service_without_data_may_convert_data() {
+    let with_web = |name: &str, image: &str| {
+        let mut services = services();
+        services[name] = json!({"image": image, "x-hosts": "web1", "restart": "always"});
+        services
+    };
+    let model = deployed(with_web("web", "app"));
+    for name in ["web", "renamed"] {
+        let plan = planned(&model, with_web(name, "newer")).unwrap();
+        assert!(may_convert_data(&plan, &model.world), "{name}");
+    }
+}
+
+#[test]
 fn nothing_starts_before_a_restored_dump_is_loaded() {
     let mut model = deployed(services());
     model.world.hosts.get_mut("web2").unwrap().survey.containers.clear();
