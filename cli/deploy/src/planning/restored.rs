@@ -46,9 +46,16 @@ pub(crate) struct Restoring<'a> {
     pub(crate) is_for_missing: bool,
 }
 
-/// Returns whether the services that both releases have run the same images, even under another name. Other
-/// settings, such as a password that has been changed since, are not undone for their own sake.
+/// Returns whether the services that both releases have run the same images, even under another name, and
+/// `other` adds no service with a new image. Other settings, such as a password that has been changed since,
+/// are not undone for their own sake.
 pub(crate) fn has_same_images(one: &Release, other: &Release) -> bool {
+    // Such a service may migrate a database when it starts. Jobs are compared separately.
+    let is_known = |new: &Service| one.services.values().any(|own| own.image.tag == new.image.tag);
+    if other.services.values().any(|new| !new.is_job && new.total_replicas() > 0 && !is_known(new)) {
+        return false;
+    }
+
     one.services.iter().all(|(name, own)| {
         if let Some(theirs) = other.services.get(name) {
             return theirs.image.tag == own.image.tag;
@@ -134,10 +141,13 @@ impl<'a> Restoring<'a> {
         };
 
         let reason = match self.target() {
-            Some(target) => match self.obstacle_to_return(target, items, world) {
-                Some(obstacle) => format!("The restore cannot return to it, because {obstacle}"),
-                None => return Ok((Sequel::Return(target.clone()), Vec::new())),
-            },
+            Some(target) => {
+                let Some(obstacle) = self.obstacle_to_return(target, items, world) else {
+                    let notes = newer_data_notes(target, current, items, world);
+                    return Ok((Sequel::Return(target.clone()), notes));
+                };
+                format!("The restore cannot return to it, because {obstacle}")
+            }
             None if self.keeps_release => "--keep-release does not return to it".to_owned(),
             None => "The hosts no longer have that release".to_owned(),
         };
@@ -238,6 +248,24 @@ impl<'a> Restoring<'a> {
             && is_in_place
             && obstacle(&involved, items, world).is_none()
     }
+}
+
+/// Names the services that return to an earlier image while their data is not restored.
+fn newer_data_notes(target: &Release, current: &Release, items: &[Item], world: &World) -> Vec<String> {
+    let kept: BTreeSet<_> = volumes::untouched(items, world).into_iter().map(|item| item.key).collect();
+    let mut notes = Vec::new();
+    for (name, service) in &target.services {
+        if current.services.get(name).is_some_and(|later| later.image.tag == service.image.tag) {
+            continue;
+        }
+        for key in kept.iter().filter(|key| Usage::of_service(name, service).mounts(key)) {
+            let shown = volumes::shown(key, &world.ledger, &world.project_dir);
+            notes.push(format!(
+                "{name} returns to its earlier image, but {shown} stays as the later one has left it"
+            ));
+        }
+    }
+    notes
 }
 
 /// Returns why a release cannot run on its recorded hosts, and on the restored data.

@@ -125,6 +125,18 @@ fn host_of_a_job_is_needed_unless_the_job_has_run_on_the_saved_data() {
 }
 
 #[test]
+fn restore_removes_a_service_without_data_whose_image_is_new() {
+    let mut later = release("one", "");
+    let mut web = release("two", "").services["db"].clone();
+    web.mounts.clear();
+    later.services.insert("web".to_owned(), web);
+
+    let history = history(release("one", ""), later);
+    let (sequel, _) = decide(history.previous.as_ref(), &history, &world(&history));
+    assert_eq!(sequel, Sequel::Return(release("one", "")));
+}
+
+#[test]
 fn renamed_service_is_compared_with_its_predecessor() {
     for (image, is_same) in [("one", true), ("two", false)] {
         let mut renamed = release("one", "");
@@ -171,7 +183,9 @@ fn restore_refuses_if_the_earlier_release_would_lack_data_that_is_not_restored()
     let history = history(saved.clone(), release("two", ""));
 
     let mut world = world_with_files(&history, "web1");
-    assert_eq!(decide(Some(&saved), &history, &world).0, Sequel::Return(saved.clone()));
+    let (sequel, notes) = decide(Some(&saved), &history, &world);
+    assert_eq!(sequel, Sequel::Return(saved.clone()));
+    assert!(notes.contains("db returns to its earlier image, but shop_files stays"), "{notes}");
 
     world.hosts.get_mut("web1").unwrap().survey.data.remove("shop_files");
     let text = refusal(Some(&saved), &history, &world);
