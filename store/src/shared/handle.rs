@@ -18,7 +18,7 @@ use crate::keyspace::v3;
 use crate::keyspace::v3::request::V3Op;
 use crate::os::clock::now;
 use crate::shared::inputs::Input;
-use crate::state_machine::{CommandResponse, MEMORY_FULL, MemberChange, MemberRefusal, max_growth};
+use crate::state_machine::{CommandResponse, Growth, MEMORY_FULL, MemberChange, MemberRefusal, max_growth};
 use crate::wire::command::{Command, CommandWithId, RequestId};
 use crate::wire::v2::ApiError;
 use crate::wire::v2_request::Get;
@@ -245,7 +245,10 @@ impl MemberHandle {
         }
 
         let pending = memory.add_pending(bytes);
-        pending.map(Some).ok_or_else(|| ApiError::busy("the pending writes could fill this member's memory"))
+        if pending.is_none() && self.shared.machine.read().growth(command) == Growth::Ordinary {
+            return Err(ApiError::busy("the pending writes could fill this member's memory"));
+        }
+        Ok(pending)
     }
 
     /// Registers the client of a write. Returns whether the recent writes have come one at a time.

@@ -16,7 +16,7 @@ const CLEAR_PERCENT: usize = 95;
 const PENDING_PERCENT: usize = 105;
 /// The number of members that are assumed to have as many pending writes as this one.
 const WRITING_MEMBERS: usize = 3;
-/// How far essential writes may add to the data during the alarm, in percent of the limit.
+/// How far essential writes may add to the data during the alarm, in percent.
 const RESERVE_PERCENT: usize = 5;
 
 /// The memory of the data, and the state of the alarm.
@@ -84,7 +84,7 @@ impl MemoryStatus {
             Growth::Essential => {
                 // Without this bound, each restart would open a new reserve.
                 let start = self.used_at_alarm.load(Ordering::Relaxed).min(self.percent(PENDING_PERCENT));
-                self.used() < start.saturating_add(self.percent(RESERVE_PERCENT))
+                self.used() < start + start * RESERVE_PERCENT / 100
             }
             Growth::Ordinary => false,
         }
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn essential_writes_have_a_bounded_reserve() {
         // The first size raises the alarm: on this member, on a smaller one, and after a restart.
-        for (first, is_other_full, end) in [(1030, false, 1080), (500, true, 550), (1090, false, 1100)] {
+        for (first, is_other_full, end) in [(1020, false, 1071), (500, true, 525), (1090, false, 1102)] {
             let status = MemoryStatus::new(1000);
             for used in [first, end - 1, end] {
                 status.set(used, is_other_full);

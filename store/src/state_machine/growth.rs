@@ -12,6 +12,9 @@ use crate::wire::command::Command;
 const KUBERNETES_COMPACTION_KEY: &[u8] = b"compact_rev_key";
 /// The size of key and value up to which a put can be essential.
 const ESSENTIAL_PUT_BYTES: usize = 4 << 10;
+/// The TTL from which a new lease can be essential. A subnet's lasts for a day. An application whose puts are
+/// refused may go on granting its own short leases, and must not use up the reserve with them.
+const ESSENTIAL_TTL_S: i64 = 12 * 3600;
 /// The most that a v3 put or a lease adds to the memory, without its key.
 const V3_ITEM_BYTES: usize = 512;
 
@@ -75,7 +78,8 @@ impl Machine {
             Command::V3(request) => match &request.op {
                 Some(V3Op::Put(put)) => put_growth(put),
                 Some(V3Op::Txn(txn)) => fold_puts(txn, Growth::None, &|most, put| most.max(put_growth(put))),
-                Some(V3Op::GrantLease(_)) => Growth::Essential,
+                Some(V3Op::GrantLease(grant)) if grant.ttl_s >= ESSENTIAL_TTL_S => Growth::Essential,
+                Some(V3Op::GrantLease(_)) => Growth::Ordinary,
                 Some(
                     V3Op::DeleteRange(_)
                     | V3Op::Compact(_)
@@ -160,7 +164,8 @@ mod tests {
         let machine = Machine::bootstrap(Membership::bootstrap(Vec::new()));
         let subnet = || put("/coreos.com/network/subnets/10.1.2.0-24", 200);
         for (op, growth) in [
-            (V3Op::GrantLease(GrantLease { id: 1, ttl_s: 60 }), Growth::Essential),
+            (V3Op::GrantLease(GrantLease { id: 1, ttl_s: 24 * 3600 }), Growth::Essential),
+            (V3Op::GrantLease(GrantLease { id: 1, ttl_s: 3600 }), Growth::Ordinary),
             (V3Op::Put(subnet()), Growth::Essential),
             (V3Op::Put(put("/kubernetes/network/subnets/10.1.2.0-24", 200)), Growth::Essential),
             (txn([put("compact_rev_key", 8)]), Growth::Essential),

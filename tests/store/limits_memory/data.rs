@@ -246,7 +246,7 @@ fn fill_and_empty(shape: Shape, rng: &mut Rng) -> Result<()> {
     ensure!(renewal.text().contains(r#""TTL":"3600""#), "{}", renewal.text());
     // This is how a host renews its subnet.
     let (client, id) = (small.client(SMALL), LEASE + 1);
-    let grant = LeaseGrantRequest { id, ttl: 3600 };
+    let grant = LeaseGrantRequest { id, ttl: 24 * 3600 };
     client.run(async |client| LeaseClient::new(client.channel()).lease_grant(grant).await)??;
     let key = "/coreos.com/network/subnets/10.1.2.0-24".into();
     client.txn(txn_of([Op::RequestPut(PutRequest { key, lease: id, ..PutRequest::default() })]))??;
