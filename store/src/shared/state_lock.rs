@@ -2,49 +2,88 @@
 //!
 //! Request handlers take it on the threads of the async runtime, because it is normally held for a
 //! millisecond at most. But one entry can take seconds to apply. A few waiting handlers would then occupy all
-//! of those threads, and the requests that need no lock, such as lease renewals, would wait too.
+//! of those threads, and the requests that need no lock, such as lease renewals, would wait too. So would the
+//! other requests of a waiting handler's connection, because they share its task.
 
 use std::ops::Deref;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::{RwLock, RwLockReadGuard};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::block_in_place;
 
 /// How long a reader waits before it hands its runtime's other tasks to another thread.
 const SHORT_WAIT: Duration = Duration::from_millis(20);
+/// How often a task checks whether a long write has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A reader-writer lock whose readers do not hold up an async runtime for long.
 #[derive(Debug)]
 pub struct StateLock<T> {
     lock: RwLock<T>,
-    /// The number of readers that have waited for longer than [`SHORT_WAIT`].
-    long_waits: AtomicUsize,
+    /// The number of times that write access was granted.
+    writes: AtomicU64,
+    /// The value of `writes` when a reader has last waited for [`SHORT_WAIT`] in vain.
+    long_write: AtomicU64,
 }
 
 impl<T> StateLock<T> {
     pub fn new(state: T) -> StateLock<T> {
-        StateLock { lock: RwLock::new(state), long_waits: AtomicUsize::new(0) }
+        StateLock {
+            lock: RwLock::new(state),
+            writes: AtomicU64::new(0),
+            long_write: AtomicU64::new(u64::MAX),
+        }
     }
 
-    /// Waits for read access.
-    pub fn read(&self) -> RwLockReadGuard<'_, T> {
-        // If others have waited long, the short waits of further readers would only add up.
-        let is_slow = self.long_waits.load(Ordering::Relaxed) > 0;
-        let guard = if is_slow { self.lock.try_read() } else { self.lock.try_read_for(SHORT_WAIT) };
-        guard.unwrap_or_else(|| self.read_after_long_wait())
-    }
-
-    #[cold]
-    fn read_after_long_wait(&self) -> RwLockReadGuard<'_, T> {
-        let can_hand_over =
-            Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
-        let wait = || self.lock.read();
-
-        self.long_waits.fetch_add(1, Ordering::Relaxed);
-        let guard = if can_hand_over { tokio::task::block_in_place(wait) } else { wait() };
-        self.long_waits.fetch_sub(1, Ordering::Relaxed);
+    /// Waits for write access.
+    pub fn write(&self) -> RwLockWriteGuard<'_, T> {
+        let guard = self.lock.write();
+        self.writes.fetch_add(1, Ordering::Relaxed);
         guard
+    }
+
+    /// Waits for read access. After a short time, another thread takes over the runtime's other tasks.
+    pub fn read(&self) -> RwLockReadGuard<'_, T> {
+        self.read_soon().unwrap_or_else(|| {
+            let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
+            let wait = || self.lock.read();
+            if matches!(flavor, Ok(RuntimeFlavor::MultiThread)) { block_in_place(wait) } else { wait() }
+        })
+    }
+
+    /// Waits until a long write has ended, without holding up the rest of the calling task. A request calls
+    /// this just before it reads.
+    pub async fn wait_for_long_write(&self) {
+        if !self.lock.is_locked_exclusive() || self.read_soon().is_some() {
+            return;
+        }
+        // Boxed, so that the futures of small requests stay small.
+        Box::pin(async {
+            while self.lock.is_locked_exclusive() && self.is_write_long() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        })
+        .await;
+    }
+
+    /// Returns read access, unless a long write is in progress.
+    fn read_soon(&self) -> Option<RwLockReadGuard<'_, T>> {
+        // If another reader has waited in vain, further short waits would only add up.
+        if self.is_write_long() {
+            return self.lock.try_read();
+        }
+
+        let guard = self.lock.try_read_for(SHORT_WAIT);
+        if guard.is_none() {
+            self.long_write.store(self.writes.load(Ordering::Relaxed), Ordering::Relaxed);
+        }
+        guard
+    }
+
+    fn is_write_long(&self) -> bool {
+        self.long_write.load(Ordering::Relaxed) == self.writes.load(Ordering::Relaxed)
     }
 }
 
@@ -62,6 +101,20 @@ mod tests {
     use std::sync::{Arc, mpsc};
 
     use super::*;
+
+    #[test]
+    fn a_task_goes_on_while_one_of_its_requests_waits() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        let lock = StateLock::new(0);
+        let mut guard = lock.write();
+
+        let request = async {
+            lock.wait_for_long_write().await;
+            *lock.try_read().expect("the request has not waited")
+        };
+        let end_write = async move { *guard = 7 };
+        assert_eq!(runtime.block_on(futures_util::future::join(request, end_write)).0, 7);
+    }
 
     #[test]
     fn waiting_readers_leave_the_runtime_to_other_tasks() {

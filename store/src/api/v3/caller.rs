@@ -187,8 +187,7 @@ impl Caller {
 
     /// Returns the response header for the current revision.
     pub(super) fn header_now(&self) -> Option<ResponseHeader> {
-        let revision = self.shared().machine.read().keyspace.revision();
-        self.header(revision)
+        self.header(self.shared().revision())
     }
 
     /// Fills in a header from the keyspace, which has set only the revision.

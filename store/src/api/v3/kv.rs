@@ -43,6 +43,7 @@ pub(super) async fn range(caller: &Caller, request: RangeRequest) -> Result<Unar
 }
 
 async fn read_range(caller: &Caller, request: RangeRequest) -> Result<UnaryResponse, GrpcStatus> {
+    caller.shared().machine.wait_for_long_write().await;
     let metrics = &caller.shared().metrics.keyspace;
     let user = caller.user.clone();
     let authorize = move |keyspace: &Keyspace, request: &RangeRequest| {

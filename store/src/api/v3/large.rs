@@ -97,6 +97,7 @@ pub(super) async fn encode_planned(
     let mut memory = caller.response_memory();
     let mut reservation = Reservation::default();
     loop {
+        caller.shared().machine.wait_for_long_write().await;
         let attempt = match select_small(caller, &plan)? {
             Some((response, selection)) if is_inline(selection.cost) => {
                 try_encode(caller, (&response, selection), &memory, reservation)?
@@ -124,6 +125,7 @@ pub(super) async fn encode_planned(
 /// # Errors
 /// Fails as [`encode_planned`] would.
 pub(super) async fn check_planned(caller: &Caller, plan: Plan) -> Result<(), BuildError> {
+    caller.shared().machine.wait_for_long_write().await;
     if select_small(caller, &plan)?.is_some() {
         return Ok(());
     }

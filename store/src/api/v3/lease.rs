@@ -104,7 +104,7 @@ async fn renew(
     caller.check_worker(|worker| worker.check_lease(id))?;
     // Take the header before the renewal, because a client must not see a lease alive at a revision at which
     // it has ended.
-    let header = caller.header(caller.shared().revision());
+    let header = caller.header_now();
     let (_reservation, memory) = caller.api.admission.reserve_renewal(caller.from).await;
     let renewed = caller.propose_with(V3Op::RenewLease(id), memory).await;
     let V3Response::Renewed(ttl) = renewed.map_err(|status| report_no_leader(caller, status))? else {

@@ -72,6 +72,7 @@ impl StreamedRange {
         if let Some(timer) = &mut timer {
             timer.enter(Phase::Send);
         }
+        caller.shared().machine.wait_for_long_write().await;
         let cursor = {
             let keyspace = &caller.shared().machine.read().keyspace;
             keyspace.users().check(&caller.user, KeyAccess::Read, &request.key, &request.range_end)?;
@@ -84,6 +85,7 @@ impl StreamedRange {
     async fn next_chunk(mut self) -> Result<Option<(Bytes, StreamedRange)>, GrpcStatus> {
         let Some(cursor) = self.rest.take() else { return Ok(None) };
         let StreamedRange { caller, request, .. } = &self;
+        caller.shared().machine.wait_for_long_write().await;
         let selection = {
             let keyspace = &caller.shared().machine.read().keyspace;
             // The user may have lost the permission since the last chunk.
@@ -122,6 +124,7 @@ pub(super) fn chunked_response(caller: &Caller, range: MeasuredRange) -> Result<
         }
         // Fail if the keys run out before the announced length is reached.
         let cursor = cursor.ok_or(V3Refusal::Compacted)?;
+        caller.shared().machine.wait_for_long_write().await;
         let selection = caller.shared().machine.read().keyspace.select_chunk(cursor, RANGE_CHUNK)?;
         let only_keys =
             |_: &Caller, chunk: RangeResponse| RangeResponse { kvs: chunk.kvs, ..RangeResponse::default() };

@@ -107,6 +107,7 @@ impl WatchCall {
                 Some(request) => {
                     let Caller { api, credentials, .. } = &self.caller;
                     let as_v2_user = check_v3_reader(api, credentials, ReadKind::Watch).await;
+                    self.caller.shared().machine.wait_for_long_write().await;
                     if let Some(refused) = self.submit(request, as_v2_user.map_err(GrpcStatus::from)) {
                         self.ahead = self.ahead.saturating_sub(1);
                         return self.caller.encode(&refused).await;

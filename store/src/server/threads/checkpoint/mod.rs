@@ -233,6 +233,7 @@ impl<S: StateStore> CheckpointWriter<S> {
             let mut current = shared.machine.write();
             // Watchers may have missed events. Ending their watches makes them reread.
             shared.hub.lock().clear();
+            shared.publish_revision(machine.keyspace.revision());
             shared.watches.skip_to(machine.keyspace.revision());
             std::mem::replace(&mut *current, machine)
         };
