@@ -125,7 +125,7 @@ spec:
         - {name: state, mountPath: /var/lib/weft/overlay}
         # `cli ping-mesh` needs this device to send probes as a pod would.
         - {name: tun, mountPath: /dev/net/tun}
-        # TCP uses the eBPF fast path only if two conntrack sysctls are set, and /proc/sys is read-only in the container.
+        # TCP uses the eBPF fast path only if some conntrack sysctls are set, and /proc/sys is read-only in the container.
         - {name: sysctl, mountPath: /host/proc/sys/net}
       volumes:
       - {name: flannel-cfg, configMap: {name: kube-flannel-cfg}}

@@ -72,6 +72,17 @@ fn entries_of_a_host_are_released_while_it_has_no_lease() -> Result<()> {
 
     testbed.nodes[B].start()?;
     wait_entry_lasts_days(host, address, 7000).context("after the host's return")?;
+
+    // A new overlayd does not know why an entry was released, so it cannot wait for the host's return.
+    testbed.nodes[B].kill9()?;
+    let delete = Request { method: "DELETE", target: &target, ..Request::default() };
+    ensure!(testbed.overlay.store().send(&delete)?.status == 200);
+    wait_released(host, address, 7000)?;
+    testbed.nodes[A].kill9()?;
+    testbed.nodes[A].start()?;
+    wait_entry_lasts_days(host, address, 7000).context("after a restart")?;
+
+    testbed.nodes[B].start()?;
     connection.exchange(1000)
 }
 

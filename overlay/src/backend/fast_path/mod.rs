@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `conflicts` | detects device settings and firewall rules that must not be bypassed |
 //! | `firewall` | finds the firewall rules that need every packet |
-//! | `permission` | decides from those rules and the settings which traffic may use the fast path |
+//! | `permission` | decides from those rules which traffic may use the fast path |
 //! | `plan` | decides at which devices the programs belong |
 //! | `reconciler` | attaches and detaches the programs as containers come and go |
 //! | `unattached_ports` | counts the packets at ports without programs |
@@ -105,7 +105,7 @@ pub(crate) fn start(
     source: Arc<dyn Source>,
 ) -> (Arc<dyn Source>, BoxFuture<'static, ()>) {
     let switch = Arc::new(Switch::new(source, choice.map_or(0, |options| options.max_flows)));
-    let subnets = host.families.iter().map(|config| config.subnet).collect();
+    let families = host.families.clone();
     let task = match choice {
         Ok(options) => {
             if options.is_requested {
@@ -121,7 +121,7 @@ pub(crate) fn start(
             stay_off(host).boxed()
         }
     };
-    (switch, join(task, release_departed(subnets, leases)).map(drop).boxed())
+    (switch, join(task, release_departed(families, leases)).map(drop).boxed())
 }
 
 async fn run(host: Host, options: Options, switch: Arc<Switch>) {
@@ -176,8 +176,9 @@ async fn prepare(host: &Host, options: Options) -> anyhow::Result<Prepared> {
         FastPathSupport::Device => (None, None),
         FastPathSupport::Uplink { vtep, peers } => (Some(vtep), Some(peers)),
     };
+    let families = host.families.clone();
     let loading = tokio::task::spawn_blocking(move || {
-        Ok((Programs::load(peers, options.max_flows)?, ResetHandler::open()?))
+        Ok((Programs::load(peers, options.max_flows)?, ResetHandler::open(families)?))
     });
     let (programs, resets) =
         loading.await.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| {

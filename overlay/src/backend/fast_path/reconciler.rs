@@ -164,11 +164,10 @@ impl Reconciler {
     /// Reads the firewall rules of this generation. Returns whether their effects on the plan have changed.
     async fn read_rules(&mut self, generation: Option<u32>) -> io::Result<bool> {
         let families: Vec<Family> = self.families.iter().map(|config| config.network.family()).collect();
-        let kinds = Traffic::ALL;
         let read = move || {
-            let unsafe_rules = firewall::unsafe_rules(&kinds, &families).unwrap_or_else(|error| {
+            let unsafe_rules = firewall::unsafe_rules(&Traffic::ALL, &families).unwrap_or_else(|error| {
                 let reason = format!("the firewall rules cannot be read: {error}");
-                kinds.iter().map(|traffic| (*traffic, reason.clone())).collect()
+                Traffic::ALL.iter().map(|traffic| (*traffic, reason.clone())).collect()
             });
             (RuleEffects::read(), unsafe_rules, rule_effects::generation())
         };

@@ -6,8 +6,8 @@
 //! to a route of another program.
 //!
 //! A released entry lasts another [quarter of an hour](RELEASED_SECONDS). It gets its full timeout back if
-//! the host or the container returns in that time. A task that is late, fails or never runs only keeps
-//! entries for longer.
+//! the host or the container returns in that time. So it does when this task starts, because the
+//! task does not know whose entries its predecessor has released.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,10 +18,13 @@ use overlay_api::wire::mesh::ProbeTarget;
 use overlay_types::Subnet;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::debug;
 
+use super::is_in_overlay;
+use crate::backend::fast_path::FamilyConfig;
 use crate::host::kernel::bridge_endpoints::{BridgeEndpoints, has_device};
+use crate::host::kernel::conntrack::CLOSED_SECONDS;
 use crate::host::kernel::conntrack::tcp::{self, Key, Lookup, Stage};
 use crate::host::kernel::notifications::TopologyChanges;
 use crate::host::kernel::sysctl::{self, Timeout};
@@ -36,16 +39,19 @@ const RELEASED_SECONDS: u32 = 900;
 /// notification when a new container gets its address.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_INTERVAL: Duration = Duration::from_secs(64);
+/// How long a container counts as the owner of an address that it no longer has. Docker removes the address
+/// shortly before the port. Later, the address may belong to something invisible, such as a virtual machine.
+const OWNERSHIP_GRACE: Duration = Duration::from_secs(60);
 /// After each check, the task rests this many times as long, which bounds its CPU time.
 const REST_FACTOR: u32 = 50;
 
 /// The other hosts' leases in each address family. A list is `None` until the leases have been listed.
 pub(crate) type Leases = Vec<watch::Receiver<Option<Vec<ProbeTarget>>>>;
 
-/// Follows the containers in this host's `subnets` and the other hosts' `leases`, until the task is aborted.
+/// Follows the containers in this host's subnets and the other hosts' `leases`, until the task is aborted.
 /// It also runs without the fast path, because the timeouts of an earlier one stay raised.
-pub(in crate::backend::fast_path) async fn release_departed(subnets: Vec<Subnet>, leases: Leases) {
-    if let Err(error) = follow(Departures { subnets, ..Departures::default() }, leases).await {
+pub(in crate::backend::fast_path) async fn release_departed(families: Vec<FamilyConfig>, leases: Leases) {
+    if let Err(error) = follow(Departures { families, ..Departures::default() }, leases).await {
         debug!("cannot watch for containers that are removed: {error}");
     }
 }
@@ -118,7 +124,9 @@ impl Departed {
     /// Returns whether the addresses have an owner again, which may be another one.
     fn has_successor(self, endpoints: &BridgeEndpoints, leased: &BTreeSet<Subnet>) -> bool {
         match self {
-            Self::Container(address) => endpoints.holder(address).is_some(),
+            Self::Container(address) => {
+                endpoints.holder(address).is_some() || endpoints.host_addresses.contains(&address)
+            }
             Self::Host(subnet) => {
                 leased.contains(&subnet) || leased.iter().any(|lease| lease.overlaps(subnet))
             }
@@ -126,12 +134,20 @@ impl Departed {
     }
 }
 
+/// The container that has an address.
+struct Owner {
+    port_indexes: Vec<u32>,
+    /// When the container was first seen without the address.
+    missing_since: Option<Instant>,
+}
+
 #[derive(Default)]
 struct Departures {
-    /// This host's subnets.
-    subnets: Vec<Subnet>,
-    /// The known addresses of containers, each with the interface indexes of its container's ports.
-    containers: BTreeMap<IpAddr, Vec<u32>>,
+    families: Vec<FamilyConfig>,
+    /// Whether the entries that an earlier task has released have got their timeout back.
+    has_taken_over: bool,
+    /// The known addresses of containers.
+    containers: BTreeMap<IpAddr, Owner>,
     /// The other hosts' subnets at the last check.
     leased: BTreeSet<Subnet>,
     /// The released entries that still exist. Each retransmission of the remaining end restores the full
@@ -141,6 +157,11 @@ struct Departures {
 
 impl Departures {
     fn check(&mut self, leased: BTreeSet<Subnet>) -> io::Result<()> {
+        if !self.has_taken_over {
+            self.restore_unknown()?;
+            self.has_taken_over = true;
+        }
+
         let endpoints = self.read_endpoints()?;
         let lost: Vec<Subnet> = self.leased.difference(&leased).copied().collect();
         self.leased = leased;
@@ -156,23 +177,32 @@ impl Departures {
     }
 
     fn read_endpoints(&self) -> io::Result<BridgeEndpoints> {
-        BridgeEndpoints::read(&self.subnets, &BridgeEndpoints::default())
+        let subnets: Vec<Subnet> = self.families.iter().map(|config| config.subnet).collect();
+        BridgeEndpoints::read(&subnets, &BridgeEndpoints::default())
     }
 
     /// Records the current containers, and returns the known ones whose ports have all been deleted.
     fn update_containers(&mut self, endpoints: &BridgeEndpoints) -> io::Result<Vec<Departed>> {
         let mut departed = Vec::new();
-        for (address, ports) in &self.containers {
-            if endpoints.holder(*address).is_none() && !has_any_device(ports)? {
+        let now = Instant::now();
+        for (address, owner) in &mut self.containers {
+            if endpoints.holder(*address).is_some() {
+                continue;
+            }
+            let missing_since = *owner.missing_since.get_or_insert(now);
+            if now - missing_since < OWNERSHIP_GRACE && !has_any_device(&owner.port_indexes)? {
                 departed.push(*address);
             }
         }
+        self.containers
+            .retain(|_, owner| owner.missing_since.is_none_or(|since| now - since < OWNERSHIP_GRACE));
         for address in &departed {
             self.containers.remove(address);
         }
 
         for (address, endpoint) in &endpoints.by_address {
-            self.containers.insert(*address, endpoint.port_indexes.clone());
+            let port_indexes = endpoint.port_indexes.clone();
+            self.containers.insert(*address, Owner { port_indexes, missing_since: None });
         }
         Ok(departed.into_iter().map(Departed::Container).collect())
     }
@@ -203,11 +233,25 @@ impl Departures {
         tcp::set_timeout(&long, RELEASED_SECONDS)
     }
 
+    /// Gives the full timeout to all entries that an earlier task may have released.
+    fn restore_unknown(&self) -> io::Result<()> {
+        let Some(full_timeout) = Timeout::Established.read() else { return Ok(()) };
+        let mut keys = Vec::new();
+        tcp::for_each_established(|connection| {
+            // A shorter timeout follows a RST.
+            let is_short = (CLOSED_SECONDS + 1..=RELEASED_SECONDS).contains(&connection.seconds_left);
+            if is_short && connection.is_answered && is_in_overlay(&connection.key, &self.families) {
+                keys.push(connection.key);
+            }
+        })?;
+        tcp::set_timeout(&keys, full_timeout)
+    }
+
     /// Stops shortening the entries whose addresses have an owner again, and gives the full timeout back to
     /// those that may be alive.
     fn restore_returned(&mut self, endpoints: &BridgeEndpoints) -> io::Result<()> {
-        let returned: Vec<(Key, Departed)> =
-            self.released.extract_if(.., |_, owner| owner.has_successor(endpoints, &self.leased)).collect();
+        let returned = self.released.iter().filter(|(_, owner)| owner.has_successor(endpoints, &self.leased));
+        let returned: Vec<(Key, Departed)> = returned.map(|(key, owner)| (*key, *owner)).collect();
         if returned.is_empty() {
             return Ok(());
         }
@@ -221,13 +265,19 @@ impl Departures {
 
         let entries = Lookup::open()?;
         let mut alive = Vec::new();
-        for (key, owner) in returned {
+        for &(key, owner) in &returned {
             let may_be_alive = matches!(owner, Departed::Host(_)) || has_socket(&key);
             if may_be_alive && entries.find(key.ends[0], key.zone)? == Some((key, Stage::Established)) {
                 alive.push(key);
             }
         }
-        tcp::set_timeout(&alive, full_timeout)
+        tcp::set_timeout(&alive, full_timeout)?;
+
+        // Forget them only now, so that the next check repeats an attempt that has failed.
+        for (key, _) in &returned {
+            self.released.remove(key);
+        }
+        Ok(())
     }
 }
 

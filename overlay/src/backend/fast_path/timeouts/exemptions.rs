@@ -43,6 +43,11 @@ impl Exemptions {
         self.0.contains_key(&subnet)
     }
 
+    /// Returns whether any exemption comes from Weft 0.8.0.
+    pub(super) fn has_any_without_network(&self) -> bool {
+        self.0.values().any(Option::is_none)
+    }
+
     pub(super) fn count(&self) -> usize {
         self.0.len()
     }

@@ -22,3 +22,15 @@ pub(super) use self::departures::{Leases, release_departed};
 pub(super) use self::policy::TimeoutPolicy;
 pub use self::policy::restore_timeouts;
 pub(super) use self::resets::ResetHandler;
+
+use super::FamilyConfig;
+use crate::host::kernel::conntrack::tcp::Key;
+
+/// Returns whether a connection has one end in a subnet of this host, and the other in the same network. No
+/// other connection takes the fast path.
+fn is_in_overlay(key: &Key, families: &[FamilyConfig]) -> bool {
+    families.iter().any(|config| {
+        key.has_end_in(&[config.subnet])
+            && key.ends.iter().all(|[local, _]| config.network.contains(local.ip()))
+    })
+}

@@ -17,7 +17,7 @@ use std::collections::btree_map::Entry;
 use std::io;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use nix::libc::{ENOENT, EOPNOTSUPP};
 use overlay_bpf::packet::TCP;
 use overlay_types::{Family, Subnet};
@@ -25,6 +25,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::exemptions::{Exemptions, RULES_PER_EXEMPTION};
+use super::is_in_overlay;
 use crate::backend::fast_path::FamilyConfig;
 use crate::host::kernel::conntrack::{CLOSED_SECONDS, tcp};
 use crate::host::kernel::nftables::expression::{Expression, Field};
@@ -86,8 +87,8 @@ enum Outcome {
 
 /// The connections whose short timeouts are extended.
 enum Selection {
-    /// Those with an end in these subnets.
-    Subnets(Vec<Subnet>),
+    /// Those that may take the fast path.
+    Overlay(Vec<FamilyConfig>),
     Family(Family),
 }
 
@@ -114,16 +115,10 @@ impl TimeoutPolicy {
             self.own = Some(sysctls.clone());
         }
 
-        let changed =
-            if families.is_empty() { Vec::new() } else { sysctl::track_sampled_connections(&sysctls)? };
-        for setting in &changed {
-            log_info(&format!("the fast path needs {setting}, which is set now"));
-        }
-
         self.own = Some(own_timeouts(&sysctls, None, self.own.as_ref()));
         let subnets = families.iter().map(|config| (config.subnet, config.network)).collect();
-        let inputs = Inputs { sysctls, subnets, generation };
-        let mut may_have_short_entries = !changed.is_empty();
+        let inputs = Inputs { sysctls: sysctls.clone(), subnets, generation };
+        let mut may_have_short_entries = false;
         if self.updated.as_ref().is_none_or(|(last, due)| *last != inputs || *due <= Instant::now()) {
             for family in Family::ALL {
                 let outcome = self.update_table(family, &inputs, rules).with_context(|| {
@@ -137,9 +132,21 @@ impl TimeoutPolicy {
             self.updated = Some((inputs, Instant::now() + RENEWAL_CHECK_INTERVAL));
         }
 
-        if may_have_short_entries && !families.is_empty() {
-            let subnets = families.iter().map(|config| config.subnet).collect();
-            self.extend_short_entries(Selection::Subnets(subnets));
+        if families.is_empty() {
+            return Ok(());
+        }
+
+        // Without the policy, every external client that vanishes would keep its entry for days.
+        ensure!(
+            !self.is_unsupported,
+            "the kernel has no conntrack timeout policies: they need nftables and CONFIG_NF_CONNTRACK_TIMEOUT"
+        );
+        let changed = sysctl::track_sampled_connections(&sysctls)?;
+        for setting in &changed {
+            log_info(&format!("the fast path needs {setting}, which is set now"));
+        }
+        if may_have_short_entries || !changed.is_empty() {
+            self.extend_short_entries(Selection::Overlay(families.to_vec()));
         }
         Ok(())
     }
@@ -180,7 +187,10 @@ impl TimeoutPolicy {
         let table = match self.tables.entry(family) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => match NetlinkTable::open(family, TIMEOUTS.to_owned()) {
-                Err(error) if means_no_nftables(&error) => return Ok(Outcome::Unchanged),
+                Err(error) if means_no_nftables(&error) => {
+                    self.is_unsupported = true;
+                    return Ok(Outcome::Unchanged);
+                }
                 table => entry.insert(table?),
             },
         };
@@ -193,10 +203,7 @@ impl TimeoutPolicy {
                 Ok(outcome) => return Ok(outcome),
                 Err(error) => {
                     self.is_unsupported = matches!(error.raw_os_error(), Some(ENOENT | EOPNOTSUPP));
-                    log_info(&format!(
-                        "dead connections outside the overlay may keep their conntrack entries for days, \
-                         because the kernel refuses a timeout policy (CONFIG_NF_CONNTRACK_TIMEOUT): {error}"
-                    ));
+                    log_info(&format!("the kernel refuses the nftables table {TIMEOUTS}: {error}"));
                 }
             }
         }
@@ -232,7 +239,10 @@ fn write_table(
     // finds an unexpected number of rules, and writes the wider exemptions that it needs.
     let other_rules = HOOKS.len() + RULES_PER_EXEMPTION * listed.count();
     let has_all_rules = if is_of_0_8_0 {
-        listed_rules.len() == other_rules + 1 && subnets.iter().all(|(subnet, _)| listed.contains(*subnet))
+        // Unless an old overlayd of another network needs this format, it comes from a saved ruleset.
+        listed_rules.len() == other_rules + 1
+            && subnets.iter().all(|(subnet, _)| listed.contains(*subnet))
+            && (subnets.is_empty() || wanted.has_any_without_network())
     } else {
         listed_rules.len() == other_rules + 2 && listed == wanted
     };
@@ -342,8 +352,8 @@ fn extend_short_entries(selection: &Selection, own: &TcpTimeouts) -> io::Result<
     tcp::for_each_established(|connection| {
         let is_selected = match selection {
             // A shorter timeout follows a RST.
-            Selection::Subnets(subnets) => {
-                connection.seconds_left > CLOSED_SECONDS && connection.key.has_end_in(subnets)
+            Selection::Overlay(families) => {
+                connection.seconds_left > CLOSED_SECONDS && is_in_overlay(&connection.key, families)
             }
             // These short timeouts may have been running for long, so their last seconds count too.
             Selection::Family(family) => Family::of(connection.key.ends[0][0].ip()) == *family,

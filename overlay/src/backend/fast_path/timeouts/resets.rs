@@ -16,6 +16,8 @@ use overlay_datapath::kernel::fast_path::Programs;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
+use super::is_in_overlay;
+use crate::backend::fast_path::FamilyConfig;
 use crate::host::kernel::conntrack;
 use crate::host::kernel::conntrack::tcp::{self, Key, Lookup, Stage};
 use crate::host::kernel::sysctl::Timeout;
@@ -38,6 +40,7 @@ const LAST_CHECK_DELAY: Duration = Duration::from_secs(7);
 type Direction = [SocketAddr; 2];
 
 pub(in crate::backend::fast_path) struct ResetHandler {
+    families: Vec<FamilyConfig>,
     sockets: HostSockets,
     refreshed_at: Option<Instant>,
     /// The reset connections that still had a socket at the last poll. Their RST may have been in a queue.
@@ -49,9 +52,15 @@ pub(in crate::backend::fast_path) struct ResetHandler {
 impl ResetHandler {
     /// # Errors
     /// Fails if this process may not use BPF.
-    pub(in crate::backend::fast_path) fn open() -> io::Result<Self> {
+    pub(in crate::backend::fast_path) fn open(families: Vec<FamilyConfig>) -> io::Result<Self> {
         let sockets = HostSockets::open()?;
-        Ok(Self { sockets, refreshed_at: None, survivors: Vec::new(), last_checks: BTreeMap::new() })
+        Ok(Self {
+            families,
+            sockets,
+            refreshed_at: None,
+            survivors: Vec::new(),
+            last_checks: BTreeMap::new(),
+        })
     }
 
     pub(in crate::backend::fast_path) async fn run(mut self, programs: Arc<Programs>) {
@@ -122,7 +131,8 @@ impl ResetHandler {
             };
             if self.sockets.has_socket(&key)? {
                 alive.push((key, stage));
-            } else {
+            } else if is_in_overlay(&key, &self.families) {
+                // Conntrack sees all packets of any other connection, and can judge its RST.
                 dead.push(*direction);
             }
         }
