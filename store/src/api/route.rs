@@ -16,7 +16,9 @@ use super::response::{json, message, not_allowed, not_found, text};
 use super::v2::{keys, members, stats, users};
 use super::v3::{gateway, grpc};
 use super::{authorize, clients, debug, health, revocations, usage};
+use crate::auth::UserRefusal;
 use crate::auth::access::{AccessLevel, RouteAccess, find_route};
+use crate::client::clients::PATH as CLIENTS_PATH;
 use crate::client::escape_path;
 use crate::keyspace::v2::path;
 use crate::wire::v2::ApiError;
@@ -110,6 +112,10 @@ async fn dispatch(
     let is_read = matches!(parts.method, Method::GET | Method::HEAD);
     if let Err(refusal) = authorize::check_worker_route(matched_route, is_read, subpath, parts) {
         discard(body).await;
+        // `cli health` asks for this table on every host, so the refusal is no sign of misuse.
+        if is_read && path == CLIENTS_PATH {
+            return message(StatusCode::FORBIDDEN, &format!("{}: {refusal}", UserRefusal::Denied));
+        }
         return message(StatusCode::FORBIDDEN, &authorize::worker_refusal(api, from, refusal).message);
     }
 
