@@ -7,6 +7,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use weft_tests::cluster::{Cluster, Server};
+use weft_tests::http::Request;
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::{command, programs};
 
@@ -14,16 +15,24 @@ use crate::tools::etcdctl_command;
 
 /// The peer URL of the member that wrote the directories.
 const PEER_URL: &str = "http://127.0.0.1:24380";
+/// The header that logs in as `root` with the password `secret`.
+const ROOT_LOGIN: (&str, &str) = ("Authorization", "Basic cm9vdDpzZWNyZXQ=");
 
 /// Returns all v2 keys, without their remaining TTLs.
 fn keys(endpoint: &MemberEndpoint<'_>) -> Result<Value> {
+    keys_with(endpoint, &[])
+}
+
+/// Works like [`keys`], with these request headers.
+fn keys_with(endpoint: &MemberEndpoint<'_>, headers: &[(&str, &str)]) -> Result<Value> {
     fn forget_ttl(node: &mut Value) {
         if let Some(fields) = node.as_object_mut() {
             fields.remove("ttl");
             fields.get_mut("nodes").and_then(Value::as_array_mut).into_iter().flatten().for_each(forget_ttl);
         }
     }
-    let mut node = endpoint.get("/v2/keys/?recursive=true&sorted=true")?.json()?["node"].take();
+    let request = Request { target: "/v2/keys/?recursive=true&sorted=true", headers, ..Request::default() };
+    let mut node = endpoint.send(&request)?.json()?["node"].take();
     forget_ttl(&mut node);
     Ok(node)
 }
@@ -60,13 +69,15 @@ fn data_directories_of_earlier_releases_open_with_all_data() -> Result<()> {
 
         let stored = recorded_response(&format!("{format}.json"))?;
         cluster.start()?;
-        let found = keys(&cluster.members[0].endpoint())?;
+        // The fixture for format 3 has authentication enabled for v3, which closes v2 to strangers too.
+        let has_users = format == 3;
+        let login: &[_] = if has_users { &[ROOT_LOGIN] } else { &[] };
+        let found = keys_with(&cluster.members[0].endpoint(), login)?;
         ensure!(found == stored, "format {format}: {found:#}\ninstead of {stored:#}");
+        ensure!(keys(&cluster.members[0].endpoint())?.is_null() == has_users, "format {format}");
         if format > 1 {
             let stored = recorded_response(&format!("{format}.v3.json"))?;
             let endpoint = cluster.members[0].endpoint();
-            // The fixture for format 3 has authentication enabled.
-            let has_users = format == 3;
             let credentials: &[&str] = if has_users { &["--user=root:secret"] } else { &[] };
             let found = v3(&endpoint, credentials)?;
             ensure!(found == stored, "format {format}: {found:#}\ninstead of {stored:#}");
@@ -80,8 +91,10 @@ fn data_directories_of_earlier_releases_open_with_all_data() -> Result<()> {
         cluster.members[0].kill9()?;
         cluster.start()?;
         let endpoint = cluster.members[0].endpoint();
-        ensure!(endpoint.value("/new", true)? == "1");
-        ensure!(keys(&endpoint)?["nodes"][0] == stored["nodes"][0], "format {format} after another start");
+        let read = Request { target: "/v2/keys/new?quorum=true", headers: login, ..Request::default() };
+        ensure!(endpoint.send(&read)?.json()?["node"]["value"] == "1");
+        let found = keys_with(&endpoint, login)?;
+        ensure!(found["nodes"][0] == stored["nodes"][0], "format {format} after another start");
     }
     Ok(())
 }

@@ -521,6 +521,11 @@ fn all_unread_events(fixture: &mut Fixture) -> Result<HeldConnections> {
         (0..3).try_for_each(|n| {
             fixture.endpoint.set(&format!("/{key}/{n}?noValueOnSuccess=true"), &value).map(drop)
         })?;
+        // Only the queues must be full. Together with their history, these keys would fill the memory too.
+        let target = format!("/v2/keys/{key}?recursive=true");
+        let reply =
+            fixture.endpoint.send(&Request { method: "DELETE", target: &target, ..Request::default() })?;
+        ensure!(reply.status == 200, "{}", reply.text());
     }
     [0, streams[0]].into_iter().try_for_each(|stream| client.send_window_update(stream, 4 << 20))?;
     let is_end = |frame: &h2::Http2Frame| frame.is(h2::DATA, streams[0]) && frame.flags & h2::END_STREAM != 0;
