@@ -1,6 +1,8 @@
 //! Tests backup and restore with `cli` and with Debian's `etcdctl`. This includes restoring Weft's backups
 //! into etcd, and etcd's snapshots and data directories into Weft.
 
+mod cutover;
+
 use std::fs::Permissions;
 use std::os::unix::fs::{PermissionsExt as _, lchown};
 use std::path::Path;

@@ -8,6 +8,7 @@ const USAGE: &[&str] = &[
     "store dump [FLAGS] DATA-DIR",
     "store restore [FLAGS] FILE",
     "store status [FLAGS] FILE",
+    "store cutover STEP",
     "store gateway start [FLAGS]",
 ];
 

@@ -2,7 +2,9 @@
 //!
 //! [`keyspace`] opens the v3 keyspace, which may lag behind the raft log. [`restore`] creates the directory
 //! of a new member from a [`source`], and [`offline`] reads a directory without starting its member.
+//! [`cutover`] converts the directories of a whole cluster from or to those of etcd.
 
+pub mod cutover;
 mod etcd_guard;
 mod force_new_cluster;
 mod keyspace;

@@ -45,6 +45,16 @@ use crate::storage::segments::files::KeyspaceDirs;
 /// # Errors
 /// Fails if the file, the flags or the directory are unusable. No partial member is left behind.
 pub fn restore(config: &Config, file: &Path, verify: bool, skipped_revisions: i64) -> anyhow::Result<()> {
+    restore_from(config, file, || RestoreSource::open(file, verify), skipped_revisions).map(drop)
+}
+
+/// Works like [`restore`], with a source that `open` makes of `file`. Returns the new cluster's ID.
+pub(super) fn restore_from(
+    config: &Config,
+    file: &Path,
+    open: impl FnOnce() -> anyhow::Result<RestoreSource>,
+    skipped_revisions: i64,
+) -> anyhow::Result<u64> {
     let target = config.data_dir.join("member");
     if target.exists() {
         bail!("--data-dir: {} already exists; move it away, or use another directory", target.display());
@@ -55,7 +65,7 @@ pub fn restore(config: &Config, file: &Path, verify: bool, skipped_revisions: i6
         bail!("--wal-dir: {} has the raft log of an earlier member; move it away", log.display());
     }
     config.check_bootstrap()?;
-    let source = RestoreSource::open(file, verify).with_context(|| file.display().to_string())?;
+    let source = open().with_context(|| file.display().to_string())?;
     dirs::make_dirs(&config.data_dir, "data-dir")?;
     let dir = enter_as_owner(&config.data_dir)
         .with_context(|| format!("--data-dir: cannot write to {} as its owner", config.data_dir.display()))?;
@@ -144,21 +154,22 @@ fn bootstrap_restored(
 }
 
 /// Creates the `member` directory in the data directory `dir`, and calls `fill` to populate it.
-fn create_member_dir(
+pub(super) fn create_member_dir<T>(
     config: &Config,
     dir: &Path,
-    fill: impl FnOnce(&Path) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
+    fill: impl FnOnce(&Path) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     let target = config.data_dir.join("member");
     // Build it under a temporary name, so that only a complete directory can be used.
     let private = Permissions::from_mode(0o700);
     let new = tempfile::Builder::new().prefix("restoring-").permissions(private).tempdir_in(dir);
     let new = new.with_context(|| format!("--data-dir: cannot write to {}", config.data_dir.display()))?;
-    fill(new.path())?;
+    let filled = fill(new.path())?;
     let new = new.keep();
     let moved = fs::rename(&new, dir.join("member"));
     moved.with_context(|| format!("--data-dir: cannot rename {} to {}", new.display(), target.display()))?;
-    dirs::sync_dir(dir, "data-dir")
+    dirs::sync_dir(dir, "data-dir")?;
+    Ok(filled)
 }
 
 /// If the process runs as root, permanently switches to the user who owns the data directory. Returns the
@@ -166,7 +177,7 @@ fn create_member_dir(
 ///
 /// A member usually runs as its own user, who could plant symbolic links in the directory, so root must not
 /// write there.
-fn enter_as_owner(data_dir: &Path) -> anyhow::Result<PathBuf> {
+pub(super) fn enter_as_owner(data_dir: &Path) -> anyhow::Result<PathBuf> {
     let owner = fs::metadata(data_dir)?;
     if !unistd::geteuid().is_root() || owner.uid() == 0 {
         return Ok(data_dir.to_owned());
@@ -258,12 +269,13 @@ pub fn fingerprint(file: &Path) -> anyhow::Result<Fingerprint> {
 }
 
 /// Writes the data from `source` into `member_dir`: the v3 keyspace, the checkpoint and the marker files.
+/// Returns the cluster's ID.
 fn populate_member_dir(
     (mut identity, mut machine): (MemberIdentity, Machine),
     source: RestoreSource,
     skipped_revisions: i64,
     member_dir: &Path,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<u64> {
     let keyspace_dirs = KeyspaceDirs::new(member_dir);
     let initial_archive = keyspace_dirs.initial_archive();
     keyspace_dirs.prepare(initial_archive.dir())?;
@@ -295,7 +307,8 @@ fn populate_member_dir(
     }
     Marker::restored(member_dir).set()?;
     etcd_guard::set(member_dir)?;
-    dirs::sync_dir(member_dir, "data-dir")
+    dirs::sync_dir(member_dir, "data-dir")?;
+    Ok(machine.membership.cluster_id)
 }
 
 /// Returns the ID of a cluster that starts with the members and the data of `machine`.
@@ -314,7 +327,7 @@ fn restored_cluster_id(machine: &Machine) -> u64 {
 
 /// Returns the backup's v2 `tree` with its membership keys (`/0`) replaced by those of the new cluster in
 /// `machine`.
-fn with_members(tree: &Tree, machine: &Machine) -> anyhow::Result<Tree> {
+pub(super) fn with_members(tree: &Tree, machine: &Machine) -> anyhow::Result<Tree> {
     let is_member = |path: &str| path == "/0" || path.starts_with("/0/");
     let mut merged = TreeRestorer::default();
     for (source, has_members) in [(&machine.tree, true), (tree, false)] {

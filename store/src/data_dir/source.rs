@@ -56,8 +56,13 @@ impl RestoreSource {
         if offline::has_store_data(path) {
             return backup_of_store_dir(path, verify).map(RestoreSource::from);
         }
+        RestoreSource::open_etcd_dir(path, &[])
+    }
+
+    /// Opens the data directory of a stopped etcd, whose log continues with another member's `tail`.
+    pub(super) fn open_etcd_dir(path: &Path, tail: &[u8]) -> anyhow::Result<RestoreSource> {
         let locks = lock_etcd_dir(path)?;
-        let Contents { tree, database, v3_changes, .. } = etcd_dir::read(path)?;
+        let Contents { tree, database, v3_changes, .. } = etcd_dir::read_with_tail(path, tail)?;
         let Some(database_path) = database else {
             return Ok(RestoreSource { database: None, tree: Some(tree), checksum: None, _locks: locks });
         };
@@ -105,6 +110,17 @@ impl RestoreSource {
 
         let restored = restored?;
         Ok(Restored { tree: self.tree.or(restored.tree), ..restored })
+    }
+
+    /// Reads the whole source into a state without members, whose v3 records are in the directory `scratch`.
+    pub(super) fn into_machine(self, scratch: &Path) -> anyhow::Result<Machine> {
+        let Restored { tree, keyspace } = archived(scratch, |sink| self.read(sink))?;
+        let mut machine = Machine::bootstrap(Membership::bootstrap(Vec::new()));
+        machine.set_keyspace(keyspace, 0);
+        if let Some(tree) = tree {
+            machine.tree = tree;
+        }
+        Ok(machine)
     }
 }
 
@@ -154,20 +170,28 @@ fn backup_of_store_dir(path: &Path, verify: bool) -> anyhow::Result<Bolt> {
     temporary_backup(&machine)
 }
 
+/// Calls `read`, and keeps the v3 records that it yields in the directory `scratch`.
+fn archived(
+    scratch: &Path,
+    read: impl FnOnce(&mut RecordSink<'_>) -> anyhow::Result<Restored>,
+) -> anyhow::Result<Restored> {
+    let keyspace_dirs = KeyspaceDirs::new(scratch);
+    let initial_archive = keyspace_dirs.initial_archive();
+    keyspace_dirs.prepare(initial_archive.dir())?;
+    let mut builder = ArchiveBuilder::new(initial_archive);
+    let mut restored = read(&mut |at, record| builder.add(at, record).map_err(ArchiveError::from))?;
+    let archive = builder.finish(&restored.keyspace, 0)?;
+    restored.keyspace.records_mut().set_archive(archive);
+    Ok(restored)
+}
+
 /// Returns a copy of etcd's `database` with the `changes` from its log applied.
 ///
 /// etcd 3.4 updates the database's applied index when a key changes, but not when a lease is granted. Such a
 /// grant is then replayed a second time, which has no effect.
 fn with_changes(database: &Bolt, changes: Vec<EtcdV3Request>) -> anyhow::Result<Bolt> {
     let dir = tempfile::tempdir().context(TEMP_FILE_ERROR)?;
-    let keyspace_dirs = KeyspaceDirs::new(dir.path());
-    let initial_archive = keyspace_dirs.initial_archive();
-    keyspace_dirs.prepare(initial_archive.dir())?;
-    let mut builder = ArchiveBuilder::new(initial_archive);
-    let sink = &mut |at, record| builder.add(at, record).map_err(ArchiveError::from);
-    let Restored { mut keyspace, .. } = backup::read(database, sink)?;
-    let archive = builder.finish(&keyspace, 0)?;
-    keyspace.records_mut().set_archive(archive);
+    let Restored { mut keyspace, .. } = archived(dir.path(), |sink| Ok(backup::read(database, sink)?))?;
     let mut replay = Replay::from_database(database)?;
     for change in changes {
         replay.apply(change, &mut keyspace)?;

@@ -1,6 +1,7 @@
-//! Parses and runs the subcommands of `store`: `gateway`, `dump`, `restore` and `status`. The last three are
-//! here because only this binary knows the formats of data directories and backups.
+//! Parses and runs the subcommands of `store`: `gateway`, `dump`, `restore`, `status` and `cutover`. The last
+//! four are here because only this binary knows the formats of data directories and backups.
 
+mod cutover;
 pub mod dump;
 
 use std::collections::BTreeMap;
@@ -166,6 +167,8 @@ pub enum ToolCommand {
     Status,
     /// Forward TCP connections to the members.
     Gateway,
+    /// Convert a member's data from or to etcd's format.
+    Cutover,
 }
 
 impl ToolCommand {
@@ -176,6 +179,7 @@ impl ToolCommand {
             "restore" => Some(ToolCommand::Restore),
             "status" => Some(ToolCommand::Status),
             "gateway" => Some(ToolCommand::Gateway),
+            "cutover" => Some(ToolCommand::Cutover),
             _ => None,
         }
     }
@@ -196,6 +200,7 @@ impl ToolCommand {
             ToolCommand::Restore => restore(args, env, out),
             ToolCommand::Status => status(args, out),
             ToolCommand::Gateway => gateway(args, env, out),
+            ToolCommand::Cutover => cutover::run(args, out),
         }
     }
 }

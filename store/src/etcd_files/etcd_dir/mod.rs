@@ -7,6 +7,7 @@
 //! | `member/snap/db` | the v3 keys, which [`backup`](crate::storage::backup) reads; the log may have [later changes](v3) |
 //!
 //! A member may be behind its cluster. [`newest`] chooses among the directories of several members.
+//! [`write`] creates such a directory, for the return to etcd.
 
 mod keys;
 mod members;
@@ -16,6 +17,7 @@ mod requests;
 mod tests;
 mod v3;
 mod wal;
+pub mod write;
 
 use std::fs;
 use std::io;
@@ -78,10 +80,26 @@ struct EtcdSnapshot {
 
 #[derive(Clone, PartialEq, Message)]
 struct Metadata {
+    #[prost(message, optional, tag = "1")]
+    voters: Option<ConfState>,
     #[prost(uint64, tag = "2")]
     index: u64,
     #[prost(uint64, tag = "3")]
     term: u64,
+}
+
+/// The voting members (`raftpb.ConfState`).
+#[derive(Clone, PartialEq, Message)]
+struct ConfState {
+    #[prost(uint64, repeated, packed = "false", tag = "1")]
+    ids: Vec<u64>,
+}
+
+/// The last entries of one member's log, for the members that lack them.
+#[derive(Clone, PartialEq, Message)]
+struct Tail {
+    #[prost(message, repeated, tag = "1")]
+    entries: Vec<WalEntry>,
 }
 
 fn file_error(path: &Path) -> impl Fn(io::Error) -> EtcdDirError + '_ {
@@ -111,7 +129,7 @@ fn snapshot(dir: &Path) -> Result<(Tree, EntryId), EtcdDirError> {
             let file = SnapFile::decode(&*bytes).ok()?;
             let snapshot =
                 EtcdSnapshot::decode(&*file.data).ok().filter(|_| crc32c::crc32c(&file.data) == file.crc)?;
-            let Metadata { index, term } = snapshot.metadata?;
+            let Metadata { index, term, .. } = snapshot.metadata?;
             Some((keys::read(&snapshot.data), EntryId { term, index }))
         };
         match decode() {
@@ -195,21 +213,14 @@ pub fn restored_members(dir: &Path, wal_dir: &Path) -> Option<Vec<RestoredMember
     log.entries.iter().map(added).collect()
 }
 
-/// Reads a data directory, or its `member` directory, without changing it.
-///
-/// All entries of the log are applied, as they would be if this member became the leader. That includes those
-/// that it does not know to be committed, because the leader may have acknowledged them already.
-///
-/// # Errors
-/// Returns [`EtcdDirError`].
-pub fn read(dir: &Path) -> Result<Contents, EtcdDirError> {
+/// Reads a member's snapshot and log. Returns the snapshot's v2 tree and last entry, and the log.
+fn read_files(dir: &Path) -> Result<(Tree, EntryId, WalContent), EtcdDirError> {
     let member = member_dir(dir);
     let logs = files(&member.join("wal"), "wal")?;
     if logs.is_empty() {
         return Err(EtcdDirError::NotADataDir(dir.to_owned()));
     }
-    let (mut tree, snapshot) = snapshot(&member.join("snap"))?;
-    let applied = snapshot.index;
+    let (tree, snapshot) = snapshot(&member.join("snap"))?;
     let mut log = WalContent::default();
     for (number, path) in logs.iter().enumerate() {
         let bytes = fs::read(path).map_err(file_error(path))?;
@@ -220,7 +231,55 @@ pub fn read(dir: &Path) -> Result<Contents, EtcdDirError> {
 
     // A snapshot from the leader replaces a member's whole log. The files may still have entries of an
     // earlier term after the snapshot's index, which were never committed.
-    log.entries.retain(|entry| entry.index <= applied || entry.term >= snapshot.term);
+    log.entries.retain(|entry| entry.index <= snapshot.index || entry.term >= snapshot.term);
+    Ok((tree, snapshot, log))
+}
+
+/// Returns the entries of a member's log after `index`, for [`read_with_tail`]. Returns `None` if the
+/// member's snapshot has replaced some of them.
+///
+/// # Errors
+/// Returns [`EtcdDirError`].
+pub fn tail_after(dir: &Path, index: u64) -> Result<Option<Vec<u8>>, EtcdDirError> {
+    let (_, snapshot, log) = read_files(dir)?;
+    if index < snapshot.index {
+        return Ok(None);
+    }
+    let mut entries = log.entries;
+    entries.retain(|entry| entry.index > index);
+    Ok(Some(Tail { entries }.encode_to_vec()))
+}
+
+/// Reads a data directory, or its `member` directory, without changing it.
+///
+/// All entries of the log are applied, as they would be if this member became the leader. That includes those
+/// that it does not know to be committed, because the leader may have acknowledged them already.
+///
+/// # Errors
+/// Returns [`EtcdDirError`].
+pub fn read(dir: &Path) -> Result<Contents, EtcdDirError> {
+    read_with_tail(dir, &[])
+}
+
+/// Works like [`read`], but continues the log with another member's entries from [`tail_after`]. They must
+/// begin no later than after the last entry that this member knows to be committed.
+///
+/// # Errors
+/// Returns [`EtcdDirError`].
+pub fn read_with_tail(dir: &Path, tail: &[u8]) -> Result<Contents, EtcdDirError> {
+    let member = member_dir(dir);
+    let (mut tree, snapshot, mut log) = read_files(dir)?;
+    let applied = snapshot.index;
+
+    let damaged = |_| EtcdDirError::File(dir.to_owned(), "the other member's entries are damaged".to_owned());
+    for entry in Tail::decode(tail).map_err(damaged)?.entries {
+        let next = log.entries.last().map_or(0, |last| last.index).max(applied) + 1;
+        if entry.index > next {
+            return Err(EtcdDirError::Gap(next, entry.index - 1));
+        }
+        log.append(entry);
+    }
+
     let unapplied = &log.entries[log.entries.partition_point(|entry| entry.index <= applied)..];
     if let Some(first) = unapplied.first().filter(|first| first.index > applied + 1) {
         return Err(EtcdDirError::Gap(applied + 1, first.index - 1));

@@ -30,6 +30,11 @@ pub struct LogSummary {
 }
 
 impl LogSummary {
+    /// Returns the number of members that may have had a vote when this one stopped.
+    pub fn voter_count(&self) -> usize {
+        self.voter_sets.iter().flatten().collect::<BTreeSet<_>>().len()
+    }
+
     /// Returns whether this log lacks or contradicts an entry that `other` knew to be committed.
     fn contradicts(&self, other: &LogSummary) -> bool {
         let differs =

@@ -8,15 +8,7 @@ use super::*;
 use crate::keyspace::v2::TreeOp;
 
 fn record(kind: i64, crc: u32, data: &[u8]) -> Vec<u8> {
-    let body = WalRecord { kind, crc, data: data.to_vec() }.encode_to_vec();
-    let padding = body.len().next_multiple_of(8) - body.len();
-    let mut frame = (body.len() as u64).to_le_bytes().to_vec();
-    if padding > 0 {
-        frame[7] = 0x80 | u8::try_from(padding).unwrap();
-    }
-    frame.extend(body);
-    frame.extend(vec![0; padding]);
-    frame
+    WalRecord { kind, crc, data: data.to_vec() }.framed()
 }
 
 fn entry(index: u64, data: &[u8]) -> Vec<u8> {
@@ -96,7 +88,7 @@ const SET_A: &[u8] = b"\x08\x01\x12\x03PUT\x1a\x04/1/a\x22\x01b";
 fn member_with(entries: &[WalEntry], commit: u64) -> tempfile::TempDir {
     let mut records = vec![(IDENTITY, WalIdentity { member: 1, cluster: 7 }.encode_to_vec())];
     records.extend(entries.iter().map(|entry| (ENTRY, entry.encode_to_vec())));
-    records.push((HARD_STATE, WalHardState { commit }.encode_to_vec()));
+    records.push((HARD_STATE, WalHardState { term: 1, commit }.encode_to_vec()));
     let mut crc = 0;
     let mut log = Vec::new();
     for (kind, data) in records {
@@ -127,12 +119,30 @@ fn entries_after_the_commit_index_are_applied() {
 }
 
 #[test]
+fn tail_of_the_newest_log_replaces_entries_that_were_never_committed() {
+    let empty = |term, index| WalEntry { kind: 0, term, index, data: Vec::new() };
+    let set = WalEntry { kind: 0, term: 2, index: 3, data: SET_A.to_vec() };
+    let newest = member_with(&[empty(1, 1), empty(2, 2), set], 3);
+    let behind = member_with(&[1, 2, 3, 4].map(|index| empty(1, index)), 1);
+
+    let tail = tail_after(newest.path(), 1).unwrap().unwrap();
+    let Contents { tree, log, .. } = read_with_tail(behind.path(), &tail).unwrap();
+    assert!(tree.get("/1/a", false).is_ok());
+    assert_eq!(log.last, EntryId { term: 2, index: 3 });
+
+    let too_short = tail_after(newest.path(), 2).unwrap().unwrap();
+    let far_behind = member_with(&[empty(1, 1)], 1);
+    assert!(matches!(read_with_tail(far_behind.path(), &too_short), Err(EtcdDirError::Gap(2, 2))));
+}
+
+#[test]
 fn snapshot_from_the_leader_replaces_the_log_and_the_database() {
     let never_committed = |index| WalEntry { kind: 0, term: 1, index, data: SET_A.to_vec() };
     let dir = member_with(&[1, 2, 3].map(never_committed), 2);
     let keys = r#"{"CurrentIndex": 0, "Root": {"CreatedIndex": 0, "ModifiedIndex": 0, "Value": "",
         "ExpireTime": "0001-01-01T00:00:00Z", "Children": {}}}"#;
-    let data = EtcdSnapshot { data: keys.into(), metadata: Some(Metadata { index: 2, term: 5 }) };
+    let data =
+        EtcdSnapshot { data: keys.into(), metadata: Some(Metadata { voters: None, index: 2, term: 5 }) };
     let data = data.encode_to_vec();
     let snapshot = SnapFile { crc: crc32c::crc32c(&data), data }.encode_to_vec();
     fs::write(dir.path().join("snap/0000000000000005-0000000000000002.snap"), snapshot).unwrap();
@@ -144,6 +154,7 @@ fn snapshot_from_the_leader_replaces_the_log_and_the_database() {
     assert!(tree.get("/1/a", false).is_err());
     assert_eq!(database, Some(received));
     assert_eq!(log.last, EntryId { term: 5, index: 2 });
+    assert_eq!(tail_after(dir.path(), 1).unwrap(), None);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Parses etcd's write-ahead log (WAL), which holds its Raft entries. The log is a sequence of
+//! The format of etcd's write-ahead log (WAL), which holds its Raft entries. The log is a sequence of
 //! length-prefixed records, each with a running checksum over all data since the start of the log.
 
 use prost::Message;
@@ -24,6 +24,7 @@ pub(super) const IDENTITY: i64 = 1;
 pub(super) const ENTRY: i64 = 2;
 pub(super) const HARD_STATE: i64 = 3;
 pub(super) const CRC: i64 = 4;
+pub(super) const SNAPSHOT: i64 = 5;
 
 /// The member that has written the log (`etcdserverpb.Metadata`).
 #[derive(Clone, Copy, PartialEq, Message)]
@@ -34,9 +35,11 @@ pub(super) struct WalIdentity {
     pub(super) cluster: u64,
 }
 
-/// The relevant field of `raftpb.HardState`.
+/// The relevant fields of `raftpb.HardState`.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(super) struct WalHardState {
+    #[prost(uint64, tag = "1")]
+    pub(super) term: u64,
     /// The highest index that the member knew to be committed.
     #[prost(uint64, tag = "3")]
     pub(super) commit: u64,
@@ -54,6 +57,20 @@ pub(super) struct WalEntry {
     pub(super) index: u64,
     #[prost(bytes = "vec", tag = "4")]
     pub(super) data: Vec<u8>,
+}
+
+impl WalRecord {
+    /// Returns the record as it is in a file: its length, and its bytes padded to a multiple of eight.
+    pub(super) fn framed(&self) -> Vec<u8> {
+        let mut body = self.encode_to_vec();
+        let mut length = (body.len() as u64).to_le_bytes();
+        let padding = length[0].wrapping_neg() & PADDING;
+        if padding > 0 {
+            length[7] = IS_PADDED | padding;
+        }
+        body.resize(body.len() + usize::from(padding), 0);
+        [&length[..], &body].concat()
+    }
 }
 
 /// The unit that a disk writes atomically.
@@ -107,16 +124,17 @@ impl WalContent {
         match record.kind {
             IDENTITY => self.identity = WalIdentity::decode(&*record.data)?,
             HARD_STATE => self.hard_state = WalHardState::decode(&*record.data)?,
-            ENTRY => {
-                let entry = WalEntry::decode(&*record.data)?;
-                // An entry from a later leader replaces all entries with the same or a higher index.
-                let kept = self.entries.partition_point(|known| known.index < entry.index);
-                self.entries.truncate(kept);
-                self.entries.push(entry);
-            }
+            ENTRY => self.append(WalEntry::decode(&*record.data)?),
             _ => {}
         }
         Ok(())
+    }
+
+    /// Appends an entry. One from a later leader replaces all entries with the same or a higher index.
+    pub(super) fn append(&mut self, entry: WalEntry) {
+        let kept = self.entries.partition_point(|known| known.index < entry.index);
+        self.entries.truncate(kept);
+        self.entries.push(entry);
     }
 
     /// Updates the running checksum with a record, and returns whether it matches the record's checksum.
