@@ -14,7 +14,7 @@ use pki::identity::{HostId, Revocation};
 use serde::{Deserialize, Serialize};
 use store_client::Client;
 pub use store_client::clients::{
-    COMPLETE_AFTER, Certificate, ClientId, ClientRecord, ClientTable, Incomplete, Listener, Refusal,
+    COMPLETE_AFTER, Certificate, ClientId, ClientRecord, ClientTable, Incomplete, KNOWN_FOR, Listener, Refusal,
     RefusalReason,
 };
 use tokio::time::timeout;
@@ -24,9 +24,6 @@ use crate::{
     output::{distinguished_name, name},
     section::{grouped, plural},
 };
-
-/// How long a client counts as known after its last connection. This covers a monthly job.
-pub const KNOWN_FOR: Duration = Duration::from_hours(35 * 24);
 
 /// The result of asking a member for its table of clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -19,6 +19,9 @@ pub const PATH: &str = "/weft/clients";
 /// How long a table must have been recording to know every client that connects once a week.
 pub const COMPLETE_AFTER: Duration = Duration::from_hours(8 * 24);
 
+/// How long a client counts as known after its last connection. This covers a monthly job.
+pub const KNOWN_FOR: Duration = Duration::from_hours(35 * 24);
+
 /// The organizational unit of the certificates that `cli` issues to itself for a single command.
 pub const TRANSIENT_UNIT: &str = "weft-cli";
 

@@ -21,7 +21,7 @@
 //! | [`clients`] | records who uses the member, and serves `/weft/clients` |
 //! | `usage` | serves `/weft/usage` |
 //! | `parked` | serves waiting HTTP/1 watches outside hyper, to save memory |
-//! | `response`, `body`, `grpc_status` | build responses, track unsent data, and map errors to gRPC status codes |
+//! | `response`, `body`, `grpc_status`, `key_text` | build responses, track unsent data, map errors to gRPC status codes, and escape keys |
 //!
 //! These modules use [`context`] (the state that all handlers share) and [`admission`], which keeps the
 //! resources that clients hold within the [limits](crate::shared::limits). Admission control consists of
@@ -47,6 +47,7 @@ mod grpc_status;
 mod health;
 pub mod http2;
 pub mod identity;
+mod key_text;
 pub mod listen;
 mod membership;
 mod metrics;

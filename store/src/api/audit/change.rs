@@ -1,14 +1,13 @@
 //! Describes a change for the audit log. Each field that the log shows is named here, so that values,
 //! passwords and their hashes never reach it. This module performs no I/O.
 
-use std::fmt::Write as _;
-
 use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
 use etcd_proto::etcdserverpb::response_op::Response as KvResponse;
 use etcd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
 use serde_json::{Value, json};
 
+use crate::api::key_text::key_text;
 use crate::auth::change::UserChangeKind;
 use crate::keyspace::v2::{Event, TreeOp};
 use crate::keyspace::v3::request::{V3Op, V3Response};
@@ -250,17 +249,10 @@ fn hex(id: i64) -> Value {
     format!("{id:x}").into()
 }
 
-/// Converts a key or a name to a string. A byte that is not UTF-8 becomes `\xNN`, and a backslash is doubled,
-/// so that no key can pass for another.
+/// Converts a key or a name to a string, and marks where a long one is cut off.
 fn text(bytes: impl AsRef<[u8]>) -> Value {
     let bytes = bytes.as_ref();
-    let mut text = String::new();
-    for chunk in bytes[..bytes.len().min(MAX_TEXT_BYTES)].utf8_chunks() {
-        text += &chunk.valid().replace('\\', r"\\");
-        for byte in chunk.invalid() {
-            let _ = write!(text, "\\x{byte:02x}");
-        }
-    }
+    let mut text = key_text(&bytes[..bytes.len().min(MAX_TEXT_BYTES)]);
     if bytes.len() > MAX_TEXT_BYTES {
         text += r"\...";
     }

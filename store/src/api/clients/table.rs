@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use super::connection::Traffic;
-use crate::client::clients::{ClientId, ClientRecord, ClientTable, Dropped, Gap, Refusal, RefusalReason};
+use crate::client::clients::{ClientId, ClientRecord, ClientTable, Dropped, Gap, KNOWN_FOR, Refusal, RefusalReason};
 
 /// The limit on admitted clients. Clients with an open connection may exceed it, because they are never
 /// dropped. The connection limit bounds their number.
@@ -20,8 +21,6 @@ const MAX_ADMITTED: usize = 8192;
 const MAX_REFUSED: usize = 512;
 /// A full table frees this share of its entries at once, so that a flood does not sort it for each client.
 const TRIMMED_SHARE: usize = 16;
-/// A full table first drops the clients that it has not seen for this long. It exceeds a month.
-const STALE_MS: u64 = 35 * 24 * 3_600_000;
 /// A longer period between two snapshots is a [`Gap`]. A restart is shorter.
 const MAX_UNRECORDED_MS: u64 = 5 * 60_000;
 /// Refusals that are further apart are unrelated. gRPC tries again after at most two minutes.
@@ -159,7 +158,7 @@ impl Table {
         let batch = self.max_admitted / TRIMMED_SHARE;
         let rank = |entry: &Entry| {
             let unseen_ms = now_ms.saturating_sub(entry.record.last_seen_ms.unwrap_or_default());
-            let is_stale = entry.open.is_empty() && unseen_ms > STALE_MS;
+            let is_stale = entry.open.is_empty() && Duration::from_millis(unseen_ms) > KNOWN_FOR;
             (is_stale, if is_stale { unseen_ms } else { entry.record.first_seen_ms })
         };
         let mut ranked: Vec<_> = self.admitted.iter().map(|(id, entry)| (rank(entry), id, entry)).collect();

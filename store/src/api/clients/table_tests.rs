@@ -99,7 +99,7 @@ fn a_flood_stays_within_the_limit_and_makes_room_once_it_is_stale() {
     }
     assert_eq!(table.dropped.admitted, 1000 - table.admitted.len() as u64);
 
-    let later_ms = STALE_MS + DAY_MS;
+    let later_ms = u64::try_from(KNOWN_FOR.as_millis()).unwrap() + DAY_MS;
     let newcomers = 1000..1020;
     newcomers.clone().for_each(|number| visit(&mut table, &client(number), later_ms));
     assert!(newcomers.into_iter().all(|number| table.knows(&client(number))));

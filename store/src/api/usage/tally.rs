@@ -2,8 +2,8 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 
+use crate::api::key_text::key_text;
 use crate::client::usage::{Amounts, ApiUsage, Group};
 
 /// The maximum number of groups. When it is reached, the smaller half is merged into one.
@@ -78,9 +78,9 @@ impl Tally {
             total += amounts;
             let path = KubernetesPath::parse(&prefix);
             groups.push(Group {
-                prefix: text(&prefix),
-                resource: path.map(|path| text(path.resource)),
-                namespace: path.and_then(|path| path.namespace).map(text),
+                prefix: key_text(&prefix),
+                resource: path.map(|path| key_text(path.resource)),
+                namespace: path.and_then(|path| path.namespace).map(key_text),
                 amounts,
             });
         }
@@ -119,16 +119,6 @@ impl<'a> KubernetesPath<'a> {
             len: KUBERNETES.len() + namespace_end.unwrap_or(resource_end) + 1,
         })
     }
-}
-
-/// Converts a part of a key to text, with `\xNN` for each byte that is not UTF-8.
-fn text(bytes: &[u8]) -> String {
-    let mut text = String::new();
-    for chunk in bytes.utf8_chunks() {
-        text += chunk.valid();
-        let _ = write!(text, "{}", chunk.invalid().escape_ascii());
-    }
-    text
 }
 
 #[cfg(test)]

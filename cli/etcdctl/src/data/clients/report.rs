@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cli_common::known_clients::rough;
 use cli_common::output::{distinguished_name, name, text_table, to_line};
 use serde::Serialize;
 use store_client::Member;
@@ -225,16 +226,6 @@ impl<'a> MemberSummary<'a> {
             self.save_error.map(|error| format!("cannot save its table: {}", to_line(error))),
         ];
         notes.into_iter().flatten().map(|note| format!("member {} {note}", name(self.name))).collect()
-    }
-}
-
-/// Formats a duration in its largest sensible unit.
-fn rough(duration: Duration) -> String {
-    match duration.as_secs() {
-        seconds @ ..120 => format!("{seconds}s"),
-        seconds @ ..7200 => format!("{}m", seconds / 60),
-        seconds @ ..172_800 => format!("{}h", seconds / 3600),
-        seconds => format!("{}d", seconds / 86_400),
     }
 }
 
