@@ -203,7 +203,7 @@ fn certificate_and_clock_problems_of_an_overlay_host_are_reported() -> Result<()
         let mut lines = output.iter();
         lines.any(|line| line.starts_with(parts[0]) && line.contains(parts[1]) && line.ends_with(parts[2]))
     };
-    let fix = "and replace the old files with the new ones; then `systemctl restart overlayd` on the hosts";
+    let fix = "and replace the old files with the new ones; then restart overlayd on the hosts";
     ensure!(has_line(["  the certificate ", &format!("{name} expires in 10 days ("), fix]), "{output:#?}");
     let fix = " ahead of this machine's: run `timedatectl set-ntp true` there";
     ensure!(has_line(["  the clock ", &format!("{name} is 5m"), fix]), "{output:#?}");

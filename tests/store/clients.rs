@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use store_client::clients::{ClientRecord, ClientTable, PATH, RefusalReason};
+use store_client::clients::{ClientRecord, ClientTable, ONLY_REFUSED, PATH, RefusalReason};
 use store_client::{Client, Config, TlsFiles};
 use tempfile::TempDir;
 use weft_tests::cluster::{Cluster, Member, Server};
@@ -132,6 +132,20 @@ fn the_table_has_the_clients_of_every_api_and_listener() -> Result<()> {
         drop(watcher);
         fixture.wait_for("", |record| has(record, 0) && record.connections == 0)?;
     }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs curl and openssl: tests/run"]
+fn the_short_table_has_only_the_plaintext_urls_while_nobody_is_locked_out() -> Result<()> {
+    let fixture = Fixture::start()?;
+    fixture.run(&format!("curl --cacert ca.pem {}/version", fixture.secure))?;
+    fixture.wait_for("", |record| reason(record) == Some(RefusalReason::NoCertificate))?;
+
+    let output = fixture.run(&fixture.curl("admin", &format!("{PATH}?{ONLY_REFUSED}")))?;
+    let table: ClientTable = serde_json::from_str(output.ok()?)?;
+    assert_eq!(table.clients, []);
+    assert_eq!(table.plaintext_urls, std::slice::from_ref(&fixture.plain));
     Ok(())
 }
 

@@ -1,5 +1,5 @@
 //! Merges the members' tables of clients into the list of the clients that use the store at present. Only
-//! [`MemberTable::read`] performs I/O.
+//! the functions that read a [`MemberTable`] perform I/O.
 //!
 //! Times become ages, which can be compared even if the members' clocks differ.
 
@@ -12,17 +12,17 @@ use std::{
 
 use pki::identity::{HostId, Revocation};
 use serde::{Deserialize, Serialize};
-use store_client::Client;
 pub use store_client::clients::{
-    COMPLETE_AFTER, Certificate, ClientId, ClientRecord, ClientTable, Incomplete, KNOWN_FOR, Listener, Refusal,
-    RefusalReason,
+    COMPLETE_AFTER, Certificate, ClientId, ClientRecord, ClientTable, Incomplete, KNOWN_FOR, Listener,
+    Refusal, RefusalReason,
 };
+use store_client::{Client, ClientError};
 use tokio::time::timeout;
 
 use crate::{
     member::MEMBER_REQUEST_TIMEOUT,
     output::{distinguished_name, name},
-    section::{grouped, plural},
+    section::{english_list, grouped, plural},
 };
 
 /// The result of asking a member for its table of clients.
@@ -40,12 +40,58 @@ pub enum MemberTable {
 impl MemberTable {
     /// Asks the member at this client URL.
     pub async fn read(client: &Client, url: &str) -> Self {
-        match timeout(MEMBER_REQUEST_TIMEOUT, client.client_table(url)).await {
+        Self::receive(client.client_table(url)).await
+    }
+
+    /// Asks only for the entries that may show a client that is locked out.
+    pub async fn read_refused(client: &Client, url: &str) -> Self {
+        Self::receive(client.refused_clients(url)).await
+    }
+
+    async fn receive(request: impl Future<Output = Result<Option<ClientTable>, ClientError>>) -> Self {
+        match timeout(MEMBER_REQUEST_TIMEOUT, request).await {
             Ok(Ok(Some(table))) => Self::Read(Box::new(table)),
             Ok(Ok(None)) => Self::Missing,
             Ok(Err(_)) | Err(_) => Self::Unreadable,
         }
     }
+
+    pub fn contents(&self) -> Option<&ClientTable> {
+        match self {
+            Self::Read(table) => Some(table),
+            Self::Missing | Self::Unreadable => None,
+        }
+    }
+
+    /// Returns why a client may be missing from this table.
+    fn doubt(&self) -> Option<String> {
+        Some(match self {
+            Self::Unreadable => "cannot be read".to_owned(),
+            Self::Missing => "does not exist before `cli cluster upgrade`".to_owned(),
+            Self::Read(table) => match table.incomplete()? {
+                Incomplete::TooYoung(_) => "is too young to know a weekly job".to_owned(),
+                Incomplete::Dropped => "has been full".to_owned(),
+                Incomplete::Gap(length) => format!("has a gap of {}", rough(length)),
+            },
+        })
+    }
+}
+
+/// Returns why a client may be missing from the members' tables, or `None` if none can be. Each table comes
+/// with the printable name of its member.
+pub fn doubts(tables: &[(String, MemberTable)]) -> Option<String> {
+    if tables.is_empty() {
+        return Some("the table of clients cannot be read while the store is down".to_owned());
+    }
+
+    let doubts: BTreeMap<_, Vec<_>> =
+        grouped(tables.iter().filter_map(|(name, table)| Some((table.doubt()?, name))));
+    if doubts.is_empty() {
+        return None;
+    }
+    let reasons: Vec<_> =
+        doubts.iter().map(|(why, names)| format!("{why} on {}", english_list(names))).collect();
+    Some(format!("the table of clients {}", reasons.join(", and ")))
 }
 
 /// The machine from which a client connects.

@@ -6,7 +6,7 @@
 //! | [`output`], [`highlight`], [`section`], [`shortfall`] | print results, notes and errors |
 //! | [`replace`], [`run`], [`store_binary`] | replace files, and run other programs |
 //! | [`connect`], [`member`], [`kube`] | connect to the store or to the Kubernetes API |
-//! | [`known_clients`] | merge the members' tables of clients |
+//! | [`known_clients`], [`exposure`] | merge the members' tables of clients, and find the users of plaintext ports and shared keys |
 //! | [`json`] | read JSON whose parts may be missing |
 //! | [`hosts`] | the inventory of a cluster's hosts, and the clusters that `cli` remembers |
 //! | [`network`], [`network_config`], [`protection`] | find a network in the store, edit its config, and acknowledge downgrades |
@@ -19,6 +19,7 @@ pub mod backup;
 pub mod command_line;
 pub mod connect;
 pub mod exit;
+pub mod exposure;
 pub mod highlight;
 pub mod hosts;
 pub mod json;

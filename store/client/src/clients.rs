@@ -16,6 +16,9 @@ use super::{Client, ClientError};
 /// The path at which a member serves its table.
 pub const PATH: &str = "/weft/clients";
 
+/// The query that limits the table to the entries that [may be locked out](ClientRecord::may_be_locked_out).
+pub const ONLY_REFUSED: &str = "only=refused";
+
 /// How long a table must have been recording to know every client that connects once a week.
 pub const COMPLETE_AFTER: Duration = Duration::from_hours(8 * 24);
 
@@ -50,6 +53,9 @@ pub struct ClientTable {
     pub dropped: Dropped,
     /// Why the member cannot save the table at present. A restart would lose the latest entries.
     pub save_error: Option<String>,
+    /// The member's client URLs that use TCP without TLS. They are not saved.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub plaintext_urls: Vec<String>,
     /// The clients, in no particular order.
     pub clients: Vec<ClientRecord>,
 }
@@ -205,6 +211,13 @@ impl ClientRecord {
     pub fn current_refusal(&self) -> Option<&Refusal> {
         self.last_refusal.as_ref().filter(|refusal| Some(refusal.at_ms) > self.last_admitted_ms)
     }
+
+    /// Returns whether this entry may show that a client has lost its access within [`COMPLETE_AFTER`].
+    pub fn may_be_locked_out(&self, now_ms: u64) -> bool {
+        let Some(refusal) = self.current_refusal() else { return false };
+        let is_recent = Duration::from_millis(now_ms.saturating_sub(refusal.at_ms)) <= COMPLETE_AFTER;
+        is_recent && (self.last_seen_ms.is_some() || refusal.reason == RefusalReason::RejectsMember)
+    }
 }
 
 /// A failed handshake or login.
@@ -269,8 +282,20 @@ impl Client {
     /// Fails if the member is unreachable or its response is invalid. Returns [`ClientError::Http`] with 401
     /// or 403 if this client is not an administrator.
     pub async fn client_table(&self, client_url: &str) -> Result<Option<ClientTable>, ClientError> {
+        self.table_at(client_url, PATH.to_owned()).await
+    }
+
+    /// Works like [`Self::client_table`], with [`ONLY_REFUSED`].
+    ///
+    /// # Errors
+    /// Fails like [`Self::client_table`].
+    pub async fn refused_clients(&self, client_url: &str) -> Result<Option<ClientTable>, ClientError> {
+        self.table_at(client_url, format!("{PATH}?{ONLY_REFUSED}")).await
+    }
+
+    async fn table_at(&self, client_url: &str, target: String) -> Result<Option<ClientTable>, ClientError> {
         let endpoint = self.endpoint(client_url)?;
-        let response = self.send_to(&endpoint, &HttpCall::get(PATH.to_owned())).await?;
+        let response = self.send_to(&endpoint, &HttpCall::get(target)).await?;
         if response.status == 404 {
             return Ok(None);
         }

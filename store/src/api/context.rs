@@ -53,6 +53,8 @@ pub struct ApiContext {
     pub listener: Option<Url>,
     /// Whether some listener of this member requires client certificates.
     pub verifies_clients: bool,
+    /// The client URLs that use TCP without TLS.
+    pub plaintext_urls: Arc<[String]>,
     /// The file with the certificate that the other members see.
     pub peer_certificate: Option<PathBuf>,
     /// The pairs of certificate file and CA file, first for clients and then for peers.

@@ -16,9 +16,7 @@ use super::response::{json, message, not_allowed, not_found, text};
 use super::v2::{keys, members, stats, users};
 use super::v3::{gateway, grpc};
 use super::{authorize, clients, debug, health, revocations, usage};
-use crate::auth::UserRefusal;
 use crate::auth::access::{AccessLevel, RouteAccess, find_route};
-use crate::client::clients::PATH as CLIENTS_PATH;
 use crate::client::escape_path;
 use crate::keyspace::v2::path;
 use crate::wire::v2::ApiError;
@@ -112,10 +110,6 @@ async fn dispatch(
     let is_read = matches!(parts.method, Method::GET | Method::HEAD);
     if let Err(refusal) = authorize::check_worker_route(matched_route, is_read, subpath, parts) {
         discard(body).await;
-        // `cli health` asks for this table on every host, so the refusal is no sign of misuse.
-        if is_read && path == CLIENTS_PATH {
-            return message(StatusCode::FORBIDDEN, &format!("{}: {refusal}", UserRefusal::Denied));
-        }
         return message(StatusCode::FORBIDDEN, &authorize::worker_refusal(api, from, refusal).message);
     }
 
@@ -142,7 +136,7 @@ async fn dispatch(
         "/debug/vars" => debug::vars(api),
         "/config/local/log" => Box::pin(debug::log(api, from, body)).await,
         "/weft/revoked" => Box::pin(revocations::serve(api, from, (level, subpath), parts)).await,
-        "/weft/clients" => Box::pin(clients::serve(api)).await,
+        "/weft/clients" => Box::pin(clients::serve(api, parts)).await,
         "/weft/usage" => Box::pin(usage::serve(api, parts)).await,
         "/v2/machines" => members::machines(api),
         "/v2/members" => Box::pin(members::serve(api, from, (level, subpath), parts, body)).await,

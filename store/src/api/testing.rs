@@ -48,6 +48,7 @@ pub(super) fn member(machine: Machine) -> (ApiContext, Receiver<Input>) {
         slow: SlowThresholds { request: Duration::MAX, apply: Duration::MAX },
         listener: None,
         verifies_clients: false,
+        plaintext_urls: Arc::default(),
         peer_certificate: None,
         certificates: Arc::default(),
         tls_files: Arc::default(),

@@ -25,7 +25,7 @@ pub use self::{
         Host, STORES, add_stores, choose_stores, default_store_count, is_destination, is_name, line, parse,
         parse_lenient, print, unknown,
     },
-    roster::{Choices, Entry, LeavingHost, Roster},
+    roster::{Choices, ClientFile, Entry, LeavingHost, Roster},
 };
 
 /// Each host's copy of the inventory. It exists only on hosts installed by `cli cluster`.
@@ -58,17 +58,20 @@ pub fn ca_dirs(root: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     subdirs.chain([root.to_owned()])
 }
 
+/// Returns the store's roster, if it has a valid one and responds. No quorum is needed.
+pub async fn read_roster(store: &Client) -> Option<Roster> {
+    let request = RangeRequest { key: KEY.into(), serializable: true, ..RangeRequest::default() };
+    let answer = tokio::time::timeout(READ_TIMEOUT, store.range(request)).await.ok()?.ok()?;
+    Roster::parse(std::str::from_utf8(&answer.kvs.first()?.value).ok()?).ok()
+}
+
 /// Returns the hosts of the cluster that this store belongs to. The list is empty if `prefix` is not that
 /// cluster's network, or if the cluster was installed manually. No quorum is needed.
 pub async fn read_cluster_hosts(store: &Client, prefix: &str) -> Vec<Host> {
     if prefix.trim_end_matches('/') != NETWORK_PREFIX {
         return Vec::new();
     }
-    let request = RangeRequest { key: KEY.into(), serializable: true, ..RangeRequest::default() };
-    let answer = tokio::time::timeout(READ_TIMEOUT, store.range(request)).await.ok().and_then(Result::ok);
-    let stored =
-        answer.and_then(|answer| Roster::parse(std::str::from_utf8(&answer.kvs.first()?.value).ok()?).ok());
-    if let Some(roster) = stored {
+    if let Some(roster) = read_roster(store).await {
         return roster.list();
     }
     // Fall back to the files: either an earlier release created the cluster without a roster, or the store

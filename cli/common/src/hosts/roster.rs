@@ -27,6 +27,9 @@ pub struct Roster {
     pub unrevoked: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "Choices::is_default")]
     pub choices: Choices,
+    /// The keys that the daemons shared before the cluster was adopted, until they are revoked.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub shared_keys: BTreeSet<KeyHash>,
 }
 
 /// The operator's choices that later commands keep, and that the hosts' own settings do not show.
@@ -61,6 +64,21 @@ pub struct Entry {
     pub keys: BTreeSet<KeyHash>,
     /// The host may have certificates without its id, and has not been reached since the roster was created.
     pub has_unknown_keys: bool,
+    /// The certificates of the host's registered clients, as the latest command has found them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub client_files: Vec<ClientFile>,
+}
+
+/// The certificate or the CA file of a registered client, whose expiry `cli health` reports.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientFile {
+    /// The client's name.
+    pub client: String,
+    pub path: String,
+    /// When it expires, in seconds since 1970.
+    pub expires_s: i64,
+    /// Whether these are the file's former contents, which the client uses until it restarts.
+    pub needs_restart: bool,
 }
 
 /// A host that is being removed.
@@ -84,7 +102,7 @@ impl Entry {
     pub fn new(host: Host, seed: &[u8]) -> Self {
         let sum = digest::digest(&digest::SHA256, &[seed, &host.reached_at().octets()].concat());
         let id = HostId::from_bytes(std::array::from_fn(|at| sum.as_ref()[at]));
-        Self { id, host, keys: BTreeSet::new(), has_unknown_keys: false }
+        Self { id, host, keys: BTreeSet::new(), has_unknown_keys: false, client_files: Vec::new() }
     }
 
     /// Creates an entry for a host that joined before there was a roster. Its id derives from its address

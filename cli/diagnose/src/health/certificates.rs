@@ -6,10 +6,14 @@ use std::{
     io::{self, Write},
 };
 
-use cli_common::{output::distinguished_name, section::english_list};
+use cli_common::{
+    hosts::{ClientFile, Roster},
+    output::{distinguished_name, name, quoted},
+    section::english_list,
+};
 use pki::inspect::{self, Certificate, Item, Status};
 use serde::Serialize;
-use time::OffsetDateTime;
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use super::renewal::Renewal;
 use crate::problem::{Code, Problems};
@@ -37,11 +41,58 @@ pub(super) struct Certificates {
 
 #[derive(Debug, Serialize)]
 struct InUse {
-    subject: String,
-    serial: String,
+    /// The subject and the serial number are not recorded for a registered client's file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    subject: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    serial: Option<String>,
     used_by: Vec<String>,
     not_after: String,
     days_left: i64,
+}
+
+impl Certificates {
+    /// Adds the files of the registered clients.
+    pub(super) fn add_registered(&mut self, roster: &Roster, now: OffsetDateTime) {
+        for entry in &roster.hosts {
+            for file in &entry.client_files {
+                self.add_client_file(&entry.host.name, file, now);
+            }
+        }
+        self.in_use.sort_by_key(|certificate| certificate.days_left);
+    }
+
+    fn add_client_file(&mut self, host: &str, file: &ClientFile, now: OffsetDateTime) {
+        let Ok(expires_at) = OffsetDateTime::from_unix_timestamp(file.expires_s) else { return };
+        let not_after = expires_at.format(&Rfc3339).unwrap_or_default();
+        let days_left = (expires_at - now).whole_seconds().div_euclid(86_400);
+        let user = format!("client {} on {host}", name(&file.client));
+
+        if days_left < WARN_DAYS {
+            let expiry = if days_left < 0 {
+                "has expired".to_owned()
+            } else {
+                format!("expires in {}", days(days_left))
+            };
+            let path = quoted(&file.path);
+            let line = if file.needs_restart {
+                format!(
+                    "{user} has not been restarted since {path} was replaced, and the former file {expiry} \
+                     ({not_after}): restart it, and then record that with `cli cluster up`"
+                )
+            } else {
+                format!("the file {path} of {user} {expiry} ({not_after}): run `cli cluster renew`")
+            };
+
+            // The client may have been restarted since the roster was written.
+            if days_left < 0 && !file.needs_restart {
+                self.problems.add_failure(Code::Certificate, [&user], line);
+            } else {
+                self.problems.add(Code::Certificate, [&user], line);
+            }
+        }
+        self.in_use.push(InUse { subject: None, serial: None, used_by: vec![user], not_after, days_left });
+    }
 }
 
 /// Checks the certificates that members, hosts and this command use, and the CAs that signed them. Returns
@@ -101,7 +152,7 @@ pub(super) fn evaluate(
             Status::Valid => format!("expires in {}", days(*days_left)),
         };
         let is_read_at_start = users.iter().any(|user| user.starts_with(HOST_PREFIX));
-        let restart = if is_read_at_start { "; then `systemctl restart overlayd` on the hosts" } else { "" };
+        let restart = if is_read_at_start { "; then restart overlayd on the hosts" } else { "" };
         let users = english_list(users);
         let fix = renewal.advice_for(certificate);
         Some(format!("the certificate {subject} of {users} {expiry} ({not_after}): {fix}{restart}"))
@@ -117,8 +168,8 @@ pub(super) fn evaluate(
         }
     }
     let in_use = |(certificate, users): (Certificate, BTreeSet<&str>)| InUse {
-        subject: certificate.subject,
-        serial: certificate.serial,
+        subject: Some(certificate.subject),
+        serial: Some(certificate.serial),
         used_by: users.into_iter().map(str::to_owned).collect(),
         not_after: certificate.not_after,
         days_left: certificate.days_left,

@@ -174,3 +174,25 @@ fn custom_certificate_gets_a_gencert_command() {
     let text = render(&uses[..1], &[used("ca.pem", &other["ca"])], 30);
     assert!(text.contains("get a new one from its CA, CN=Weft CA, and replace the file with it"), "{text}");
 }
+
+#[test]
+fn warning_lasts_while_a_registered_client_has_an_expiring_file() {
+    let report = |days_left: i64, needs_restart: bool| {
+        let mut entry =
+            cli_common::hosts::Entry::founding(cli_common::hosts::Host::new("web1", [10, 0, 0, 1].into()));
+        let expires_s = (VALID_FROM + Duration::days(days_left)).unix_timestamp();
+        let (client, path) = ("api".to_owned(), "/opt/ca.pem".to_owned());
+        entry.client_files.push(ClientFile { client, path, expires_s, needs_restart });
+
+        let mut section = Certificates { in_use: Vec::new(), problems: Problems::default() };
+        section.add_registered(&Roster { hosts: vec![entry], ..Roster::default() }, VALID_FROM);
+        assert_eq!(section.in_use[0].days_left, days_left);
+        section.problems
+    };
+
+    assert!(report(30, false).is_empty());
+    assert!(report(20, false).lines()[0].contains("of client api on web1 expires in 20 days"));
+    assert!(report(20, true).lines()[0].contains("restart it"));
+    assert!(!report(20, false).has_failure());
+    assert!(report(-1, false).has_failure());
+}

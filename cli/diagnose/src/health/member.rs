@@ -64,7 +64,7 @@ pub(super) struct MemberCheck {
     pub(super) data_memory: Option<store_client::DataMemory>,
     /// Whether the member admits clients without a certificate, although it has a client CA.
     pub(super) ignores_client_ca: bool,
-    /// The clients that the member has seen. Only an administrator may read them.
+    /// The clients that the member has seen, as far as [`super::client_tables`] has read them.
     pub(super) clients: MemberTable,
     /// The release of Weft that the member runs, if it reports one.
     pub(super) release: Option<String>,
@@ -218,7 +218,6 @@ async fn check_once(client: &Client, member: Member) -> MemberCheck {
         check.ahead_s = identity.date.and_then(|date| clocks::ahead_s(&date, now));
         check.release = client.release(&url).await.unwrap_or_default();
         check.tls_errors = tls_files::errors(client, &url).await;
-        check.clients = MemberTable::read(client, &url).await;
         if url.starts_with("https:") {
             check.ignores_client_ca = client.ignores_client_ca(&url).await.unwrap_or_default();
         }

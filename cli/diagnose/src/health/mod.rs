@@ -6,8 +6,8 @@
 //!
 //! Further sections follow. [`overlay`] checks the network config and subnet leases. [`query`] collects
 //! reports from the hosts with leases, which [`nodes`], [`paths`] and [`encryption`] evaluate. The remaining
-//! sections come from [`certificates`], [`tls_files`], [`client_auth`], [`refused_clients`], [`clocks`],
-//! [`disks`], [`memory`], [`backups`] and [`containers`].
+//! sections come from [`certificates`], [`tls_files`], [`client_auth`], [`refused_clients`], [`exposures`],
+//! [`clocks`], [`disks`], [`memory`], [`backups`] and [`containers`].
 //!
 //! In the text output, [`outage`] groups the consequences of a silent host, and [`verdict`] writes the last
 //! line.
@@ -15,11 +15,13 @@
 mod backups;
 mod certificates;
 mod client_auth;
+mod client_tables;
 mod clocks;
 mod credentials;
 mod direct;
 mod disks;
 mod encryption;
+mod exposures;
 mod fast_path;
 pub(crate) mod isolation;
 mod kube;
@@ -166,7 +168,16 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
     }
 
     let (roster, collected) = collect(args, &store, &checks).await;
+    let stored_roster = if roster.is_empty() { None } else { hosts::read_roster(&store).await };
+    Box::pin(client_tables::read(&args.store, store.v2(), &mut checks, stored_roster.as_ref())).await;
+
     let mut extras = evaluate(&args.store, &checks, &roster, collected);
+    if let Some(stored) = &stored_roster {
+        extras.exposures = exposures::evaluate(&checks, stored);
+        if let Some(section) = &mut extras.certificates {
+            section.add_registered(stored, OffsetDateTime::now_utc());
+        }
+    }
     if let Some(overlay) = &mut extras.overlay
         && overlay.network.is_some()
         && roster.is_empty()

@@ -24,6 +24,7 @@ use super::{
     clocks::{self, Clocks},
     credentials::Missing,
     disks::{self, Disks},
+    exposures::{self, Exposures},
     member::{MemberCheck, MemberHealth, is_skip_reason},
     memory::{self, Memory},
     nodes::{self, HostSection},
@@ -55,6 +56,8 @@ pub(super) struct ExtraSections {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) refused_clients: Option<RefusedClients>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) exposures: Option<Exposures>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) clocks: Option<Clocks>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) disks: Option<Disks>,
@@ -76,6 +79,7 @@ impl ExtraSections {
             tls_files,
             client_auth,
             refused_clients,
+            exposures,
             clocks,
             disks,
             memory,
@@ -88,6 +92,7 @@ impl ExtraSections {
             tls_files.as_ref().map(|section| &section.problems),
             client_auth.as_ref().map(|section| &section.problems),
             refused_clients.as_ref().map(|section| &section.problems),
+            exposures.as_ref().map(|section| &section.problems),
             clocks.as_ref().map(|section| &section.problems),
             disks.as_ref().map(|section| &section.problems),
             memory.as_ref().map(|section| &section.problems),
@@ -118,6 +123,7 @@ impl ExtraSections {
             tls_files,
             client_auth,
             refused_clients,
+            exposures,
             clocks,
             disks,
             memory,
@@ -131,6 +137,7 @@ impl ExtraSections {
         tls_files.iter().try_for_each(|section| tls_files::print_text(out, section))?;
         client_auth.iter().try_for_each(|section| client_auth::print_text(out, section))?;
         refused_clients.iter().try_for_each(|section| refused_clients::print_text(out, section))?;
+        exposures.iter().try_for_each(|section| exposures::print_text(out, section))?;
         clocks.iter().try_for_each(|clocks| clocks::print_text(out, clocks))?;
         backups.iter().try_for_each(|backups| backups.print_text(out))?;
         volume_backups.iter().try_for_each(|section| section.print(out))?;

@@ -95,6 +95,12 @@ codes! {
     ClientWasRefused Warning "The latest attempt of a known client has failed within the last eight days. It \
         has not tried again since, its certificate is revoked, or its password is wrong." => "If the client \
             still needs access, correct its files or its password.",
+    PlaintextPort Warning "A member of a managed cluster serves clients without TLS, so anyone who reaches \
+        that port can read and write all keys." => "Give its users a certificate and the `https` URL. `cli \
+            cluster up` closes the port once nobody uses it.",
+    SharedKey Warning "The store still accepts a key that several hosts had before the cluster was \
+        adopted." => "Give its users their own certificates with `cli cluster client add`. `cli cluster up` \
+            revokes the key once nobody uses it.",
     Unread NotTested "`cli` could not read store keys or Kubernetes objects, or could not query the \
         hosts." => "Check the permissions of the user or certificate that `cli` uses, or increase \
             `--total-timeout`.",

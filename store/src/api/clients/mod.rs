@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -32,7 +33,7 @@ use self::table::Table;
 use super::body::ResponseBody;
 use super::context::ApiContext;
 use super::response::{json, message};
-use crate::client::clients::{ClientId, ClientTable};
+use crate::client::clients::{ClientId, ClientTable, ONLY_REFUSED};
 use crate::os::clock::now_ms;
 
 /// How often the table is saved if no new client appears.
@@ -107,7 +108,7 @@ impl Clients {
 }
 
 /// Responds with the table. If authentication is enabled, the client has already been authorized as root.
-pub(super) async fn serve(api: &ApiContext) -> Response<ResponseBody> {
+pub(super) async fn serve(api: &ApiContext, parts: &Parts) -> Response<ResponseBody> {
     let is_anonymous = request::client().is_none_or(|client| is_anonymous(&client));
     if api.verifies_clients && is_anonymous && !api.has_authentication() {
         return message(StatusCode::FORBIDDEN, NEEDS_CERTIFICATE);
@@ -115,7 +116,15 @@ pub(super) async fn serve(api: &ApiContext) -> Response<ResponseBody> {
 
     // A full table has several megabytes.
     let clients = Arc::clone(&api.clients);
-    let encode = move || serde_json::to_vec(&clients.snapshot()).expect("the table has only string keys");
+    let plaintext_urls = api.plaintext_urls.to_vec();
+    let only_refused = parts.uri.query() == Some(ONLY_REFUSED);
+    let encode = move || {
+        let mut table = ClientTable { plaintext_urls, ..clients.snapshot() };
+        if only_refused {
+            table.clients.retain(|client| client.may_be_locked_out(table.now_ms));
+        }
+        serde_json::to_vec(&table).expect("the table has only string keys")
+    };
     match spawn_blocking(encode).await {
         Ok(body) => json(StatusCode::OK, body),
         Err(_) => message(StatusCode::SERVICE_UNAVAILABLE, "etcdserver: server stopped"),

@@ -12,7 +12,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::connection::Traffic;
-use crate::client::clients::{ClientId, ClientRecord, ClientTable, Dropped, Gap, KNOWN_FOR, Refusal, RefusalReason};
+use crate::client::clients::{
+    ClientId, ClientRecord, ClientTable, Dropped, Gap, KNOWN_FOR, Refusal, RefusalReason,
+};
 
 /// The limit on admitted clients. Clients with an open connection may exceed it, because they are never
 /// dropped. The connection limit bounds their number.
@@ -214,6 +216,7 @@ impl Table {
             last_gap: self.last_gap,
             dropped: self.dropped,
             save_error: None,
+            plaintext_urls: Vec::new(),
             clients: admitted.chain(self.refused.values()).cloned().collect(),
         }
     }

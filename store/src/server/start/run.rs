@@ -425,6 +425,7 @@ fn new_api(
         slow: config.slow,
         listener: None,
         verifies_clients: verifies_clients(config),
+        plaintext_urls: plaintext_urls(config),
         peer_certificate: config.peer_tls.cert.clone(),
         certificates: Arc::new(
             [&config.client_tls, &config.peer_tls].map(|tls| [tls.cert.clone(), tls.trusted_ca.clone()]),
@@ -449,6 +450,11 @@ fn new_api(
         requires_certificates: requires_certificates(config),
         ignores_client_ca: config.client_tls.implied_auth == ImpliedAuth::Waived,
     }
+}
+
+fn plaintext_urls(config: &Config) -> Arc<[String]> {
+    let plaintext = config.listen_client.iter().filter(|url| !is_https(url) && url.socket().is_none());
+    plaintext.map(|url| url.text().to_owned()).collect()
 }
 
 /// Returns whether some listener requires client certificates.
