@@ -275,7 +275,7 @@ fn a_new_crl_and_another_ca_end_open_connections() -> Result<()> {
     cluster.start()?;
     let revoked = fixture.watches("overlay", url)?;
     let mut others = fixture.watches("admin", url)?;
-    cli(dir, &["pki", "revoke", "overlay.pem"])?;
+    cli(dir, &["pki", "revoke", "--ignore", "clients", "overlay.pem"])?;
     wait_ended(revoked)?;
     check_running(&mut others)?;
 
