@@ -138,6 +138,7 @@ pub(super) async fn facts() -> Result<Facts> {
         tunnel: tunnel(&netlink).await,
         dns,
         weft,
+        clients: Box::pin(super::registered::inspect_all()).await,
         unix_ms: SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)
             .map_or(0, |since| i64::try_from(since.as_millis()).unwrap_or(i64::MAX)),

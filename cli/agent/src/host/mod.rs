@@ -13,8 +13,10 @@ mod firewall;
 mod inspect;
 mod port_probe;
 mod prefix;
+mod process;
 mod projects;
 mod purge;
+mod registered;
 mod secrets;
 mod services;
 mod store;
@@ -263,6 +265,16 @@ async fn handle_request(
         Request::WithdrawNames(call) => call.respond(containers::withdraw_dns_records().await?),
         Request::ReadStore(call) => call.respond(store::read(call.endpoints.clone()).await?),
         Request::ReadClients(call) => call.respond(clients::read(call.endpoints.clone()).await?),
+        Request::InspectClient(call) => call.respond(registered::inspect(call.registration.clone())),
+        Request::WriteClientFiles(call) => call.respond(registered::write(
+            &call.files,
+            &call.ca,
+            call.certificate.as_deref(),
+            call.like.as_ref(),
+        )?),
+        Request::RepointApiServer(call) => {
+            call.respond(registered::repoint(&call.settings_files, &call.from, &call.to).await?)
+        }
         Request::ChangeStore(call) => {
             call.respond(store::change(call.endpoints.clone(), call.change.clone()).await?)
         }

@@ -3,6 +3,7 @@
 
 pub mod adoption;
 mod checked;
+pub mod clients;
 pub mod dockerd;
 pub mod files;
 pub mod host_key;

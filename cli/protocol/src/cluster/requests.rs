@@ -7,6 +7,7 @@ use overlay_api::containers::Name;
 
 use super::{
     adoption::{Daemon, ExistingStore, Installation, Switch},
+    clients::{ClientState, Files, Registration},
     store_wire::{StoreChange, StoreState},
     wire::{
         self, AllowRule, BACKUP_TIMEOUT, Diagnosis, Facts, Firewall, OpenedBackup, OptionalLine,
@@ -88,6 +89,13 @@ requests! {
     ReadStore { endpoints: Vec<String> } -> StoreState;
     /// Reads the members' tables of clients, and returns them by the members' ids.
     ReadClients { endpoints: Vec<String> } -> BTreeMap<u64, MemberTable>;
+    /// Inspects a client's files before they are registered.
+    InspectClient { registration: Registration } -> ClientState;
+    /// Replaces a client's CA file, and its certificate if one is given. They keep their owners and modes,
+    /// unless all three files are to get those of `like`.
+    WriteClientFiles { files: Files, ca: String, certificate: Option<String>, like: Option<Files> } -> ();
+    /// Replaces an API server's paths in these files of its unit.
+    RepointApiServer { settings_files: Vec<String>, from: Files, to: Files } -> ();
     /// Changes the store. Returns whether the change's condition held.
     ChangeStore { endpoints: Vec<String>, change: StoreChange } -> bool;
     /// Saves the store's keys in a temporary file that lasts as long as the connection. Returns whether a

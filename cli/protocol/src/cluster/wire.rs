@@ -11,6 +11,7 @@ use weft_common::flags;
 pub use super::service::Service;
 use super::{
     checked,
+    clients::HostClients,
     packages::{DockerSource, PackageManager},
 };
 
@@ -184,6 +185,8 @@ pub struct Facts {
     #[serde(rename = "names", default)]
     pub dns: DnsFacts,
     pub weft: Installed,
+    #[serde(default)]
+    pub clients: HostClients,
 }
 
 /// The facts that container DNS and the network `weft` depend on.

@@ -204,7 +204,7 @@ async fn inspect(process: &Process, service: Service) -> Result<Daemon> {
 
 /// Returns the certificates in a PEM file. The file may also have a private key, which must not leave the
 /// host.
-fn only_certificates(file: &[u8]) -> Result<String> {
+pub(in crate::host) fn only_certificates(file: &[u8]) -> Result<String> {
     let mut blocks = pem::parse_many(file)?;
     blocks.retain(|block| block.tag() == "CERTIFICATE");
     Ok(pem::encode_many_config(&blocks, pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF)))
