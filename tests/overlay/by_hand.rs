@@ -2,6 +2,8 @@
 //! reach the store, and the commands that it and the manual advise work on the tutorial's cluster with its v2
 //! keys.
 
+mod access;
+
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
