@@ -66,6 +66,23 @@ const OVERLAY_API: Levels = &[
     &["lib"],
 ];
 
+const PLANNING: Levels = &[
+    &["change", "tunnel"],
+    &["inspected"],
+    &["address", "credentials", "docker", "maintenance", "ports"],
+    &["dns", "nat", "recognize", "target"],
+    &["discovery", "logins", "stores"],
+    &["layout"],
+    &["access", "firewall", "loss", "releases", "sites"],
+    &["checks", "cluster_checks"],
+    &["adoption", "moves"],
+    &["encryption", "teardown"],
+    &["network", "step"],
+    &["clients", "describe", "plan", "restored_network"],
+    &["journal"],
+    &["mod"],
+];
+
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 fn level(levels: Levels, subject: &str) -> Option<usize> {
@@ -136,7 +153,8 @@ fn upward_imports(source: &str, levels: Levels) -> Vec<String> {
         assert!(level(subject).is_some(), "{name}: give `{subject}` a level, here and in the diagram");
 
         let code = code(&fs::read_to_string(&file).unwrap());
-        for root in ["crate::", &"super::".repeat(module.len())] {
+        let folder = format!("{}::", source.file_name().unwrap().display());
+        for root in ["crate::", &folder, &"super::".repeat(module.len())] {
             // A crate that is re-exported has no level, and `None` is the lowest.
             let is_fault = |used: &&str| *used != subject && level(used) >= level(subject);
             let used = modules_after(root, &code).into_iter().filter(is_fault);
@@ -168,6 +186,12 @@ fn folders_of_the_store_import_only_lower_levels() {
         faults.is_empty(),
         "move the shared code to a lower level, or connect the two in `server`: {faults:#?}"
     );
+}
+
+#[test]
+fn modules_of_the_installers_planning_import_only_lower_levels() {
+    let faults = upward_imports("cli/install/src/cluster/planning", PLANNING);
+    assert!(faults.is_empty(), "move the shared code to a lower level: {faults:#?}");
 }
 
 #[test]

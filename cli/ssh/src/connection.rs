@@ -1,16 +1,11 @@
-//! Sends JSON requests to the agent on a host over SSH, or records them in an installer file of
-//! `cli cluster pack`.
+//! Sends JSON requests to the agent on a host over SSH.
 
-use std::{fs::File, io::Write as _, path::Path, time::Duration};
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use cli_common::output::to_line;
-use cli_protocol::{
-    Call, Protocol,
-    cluster::{requests, wire::Response},
-    encode,
-};
-use serde::de::{DeserializeOwned, IgnoredAny};
+use cli_protocol::{Call, Protocol, cluster::wire::Response, encode};
+use serde::de::DeserializeOwned;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     process::{Child, ChildStdin, ChildStdout},
@@ -37,8 +32,6 @@ pub enum Connection {
         /// The agent's warnings that have not been taken yet.
         warnings: Vec<String>,
     },
-    /// Requests are written into a file, which is run on the host later.
-    File(File),
     /// A request got no valid response. The connection is unusable, because a late response would be mistaken
     /// for that of the next request.
     Lost,
@@ -63,23 +56,9 @@ impl Connection {
         self.exchange(&call.into(), contents).await
     }
 
-    /// Sends a request, and discards the response, which a [`Self::File`] could not supply.
-    pub async fn perform(&mut self, call: impl Call) -> Result<()> {
-        self.exchange::<IgnoredAny>(&call.into(), &[]).await.map(drop)
-    }
-
     async fn exchange<T: DeserializeOwned>(&mut self, request: &impl Protocol, contents: &[u8]) -> Result<T> {
         let line = encode(request)?;
-        let (input, output, warnings) = match self {
-            Self::Pipes { input, output, warnings, .. } => (input, output, warnings),
-            Self::Lost => bail!("the connection is lost"),
-            Self::File(file) => {
-                file.write_all(line.as_bytes())?;
-                file.write_all(contents)?;
-                // Pretend that the request succeeded.
-                return Ok(serde_json::from_value(serde_json::Value::Null)?);
-            }
-        };
+        let Self::Pipes { input, output, warnings, .. } = self else { bail!("the connection is lost") };
         let response = async {
             send(input, line.as_bytes(), STALL_TIMEOUT).await?;
             send(input, contents, STALL_TIMEOUT).await?;
@@ -109,18 +88,6 @@ impl Connection {
             bail!("the connection is lost");
         }
         Ok(payload)
-    }
-
-    /// Replaces a file of the host.
-    pub async fn write(&mut self, path: &str, mode: u32, contents: &[u8]) -> Result<()> {
-        let size = contents.len() as u64;
-        self.request_with_payload(requests::Write { path: path.into(), mode, size }, contents).await
-    }
-
-    /// Uploads the local file `from` to `path` on the host.
-    pub async fn copy(&mut self, path: &str, mode: u32, from: &Path) -> Result<()> {
-        let contents = std::fs::read(from).with_context(|| from.display().to_string())?;
-        self.write(path, mode, &contents).await
     }
 }
 
@@ -166,6 +133,8 @@ fn without_position(error: &serde_json::Error) -> String {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use std::process::Stdio;
+
+    use cli_protocol::cluster::requests;
 
     use super::*;
 

@@ -235,18 +235,7 @@ impl Authority {
     }
 
     /// Issues the certificate `name` for the key in a signing request. Only the key is taken from the
-    /// request.
-    pub(crate) fn sign(
-        &self,
-        name: &str,
-        host: &Host,
-        identity: &HostIdentity,
-        request: &str,
-    ) -> Result<String> {
-        self.sign_with_names(name, host, identity, &[], request)
-    }
-
-    /// Works like [`Self::sign`]. A server certificate also gets `server_names`, such as `DNS:etcd.example`.
+    /// request. A server certificate also gets `server_names`, such as `DNS:etcd.example`.
     pub(crate) fn sign_with_names(
         &self,
         name: &str,

@@ -3,14 +3,16 @@
 //! | Module | Responsibility | Depends on |
 //! |---|---|---|
 //! | [`commands`] | Runs each command: inspect, plan, confirm, apply, verify | All modules below |
-//! | [`apply`] | Changes the hosts and the store | `planning`, [`remote`] |
+//! | [`apply`] | Runs the steps of a plan, which change the hosts and the store | `session`, `probes` |
+//! | [`session`] | Holds the state of one command, and asks for confirmation | `planning` |
+//! | [`probes`] | Tests the network between the hosts | `planning`, [`remote`] |
 //! | [`transport`] | Connects to the hosts with `ssh` | `planning`, [`remote`] |
-//! | [`planning`] | Finds problems and computes the remaining work, without I/O | |
+//! | [`planning`] | Finds problems and computes the steps, without I/O | |
 //! | [`packed`] | Plans on a host that is installed from a file | `planning` |
 //!
-//! Commands reach the hosts and the store only through the trait [`remote::Remote`]. [`transport`] implements
-//! it, and so does a seeded model in the tests. On each host, `cli_agent::host` runs as root and answers the
-//! requests.
+//! Commands reach the hosts and the store only by requests through the trait [`remote::Remote`].
+//! [`transport`] implements it, and so does a seeded model in the tests. On each host, `cli_agent::host` runs
+//! as root and answers the requests.
 //!
 //! A command first updates the *roster*, which is the authoritative list of hosts in the store
 //! ([`cli_common::hosts::Roster`]), and then changes the hosts. It records no progress, but inspects the
@@ -28,7 +30,9 @@ mod commands;
 mod model;
 mod packed;
 mod planning;
+mod probes;
 mod remote;
+mod session;
 mod transport;
 
 use anyhow::Result;
@@ -40,11 +44,12 @@ use self::{
     args::ClusterCommand,
     authority::CaDirs,
     commands::{
-        adopt, backup, check, down, pack, purge, renew, restore, selection, selection::InventorySnapshot,
-        session::Session, up, upgrade,
+        adopt, backup, check, down, pack, purge, renew, restore, selection, selection::InventorySnapshot, up,
+        upgrade,
     },
     planning::layout::Departure,
     remote::Remote,
+    session::Session,
     transport::over_ssh::OverSsh,
 };
 
@@ -73,14 +78,10 @@ async fn run_async(args: &ClusterArgs) -> Result<Exit> {
     };
     let snapshot = InventorySnapshot::take(inventory.clone());
 
-    let remote = OverSsh::new(Binaries::find(&hosts.binaries)?, &screen)?;
+    let remote = OverSsh::new(Binaries::find(&hosts.binaries)?)?;
     let mut session = Session::new(&remote, &screen, hosts, inventory, CaDirs::for_current_user());
     session.bypassed_inventory = selection::bypassed_inventory(hosts, &session.inventory);
-    let result = if let ClusterCommand::Adopt(args) = &args.command {
-        Box::pin(adopt::run(&session, args)).await
-    } else {
-        dispatch(&args.command, &session).await
-    };
+    let result = dispatch(&args.command, &session).await;
     remote.close().await;
 
     // The hosts are already changed, so a read-only home directory must not fail the command.
@@ -94,6 +95,10 @@ async fn run_async(args: &ClusterArgs) -> Result<Exit> {
 }
 
 async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>) -> Result<Exit> {
+    session.conclude(Box::pin(run_command(command, session)).await)
+}
+
+async fn run_command<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>) -> Result<Exit> {
     match command {
         ClusterCommand::Up(args) => up::run(session, &args.change, Some(args), None).await,
         ClusterCommand::Replace { change, old, accepted } => {
@@ -104,9 +109,7 @@ async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>)
             session.screen.shortfalls.accept(accepted);
             up::run(session, change, None, Some(Departure { name, is_replaced: false })).await
         }
-        ClusterCommand::Adopt(_) => {
-            unreachable!("an adoption needs more than `Remote`, and has its own branch")
-        }
+        ClusterCommand::Adopt(args) => Box::pin(adopt::run(session, args)).await,
         ClusterCommand::Check(_) => check::run(session).await,
         ClusterCommand::Down { purge: true, maintenance, .. } if !maintenance.hosts.hosts.is_empty() => {
             purge::named_hosts(session, &maintenance.consent).await

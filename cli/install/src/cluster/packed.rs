@@ -8,7 +8,7 @@ use cli_protocol::cluster::{
 };
 use cli_ssh::screen::Screen;
 
-use super::planning::{checks, dns, inspected::InspectedHost};
+use super::planning::{address, checks, dns, inspected::InspectedHost};
 
 pub struct PackedPlanner;
 
@@ -16,7 +16,7 @@ impl Planner for PackedPlanner {
     fn check(&self, host: &Host, facts: Facts) -> bool {
         let inspected = InspectedHost { facts, ..InspectedHost::default() };
         let mut findings = checks::hosts(&[(host, &inspected)]);
-        findings.extend(checks::check_address(host, &inspected));
+        findings.extend(address::check_address(host, &inspected));
 
         let screen = Screen::new(OutputFormat::Simple);
         screen.print_check_results(1, &findings);

@@ -1,78 +1,31 @@
-//! The [`Remote`] trait: everything that `cli cluster` commands can do to the hosts and the store. The
-//! commands have no other access, so tests can replace SSH with a simulated cluster.
+//! The [`Remote`] trait, through which `cli cluster` logs in to the hosts and sends requests to their agents.
+//! The commands have no other access, so tests can replace SSH with a simulated cluster.
 
-use std::{collections::BTreeMap, fmt, net::Ipv4Addr, path::Path};
+use std::{
+    fmt,
+    fs::{self, File},
+    io::Write as _,
+    net::Ipv4Addr,
+    path::Path,
+    time::Duration,
+};
 
-use anyhow::Result;
-use cli_common::{
-    hosts::{Host, Roster},
-    known_clients::MemberTable,
-    run::Output,
+use anyhow::{Context as _, Result};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use cli_common::hosts::Roster;
+use cli_protocol::{
+    Call,
+    cluster::{
+        files,
+        requests::{self, Request},
+        wire::{Port, ProbeTarget},
+    },
 };
-use cli_protocol::cluster::{
-    adoption::{Daemon, ExistingStore, Installation, Switch},
-    store_wire::{StoreChange, StoreState},
-    wire::{AllowRule, Diagnosis, Firewall, Service},
-};
-use cli_protocol::projects::backups::{Listing, Repository, Versioned};
-use overlay_api::containers::Name;
+use cli_ssh::binaries::Release;
 use pki::identity::Revocation;
+use weft_common::progress::Progress;
 
-use super::planning::{dns, docker, inspected::InspectedHost, ports::ProbeResult};
-
-/// An idempotent change to one host.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Operation<'a> {
-    OpenPorts(Firewall, &'a [AllowRule]),
-    /// Closes the ports that `OpenPorts` opened. Ports that were already open before stay open.
-    ClosePorts,
-    /// Works like `ClosePorts`, but only for these rules.
-    RemoveRules(&'a [AllowRule]),
-    /// Installs the binaries, units and users.
-    Install,
-    Write {
-        path: &'a str,
-        mode: u32,
-        contents: &'a str,
-    },
-    Delete {
-        path: &'a str,
-    },
-    /// Starts the store member without waiting for it, because it may need other members for a quorum.
-    StartStore,
-    /// Restarts a service, and waits until the store serves or the host has a subnet.
-    Restart(Service),
-    StopOverlayd,
-    /// Verifies that overlayd uses the host's address.
-    VerifyTunnel,
-    /// Configures Docker for the host's subnet, and restarts it if the plan requires that.
-    Docker(&'a docker::Work),
-    /// Starts the services for DNS and for the container network `weft`, and verifies both.
-    StartDns(&'a dns::Work),
-    /// Makes DNS prefer containers on other hosts, and waits for client caches to expire.
-    DrainDns,
-    /// Turns the daily backups on, and saves one if it is due.
-    StartBackups,
-    /// Keeps the member and its backups from starting at the next boot.
-    DisableStore,
-    /// Stops the member, and renames its data directory.
-    MoveDataAside,
-    /// Restores a backup from this machine into a staging directory, as the data of a single member. `bump`
-    /// raises its revision.
-    StageBackup {
-        file: &'a Path,
-        token: &'a str,
-        bump: i64,
-    },
-    /// Renames the staging directory to the member's data directory.
-    UseBackup,
-    /// Stops the services, removes the network, and renames data, settings and certificates.
-    TearDown,
-    /// Deletes the secrets that cannot be revoked, and the containers of `cli ingress`.
-    DeleteSecrets,
-    /// Deletes the binaries, and everything that has been moved aside.
-    Purge,
-}
+use super::planning::inspected::InspectedHost;
 
 /// A summary of a backup's contents.
 #[derive(Debug, Clone)]
@@ -99,102 +52,105 @@ impl fmt::Display for BackupSummary {
     }
 }
 
-/// Access to the hosts, and through them to the store. All methods except [`Self::inspect`] take hosts that
-/// have been inspected.
-pub(crate) trait Remote {
+/// The receiver of requests: the agent on a host, or an installer that replays them there.
+pub(crate) trait Agent {
+    /// Sends a request that `payload` follows. After an error, the request may still have taken effect.
+    async fn send<C: Call<Protocol = Request>>(
+        &self,
+        machine: &InspectedHost,
+        call: C,
+        payload: &[u8],
+    ) -> Result<C::Response>;
+
+    async fn request<C: Call<Protocol = Request>>(
+        &self,
+        machine: &InspectedHost,
+        call: C,
+    ) -> Result<C::Response> {
+        self.send(machine, call, &[]).await
+    }
+
+    /// Replaces a file on a host.
+    async fn write(&self, machine: &InspectedHost, path: &str, mode: u32, contents: &[u8]) -> Result<()> {
+        self.send(machine, requests::Write { path: path.into(), mode, size: contents.len() as u64 }, contents)
+            .await
+    }
+
+    /// Uploads the local file `from` to `path` on a host.
+    async fn copy(&self, machine: &InspectedHost, path: &str, mode: u32, from: &Path) -> Result<()> {
+        let contents = fs::read(from).with_context(|| from.display().to_string())?;
+        self.write(machine, path, mode, &contents).await
+    }
+
+    /// Installs the binaries that differ, the units and the users. `cli` is not uploaded, because the running
+    /// agent installs itself.
+    async fn install(&self, machine: &InspectedHost, release: &Release) -> Result<()> {
+        let systemd = machine.facts.systemd.unwrap_or_default();
+        let [others @ .., _] = files::BINARIES;
+        let Release { paths, sums, .. } = release;
+        // overlayd comes first, because it reports its replaced binary if the upgrade is interrupted.
+        for (path, (from, sum)) in others.into_iter().zip(paths.iter().zip(sums)).rev() {
+            if !machine.facts.weft.sums.contains(sum) {
+                self.copy(machine, path, 0o755, from).await?;
+            }
+        }
+        for (path, contents) in files::package_files(systemd) {
+            self.write(machine, path, 0o644, contents.as_bytes()).await?;
+        }
+        self.request(machine, requests::CompleteInstallation { systemd, sums: sums.to_vec() }).await
+    }
+}
+
+/// Access to the hosts, and to the binaries and the clock of the operator's machine. Requests go only to
+/// hosts that have been inspected.
+pub(crate) trait Remote: Agent {
     /// Logs in to these hosts if necessary, and inspects them. An error is a message for the operator.
     async fn inspect(&self, destinations: &[String]) -> Vec<Result<InspectedHost>>;
 
-    /// Finds out which of these machines are behind NAT. Each comes with its host, unless it is new.
-    async fn find_nat(&self, machines: Vec<(&mut InspectedHost, Option<&Host>)>) -> Result<()>;
-
-    /// Tests whether these hosts can reach each other's cluster ports.
-    async fn test_ports(&self, hosts: &[(&Host, &InspectedHost)]) -> Result<Vec<ProbeResult>>;
-
-    /// Returns whether the host `from` can reach `address`.
-    async fn reaches(&self, from: &InspectedHost, address: Ipv4Addr) -> Result<bool>;
-
-    /// Returns whether a host's binaries differ from those that this command would install.
-    fn has_different_binaries(&self, machine: &InspectedHost) -> bool;
-
-    async fn apply(&self, host: &Host, machine: &InspectedHost, operation: Operation<'_>) -> Result<()>;
-
-    /// Returns a signing request for the private key at the path `key` on the host. The host generates the
-    /// key if it does not exist.
-    async fn signing_request(&self, machine: &InspectedHost, key: &str) -> Result<String>;
-
-    /// Reads the store at these client URLs, using the `admin.pem` of the host `through`.
-    async fn read_store(&self, through: &InspectedHost, endpoints: &[String]) -> Result<StoreState>;
-
-    /// Reads the members' tables of clients, and returns them by the members' ids.
-    async fn read_clients(
-        &self,
-        through: &InspectedHost,
-        endpoints: &[String],
-    ) -> Result<BTreeMap<u64, MemberTable>>;
-
-    /// Applies `change` to the store. Returns `false` if the change's precondition does not hold. After an
-    /// error, the change may still have been applied.
-    async fn change_store(
-        &self,
-        through: &InspectedHost,
-        endpoints: &[String],
-        change: &StoreChange,
-    ) -> Result<bool>;
-
-    /// Saves a backup of the store in a new file on the host `through`, and returns its path.
-    async fn back_up(&self, through: &InspectedHost, endpoints: &[String]) -> Result<String>;
-
-    /// Downloads a backup of the store into an existing local file. Returns whether a quorum confirmed that
-    /// it is current.
-    async fn fetch_backup(&self, through: &InspectedHost, endpoints: &[String], file: &Path) -> Result<bool>;
-
-    /// Copies the backup at `path` on a host into an existing local file, and returns its path on the host.
-    /// Without `path`, copies the newest intact daily backup.
-    async fn copy_backup(&self, from: &InspectedHost, path: Option<&Path>, file: &Path) -> Result<String>;
+    /// Returns the binaries that this command installs on a host.
+    fn binaries(&self, machine: &InspectedHost) -> Result<&Release>;
 
     /// Reads a whole backup on this machine, and verifies its checksum.
     fn check_backup(&self, file: &Path) -> Result<BackupSummary>;
 
-    /// Runs a diagnostic command, such as `cli health`, on the host `through`.
-    async fn diagnose(
-        &self,
-        through: &InspectedHost,
-        endpoints: &[String],
-        diagnosis: Diagnosis,
-    ) -> Result<Output>;
-
-    /// Reads a host's copy of a project's backup schedule.
-    async fn read_schedule(&self, from: &InspectedHost, project: &Name) -> Result<Option<Versioned>>;
-
-    /// Lists a project's snapshots with the restic of the host `through`.
-    async fn list_snapshots(
-        &self,
-        through: &InspectedHost,
-        project: &Name,
-        repository: &Repository,
-    ) -> Result<Listing>;
-
-    /// Waits for a second.
-    async fn pause(&self);
+    async fn sleep(&self, duration: Duration);
 
     /// Returns the seconds since the command started.
     fn elapsed_s(&self) -> u64;
-}
 
-/// Access to hosts that `cli cluster` does not manage yet, whose daemons may run under any unit.
-pub(crate) trait Adopting: Remote {
-    async fn find_daemons(&self, machine: &InspectedHost) -> Result<Installation>;
+    /// Waits for a second.
+    async fn pause(&self) {
+        self.sleep(Duration::from_secs(1)).await;
+    }
 
-    /// Reads the store through a host's member, with a certificate that the host already has.
-    async fn read_existing_store(&self, through: &InspectedHost, member: &Daemon) -> Result<ExistingStore>;
+    /// Returns whether a host's binaries differ from those that this command would install.
+    fn has_different_binaries(&self, machine: &InspectedHost) -> bool {
+        let sums = &machine.facts.weft.sums;
+        !sums.is_empty() && self.binaries(machine).is_ok_and(|release| *sums != release.sums)
+    }
 
-    /// Saves a backup of the store in a new file on the member's host, and returns its path.
-    async fn back_up_existing_store(&self, through: &InspectedHost, member: &Daemon) -> Result<String>;
+    /// Returns whether the host `from` can reach `address`.
+    async fn reaches(&self, from: &InspectedHost, address: Ipv4Addr) -> Result<bool> {
+        if overlay_types::site::is_id_address(address) {
+            return Ok(false);
+        }
+        let targets = [22, 2379, 2380].map(|port| ProbeTarget { address, port: Port::Tcp(port) }).to_vec();
+        let reached = self.request(from, requests::Reach { targets }).await?;
+        Ok(reached.iter().any(|reached| reached.arrives))
+    }
 
-    /// Writes the scripts that return a host's daemons to their old units and files.
-    async fn prepare_adoption(&self, machine: &InspectedHost, daemons: &[Daemon]) -> Result<()>;
-
-    /// Moves a daemon to its packaged unit, and waits until it is ready. The host undoes a failed switch.
-    async fn switch_daemon(&self, machine: &InspectedHost, switch: &Switch) -> Result<()>;
+    /// Copies the backup that a host has saved or opened into an existing local file.
+    async fn download_backup(&self, from: &InspectedHost, file: &Path) -> Result<()> {
+        let mut out = File::options().write(true).truncate(true).open(file)?;
+        let progress = Progress::start("fetching the backup");
+        loop {
+            let chunk = self.request(from, requests::ReadBackup).await?;
+            if chunk.is_empty() {
+                return Ok(());
+            }
+            let bytes = BASE64_STANDARD.decode(chunk)?;
+            progress.add(bytes.len());
+            out.write_all(&bytes).context("cannot write the backup on this machine")?;
+        }
+    }
 }

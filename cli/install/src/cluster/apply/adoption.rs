@@ -1,5 +1,5 @@
-//! The steps of `cli cluster adopt` that move the running daemons to the packaged units, and that make the
-//! hosts a cluster which `cli cluster` manages.
+//! Runs the [`Step`]s of `cli cluster adopt`, which move the running daemons to the packaged units, and make
+//! the hosts a cluster that `cli cluster` manages.
 
 use std::collections::BTreeMap;
 
@@ -7,65 +7,76 @@ use anyhow::{Context as _, Result, ensure};
 use cli_common::hosts;
 use cli_protocol::cluster::{
     adoption::{RECORD, Switch, staged_key},
-    files,
-    wire::Service,
+    files, requests,
+    wire::{OptionalLine, Service},
 };
 
-use super::{certificates, steps::Cluster};
+use super::{certificates, cluster::Cluster};
 use crate::cluster::{
     authority::Authority,
     planning::{
-        adoption::{AdoptedHost, Adoption, PlannedSwitch},
+        adoption::{AdoptedHost, Candidate, PlannedSwitch, Step},
         credentials::{Credentials, TrustedCas},
-        layout::Layout,
-        recognize::member_on,
-        target::Target,
+        target::{PerHost, Target},
     },
-    remote::Adopting,
+    remote::Remote,
 };
 
 const UNFINISHED: &str = "the adoption is not finished. Run the same command again when this is fixed";
 
-impl<R: Adopting> Cluster<'_, R> {
-    /// Switches the daemons one at a time, and stops at the first failure.
-    pub(crate) async fn switch_daemons(
-        &mut self,
-        adoption: &Adoption,
-        layout: &Layout,
+impl Step<'_> {
+    pub(crate) async fn run<R: Remote>(
+        &self,
+        cluster: &mut Cluster<'_, R>,
         authority: &Authority,
     ) -> Result<()> {
-        let remote = self.remote;
-        let host_of = |target: &Target| adoption.hosts.iter().find(|host| host.id == target.id);
+        match self {
+            Self::BackUp(through) => {
+                let name = &through.machine.facts.name;
+                let file = back_up(cluster.remote, through).await.with_context(|| name.clone())?;
+                cluster.screen.step(&format!("the store's keys are saved in {name}:{file}"));
+            }
+            Self::Prepare(hosts) => cluster.prepare_adoption(hosts).await?,
+            Self::Switch { host, switch, restricts } => {
+                cluster.switch(host, switch, *restricts, authority).await?
+            }
+            Self::Record(hosts) => cluster.record_adoption(hosts).await?,
+            // The next plan finds the hosts in the inventory.
+            Self::PlanRemainingWork(_) => cluster.session.write_inventory(&cluster.layout.inventory())?,
+        }
+        ensure!(cluster.unfinished.is_empty(), UNFINISHED);
+        Ok(())
+    }
+}
 
-        let prepare = async |target: &mut Target| {
-            let host = host_of(target).context("it is not adopted")?;
-            remote.prepare_adoption(&target.machine, &host.candidate.installation.daemons).await?;
-            target.work.install = host.candidate.machine.needs_binaries();
+/// Saves a backup of the store in a new file on a member's host, and returns its path.
+async fn back_up(remote: &impl Remote, Candidate { machine, installation }: &Candidate) -> Result<String> {
+    let member = installation.daemon(Service::Store).context("it has no member")?.clone();
+    let saved = remote.request(machine, requests::BackUpExistingStore { member }).await;
+    let OptionalLine(file) = saved.context("the store's keys cannot be saved")?;
+    Ok(file.unwrap_or_default())
+}
+
+impl<R: Remote> Cluster<'_, R> {
+    async fn prepare_adoption(&mut self, hosts: &[AdoptedHost]) -> Result<()> {
+        let remote = self.remote;
+        let by_id: PerHost<AdoptedHost> = hosts.iter().map(|host| (host.id, host.clone())).collect();
+        let prepare = async |target: &mut Target, host: &AdoptedHost| {
+            let daemons = host.candidate.installation.daemons.clone();
+            target.request(remote, requests::PrepareAdoption { daemons }).await?;
             target.write(remote, RECORD, 0o600, &serde_json::to_string(&host.record)?).await
         };
-        self.for_each_target(|target| host_of(target).is_some(), prepare).await?;
-        self.install().await?;
-        ensure!(self.unfinished.is_empty(), UNFINISHED);
+        self.on_hosts(&by_id, prepare).await?;
 
-        // Switch the leader last, so that leadership changes only once.
-        let mut order: Vec<&Target> = layout.targets.iter().collect();
-        order.sort_by_key(|Target { machine, host, .. }| {
-            member_on(machine, Some(host), &layout.store).is_some_and(|member| member.is_leader)
-        });
-
-        for service in [Service::Store, Service::Overlayd] {
-            for host in order.iter().filter_map(|target| host_of(target)) {
-                let Some(planned) = host.switch(service) else { continue };
-                self.switch(host, planned, authority).await?;
-            }
-        }
-        Ok(())
+        let without_binaries = hosts.iter().filter(|host| host.candidate.machine.needs_binaries());
+        self.install(&without_binaries.map(|host| host.id).collect()).await
     }
 
     async fn switch(
         &mut self,
         host: &AdoptedHost,
         planned: &PlannedSwitch,
+        restricts: bool,
         authority: &Authority,
     ) -> Result<()> {
         let remote = self.remote;
@@ -75,10 +86,10 @@ impl<R: Adopting> Cluster<'_, R> {
         self.screen.progress(&format!("{name}: {}", service.name()));
 
         let switch = async |target: &mut Target| {
-            let identity = certificates::identity(target, &all);
+            let identity = certificates::identity(target, &all, restricts);
             let mut certificates = BTreeMap::new();
             for name in &planned.certificates {
-                let request = remote.signing_request(&target.machine, &staged_key(name)).await?;
+                let request = target.request(remote, requests::Key { path: staged_key(name).into() }).await?;
                 let names = &host.record.server_names;
                 let signed = authority.sign_with_names(name, &target.host, &identity, names, &request)?;
                 certificates.insert((*name).to_owned(), signed);
@@ -86,7 +97,7 @@ impl<R: Adopting> Cluster<'_, R> {
 
             let PlannedSwitch { daemon, settings, .. } = planned.clone();
             let switch = Switch { daemon, settings, ca: authority.pem.clone(), certificates };
-            remote.switch_daemon(&target.machine, &switch).await?;
+            target.request(remote, requests::SwitchDaemon { switch: switch.clone() }).await?;
 
             for (name, pem) in switch.certificates {
                 let [path, _] = files::certificate(&name);
@@ -103,15 +114,14 @@ impl<R: Adopting> Cluster<'_, R> {
             Service::Overlayd => "The host has kept its subnet".to_owned(),
         };
         self.screen.step(&format!("{name}: {}.service runs. {status}", service.name()));
-        ensure!(self.unfinished.is_empty(), UNFINISHED);
         Ok(())
     }
 
     /// Records the hosts in the store, and then marks each as managed. Until the last one is marked,
     /// `cli cluster up` refuses the cluster.
-    pub(crate) async fn record_adoption(&mut self, adoption: &Adoption) -> Result<()> {
+    async fn record_adoption(&mut self, adopted: &[AdoptedHost]) -> Result<()> {
         let remote = self.remote;
-        let is_adopted = |target: &Target| adoption.hosts.iter().any(|host| host.id == target.id);
+        let is_adopted = |target: &Target| adopted.iter().any(|host| host.id == target.id);
 
         for target in self.targets.iter().filter(|target| is_adopted(target)) {
             if let Some(entry) = self.roster.entry_mut(target.id) {
@@ -122,8 +132,6 @@ impl<R: Adopting> Cluster<'_, R> {
 
         let list = hosts::print(&self.roster.list());
         let mark = async |target: &mut Target| target.write(remote, files::HOSTS, 0o644, &list).await;
-        self.for_each_target(is_adopted, mark).await?;
-        ensure!(self.unfinished.is_empty(), UNFINISHED);
-        Ok(())
+        self.for_each_target(is_adopted, mark).await.map(drop)
     }
 }

@@ -4,29 +4,31 @@ use std::net::IpAddr;
 
 use anyhow::Result;
 use cli_common::hosts::{self, Host, Roster};
-use cli_protocol::cluster::files;
+use cli_protocol::cluster::{files, requests};
 use overlay_api::{host_networks::is_overlay_device, runtimes::RUNTIME_BRIDGES};
 use pki::identity::HostIdentity;
 
-use super::steps::Cluster;
+use super::cluster::Cluster;
 use crate::cluster::{
     authority::Authority,
     planning::{
         adoption::record,
         credentials::{Credentials, TrustedCas},
         plan::newest_crl,
-        target::Target,
+        step::Certificates,
+        target::{PerHost, Target},
     },
-    remote::{Operation, Remote},
+    remote::{Agent, Remote},
 };
 
 /// Returns the identity to put into a host's certificates. A restricted worker certificate also lists the
 /// addresses that the host may use.
-pub(crate) fn identity(
-    Target { id, host, machine, credentials, work, .. }: &Target,
+pub(super) fn identity(
+    Target { id, host, machine, credentials, .. }: &Target,
     all_hosts: &[Host],
+    restricts: bool,
 ) -> HostIdentity {
-    let is_node = !host.is_store && (work.restrict || credentials.is_restricted());
+    let is_node = !host.is_store && (restricts || credentials.is_restricted());
     // Operators may have told overlayd to use another address of the host.
     let host_addresses = machine.facts.addresses.iter().filter(|address| {
         let name = address.interface.as_str();
@@ -53,46 +55,56 @@ pub(crate) fn identity(
     HostIdentity { id: *id, is_node, addresses }
 }
 
+impl Target {
+    /// Gives the host the CA, the revocation list `crl`, and these certificates.
+    pub(crate) async fn certify(
+        &mut self,
+        agent: &impl Agent,
+        authority: &Authority,
+        certificates: &Certificates,
+        all_hosts: &[Host],
+        crl: Option<&str>,
+    ) -> Result<()> {
+        // Write an empty host list first. If this command is interrupted, that file shows that `cli cluster`
+        // manages the host.
+        if self.machine.file(files::HOSTS).is_none() {
+            self.write(agent, files::HOSTS, 0o644, &hosts::print(&[])).await?;
+        }
+        self.write(agent, files::CA, 0o644, &authority.pem).await?;
+        if let Some(crl) = crl {
+            self.write(agent, files::CRL, 0o644, crl).await?;
+        }
+
+        let identity = identity(self, all_hosts, certificates.restricts);
+        let kept_names = record::kept_server_names(self);
+        for name in &certificates.names {
+            let [certificate, key] = files::certificate(name);
+            if certificates.restricts {
+                // The old key has certificates with full permissions, so it cannot be reused.
+                self.delete(agent, &key).await?;
+            }
+            let request = self.request(agent, requests::Key { path: key.into() }).await?;
+            let signed = authority.sign_with_names(name, &self.host, &identity, &kept_names, &request)?;
+            self.write(agent, &certificate, 0o644, &signed).await?;
+        }
+        self.credentials = Credentials::new(&self.machine, &TrustedCas::new(&authority.pem));
+        Ok(())
+    }
+}
+
 impl<R: Remote> Cluster<'_, R> {
-    /// Issues the missing certificates of the chosen hosts.
     pub(crate) async fn issue_certificates(
         &mut self,
         authority: &Authority,
-        is_chosen: impl Fn(&Target) -> bool,
+        certificates: &PerHost<Certificates>,
     ) -> Result<()> {
         let remote = self.remote;
         let all = self.roster.list();
-        let trusted = TrustedCas::new(&authority.pem);
         let crl = newest_crl(self.targets.iter().map(|target| &target.machine)).map(str::to_owned);
-        let certify = async |target: &mut Target| {
-            // Write an empty host list first. If this command is interrupted, that file shows that
-            // `cli cluster` manages the host.
-            if target.machine.file(files::HOSTS).is_none() {
-                target.write(remote, files::HOSTS, 0o644, &hosts::print(&[])).await?;
-            }
-            target.write(remote, files::CA, 0o644, &authority.pem).await?;
-            if let Some(crl) = &crl {
-                target.write(remote, files::CRL, 0o644, crl).await?;
-            }
-            let identity = identity(target, &all);
-            let kept_names = record::kept_server_names(target);
-            for name in std::mem::take(&mut target.work.certificates) {
-                let [certificate, key] = files::certificate(name);
-                if target.work.restrict {
-                    // The old key has certificates with full permissions, so it cannot be reused.
-                    target.apply(remote, Operation::Delete { path: &key }).await?;
-                }
-                let request = remote.signing_request(&target.machine, &key).await?;
-                let signed =
-                    authority.sign_with_names(name, &target.host, &identity, &kept_names, &request)?;
-                target.write(remote, &certificate, 0o644, &signed).await?;
-            }
-            target.credentials = Credentials::new(&target.machine, &trusted);
-            Ok(())
+        let certify = async |target: &mut Target, certificates: &Certificates| {
+            target.certify(remote, authority, certificates, &all, crl.as_deref()).await
         };
-        self.for_each_target(|target| is_chosen(target) && !target.work.certificates.is_empty(), certify)
-            .await
-            .map(drop)
+        self.on_hosts(certificates, certify).await.map(drop)
     }
 
     /// Records the hashes of the hosts' public keys in the roster (the list of hosts in the store), so that

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use cli_protocol::cluster::store_wire::StoreChange;
 use overlay_api::protection::Protections;
 
-use super::{network::UNFINISHED, steps::Cluster};
+use super::{cluster::Cluster, network::UNFINISHED};
 use crate::cluster::{
     planning::{
         change::{NetworkOptions, Path, RollbackPoint},

@@ -4,21 +4,22 @@
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{hosts, output};
 use cli_protocol::cluster::{
-    files,
+    files, requests,
     store_wire::{Member, StoreChange, StoreState},
     wire::{Diagnosis, Service},
 };
 
-use super::steps::{Cluster, format_host_count};
+use super::cluster::{Cluster, format_host_count};
 use crate::cluster::{
     planning::{
         cluster_checks::unhealthy_member_advice,
         credentials::{Credentials, TrustedCas},
         maintenance,
         recognize::{listens_at, member_on},
-        target::Target,
+        step::MemberSettings,
+        target::{Hosts, PerHost, Target},
     },
-    remote::{Operation, Remote},
+    remote::Remote,
 };
 
 /// How long all members may take to become healthy, in seconds.
@@ -28,7 +29,8 @@ const LISTEN_CLIENT_URLS: &str = "ETCD_LISTEN_CLIENT_URLS";
 /// Returns the contents of `store.env` for a member that has not started yet. `cluster` is its
 /// `ETCD_INITIAL_CLUSTER`, and `is_new_cluster` is false if it joins an existing cluster.
 pub(crate) fn settings(
-    Target { host, machine, work, .. }: &Target,
+    Target { host, machine, .. }: &Target,
+    changes: &MemberSettings,
     name: &str,
     cluster: &str,
     is_new_cluster: bool,
@@ -47,7 +49,7 @@ pub(crate) fn settings(
         // Certificates that an earlier release revoked are listed only in the CRL.
         variables.extend(files::crl_settings());
     }
-    variables.extend(work.maintenance.store.iter().filter(|(name, _)| *name != files::COMPACTION).cloned());
+    variables.extend(changes.variables.iter().filter(|(name, _)| *name != files::COMPACTION).cloned());
     variables.extend(maintenance::compaction(existing));
     files::with_variables(existing, "", &variables)
 }
@@ -75,58 +77,46 @@ fn join_settings(host: &str, url: &str, members: &[Member]) -> Result<(String, S
 impl<R: Remote> Cluster<'_, R> {
     /// Bootstraps the store: configures the initial members and starts them together, because they need each
     /// other for a quorum.
-    pub(crate) async fn bootstrap_store(&mut self) -> Result<()> {
+    pub(super) async fn bootstrap_store(&mut self, members: &PerHost<MemberSettings>) -> Result<()> {
         let remote = self.remote;
         let all = self.roster.list();
         let cluster = files::initial_cluster(all.iter().filter(|host| host.is_store));
         // Write all settings first. After an interruption, they distinguish an initial member that has not
         // started yet from a host that has lost its data.
-        let configure = async |target: &mut Target| {
-            let settings = settings(target, &target.host.name, &cluster, true);
-            target.write(remote, files::STORE_ENV, 0o640, &settings).await?;
-            target.work.new_member = false;
-            target.work.start_store = true;
-            target.work.maintenance.store.clear();
-            Ok(())
+        let configure = async |target: &mut Target, changes: &MemberSettings| {
+            let settings = settings(target, changes, &target.host.name, &cluster, true);
+            target.write(remote, files::STORE_ENV, 0o640, &settings).await
         };
-        let configured = self.for_each_target(|target| target.host.is_store, configure).await?;
+        let configured = self.on_hosts(members, configure).await?;
         ensure!(
             2 * configured > all.iter().filter(|host| host.is_store).count(),
             "too few hosts are left for the store. Run the same command again when this is fixed"
         );
-        let status = self.start_members().await?;
+        self.without_member.clear();
+        let status = self.start_members(&members.keys().copied().collect()).await?;
         self.screen.step(&status);
         Ok(())
     }
 
-    /// Starts the stopped members, and waits for them. Returns a status line with the number of healthy
-    /// members.
-    pub(crate) async fn start_members(&mut self) -> Result<String> {
+    /// Starts the members of these hosts, and waits for the store. Returns a status line with the number of
+    /// healthy members.
+    pub(crate) async fn start_members(&mut self, hosts: &Hosts) -> Result<String> {
         let remote = self.remote;
-        let start = async |target: &mut Target| {
-            target.apply(remote, Operation::StartStore).await?;
-            target.work.start_store = false;
-            Ok(())
-        };
-        self.for_each_target(|target| target.work.start_store, start).await?;
+        let start = async |target: &mut Target| target.start_store(remote).await;
+        self.for_each_target(|target| hosts.contains(&target.id), start).await?;
         self.wait_for_store().await.context("the store did not start")
     }
 
-    /// Starts the stopped members, and then adds the new members one at a time.
-    pub(crate) async fn start_and_add_members(&mut self) -> Result<()> {
-        if !self.targets.iter().any(|target| target.work.new_member || target.work.start_store) {
+    /// Starts the `stopped` members, and then adds the `new` members one at a time.
+    pub(super) async fn add_members(&mut self, stopped: &Hosts, new: &PerHost<MemberSettings>) -> Result<()> {
+        if self.remaining(|id| stopped.contains(id) || new.contains_key(id)).is_empty() {
             return Ok(());
         }
-        let mut status = self.start_members().await?;
-        while let Some(mut target) = self.targets.iter().find(|target| target.work.new_member).cloned() {
-            let joined = self.join(&mut target).await;
-            target.work.new_member = false;
-            let id = target.id;
-            self.targets.iter_mut().filter(|old| old.id == id).for_each(|old| old.clone_from(&target));
-            let failure = joined.err().map(|error| output::with_causes(&error));
-            if let Some(why) = failure {
-                self.for_each_target(|target| target.id == id, async |_| Err(anyhow!("{why}"))).await?;
-            }
+        let mut status = self.start_members(stopped).await?;
+        for id in self.remaining(|id| new.contains_key(id)) {
+            let join = async |cluster: &Self, target: &mut Target| cluster.join(target, &new[&id]).await;
+            self.on_host(id, join).await?;
+            self.without_member.remove(&id);
             status = self.wait_for_store().await?;
         }
         self.screen.step(&status);
@@ -135,7 +125,7 @@ impl<R: Remote> Cluster<'_, R> {
 
     /// Adds a member with a new id for this host. An existing member at its address has lost its data, and is
     /// removed: it must not return with its old id.
-    async fn join(&self, target: &mut Target) -> Result<()> {
+    async fn join(&self, target: &mut Target, changes: &MemberSettings) -> Result<()> {
         let url = files::peer_url(target.host.reached_at());
         if let Some(member) = self.read_store().await?.member_at(&url) {
             if member.is_serving {
@@ -145,20 +135,19 @@ impl<R: Remote> Cluster<'_, R> {
             self.remove_member(member.id).await?;
         }
         self.ensure_no_member(target).await?;
-        target.apply(self.remote, Operation::MoveDataAside).await?;
+        target.move_data_aside(self.session).await?;
         self.change_store(StoreChange::AddMember { peer_url: url.clone() }).await?;
         let (name, cluster) = join_settings(&target.host.name, &url, &self.read_store().await?.members)?;
-        let settings = settings(target, &name, &cluster, false);
+        let settings = settings(target, changes, &name, &cluster, false);
         target.write(self.remote, files::STORE_ENV, 0o640, &settings).await?;
-        target.work.maintenance.store.clear();
-        target.apply(self.remote, Operation::StartStore).await
+        target.start_store(self.remote).await
     }
 
     /// Restarts the members whose settings change, one at a time, and only while all members are healthy.
-    pub(crate) async fn restart_members(&mut self) -> Result<()> {
+    pub(super) async fn restart_members(&mut self, members: &PerHost<MemberSettings>) -> Result<()> {
         let remote = self.remote;
         let mut to_restart: Vec<&Target> =
-            self.targets.iter().filter(|target| !target.work.maintenance.store.is_empty()).collect();
+            self.targets.iter().filter(|target| members.contains_key(&target.id)).collect();
         if to_restart.is_empty() {
             return Ok(());
         }
@@ -179,9 +168,9 @@ impl<R: Remote> Cluster<'_, R> {
             }
             let restart = async |target: &mut Target| {
                 let settings = target.machine.facts.weft.file(files::STORE_ENV);
-                let settings = files::with_variables(settings, "", &target.work.maintenance.store);
+                let settings = files::with_variables(settings, "", &members[&id].variables);
                 target.write(remote, files::STORE_ENV, 0o640, &settings).await?;
-                target.apply(remote, Operation::Restart(Service::Store)).await
+                target.restart(remote, Service::Store).await
             };
             if self.for_each_target(|target| target.id == id, restart).await? > 0 {
                 let status = self.wait_for_store().await?;
@@ -192,10 +181,10 @@ impl<R: Remote> Cluster<'_, R> {
     }
 
     /// Turns the daily backups on.
-    pub(crate) async fn start_backups(&mut self) -> Result<()> {
-        let remote = self.remote;
-        let start = async |target: &mut Target| target.apply(remote, Operation::StartBackups).await;
-        let count = self.for_each_target(|target| target.work.maintenance.backups, start).await?;
+    pub(super) async fn start_backups(&mut self, hosts: &Hosts) -> Result<()> {
+        let session = self.session;
+        let start = async |target: &mut Target| target.start_backups(session).await;
+        let count = self.for_each_target(|target| hosts.contains(&target.id), start).await?;
         if count > 0 {
             // Report only the timer here. A failed first backup is reported separately.
             self.screen.step(&format!("backups: the timer runs on {}", format_host_count(count)));
@@ -205,18 +194,13 @@ impl<R: Remote> Cluster<'_, R> {
 
     /// Removes the members of hosts that stay in the cluster as worker hosts. A member is removed only if all
     /// remaining members are healthy.
-    pub(crate) async fn retire_members(&mut self) -> Result<()> {
-        for mut target in
-            self.targets.iter().filter(|target| target.work.retire_member).cloned().collect::<Vec<_>>()
-        {
-            let failure = self.retire(&mut target).await.err().map(|error| output::with_causes(&error));
-            let record_result = async |old: &mut Target| {
-                old.clone_from(&target);
-                failure.as_ref().map_or(Ok(()), |why| Err(anyhow!("{why}")))
-            };
-            if self.for_each_target(|other| other.id == target.id, record_result).await? > 0 {
+    pub(super) async fn retire_members(&mut self, hosts: &Hosts) -> Result<()> {
+        let layout = self.layout;
+        for Target { id, host, .. } in layout.targets.iter().filter(|target| hosts.contains(&target.id)) {
+            let retire = async |cluster: &Self, target: &mut Target| cluster.retire(target).await;
+            if self.on_host(*id, retire).await? {
                 let status = self.wait_for_store().await?;
-                self.screen.step(&format!("{} has no member any more. {status}", target.host.name));
+                self.screen.step(&format!("{} has no member any more. {status}", host.name));
             }
         }
         Ok(())
@@ -236,13 +220,13 @@ impl<R: Remote> Cluster<'_, R> {
             self.remove_member(member.id).await?;
         }
         self.ensure_no_member(target).await?;
-        target.apply(self.remote, Operation::DisableStore).await?;
-        target.apply(self.remote, Operation::MoveDataAside).await?;
+        target.request(self.remote, requests::DisableMember).await?;
+        target.move_data_aside(self.session).await?;
         // Delete the server certificate last: its presence tells a rerun that this step is unfinished.
         let [admin, admin_key] = files::certificate("admin");
         let [server, server_key] = files::certificate("server");
         for path in [files::STORE_ENV, files::CLI_ENV, &admin, &admin_key, &server_key, &server] {
-            target.apply(self.remote, Operation::Delete { path }).await?;
+            target.delete(self.remote, path).await?;
             target.machine.facts.weft.files.remove(path);
         }
         target.machine.facts.weft.has_data = false;
@@ -282,17 +266,14 @@ impl<R: Remote> Cluster<'_, R> {
     pub(crate) async fn wait_for_store(&mut self) -> Result<String> {
         let deadline = self.remote.elapsed_s() + START_TIMEOUT_S;
         loop {
-            let read = self
-                .with_store(async |through, endpoints| {
-                    self.remote.read_store(&through.machine, endpoints).await
-                })
-                .await;
+            let read =
+                self.with_store(async |through, endpoints| self.query_store(through, endpoints).await).await;
             let empty = StoreState::default();
             let store = read.as_ref().unwrap_or(&empty);
-            let is_pending = |Target { id, host, machine, work, .. }: &&Target| {
+            let is_pending = |Target { id, host, machine, .. }: &&Target| {
                 let is_expected = self.roster.entry(*id).is_some()
                     && host.is_store
-                    && !work.new_member
+                    && !self.without_member.contains(id)
                     && !self.unfinished.contains(&host.name);
                 is_expected && !member_on(machine, Some(host), store).is_some_and(|member| member.is_serving)
             };
@@ -312,7 +293,8 @@ impl<R: Remote> Cluster<'_, R> {
             if self.remote.elapsed_s() >= deadline {
                 text = format!("{text} after {START_TIMEOUT_S} s");
                 for Target { host, machine, .. } in &pending {
-                    let log = self.remote.diagnose(machine, &[], Diagnosis::StoreLog).await;
+                    let request = requests::Diagnose { endpoints: Vec::new(), what: Diagnosis::StoreLog };
+                    let log = self.remote.request(machine, request).await;
                     let log = log.map_or_else(|error| error.to_string(), |log| log.stdout);
                     text = format!("{text}\n  {}: its member is not serving: {}", host.name, log.trim());
                     if store.has_quorum {

@@ -5,7 +5,7 @@ use anyhow::Result;
 use cli_common::run::Output;
 use cli_protocol::cluster::wire::Diagnosis;
 
-use super::steps::Cluster;
+use super::cluster::Cluster;
 use crate::cluster::{planning::network::MeshReport, remote::Remote};
 
 /// How often an inconclusive test is repeated.

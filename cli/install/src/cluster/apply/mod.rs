@@ -1,10 +1,15 @@
-//! The steps that change a cluster. Each is idempotent, and ends by verifying its effect.
+//! Runs the steps that change a cluster. Each is idempotent, and ends by verifying its effect.
+//!
+//! [`run`] and [`adoption`] map each step of a plan to methods of [`cluster::Cluster`]. Those work on all
+//! hosts, with the operations of [`host`].
 
 mod adoption;
-pub(super) mod certificates;
+mod certificates;
+pub(super) mod cluster;
 mod direct_routing;
+pub(super) mod host;
 pub(super) mod members;
 mod mesh;
 mod network;
-pub(super) mod removal;
-pub(super) mod steps;
+mod removal;
+pub(super) mod run;

@@ -8,16 +8,17 @@ use cli_common::output::{last_line, to_line, with_causes};
 use cli_protocol::cluster::{store_wire::StoreChange, wire::Diagnosis};
 use futures_util::future::join_all;
 use overlay_api::protection::{Protection, Protections};
+use pki::identity::HostId;
 
-use super::steps::{Cluster, format_host_count};
+use super::cluster::{Cluster, format_host_count};
 use crate::cluster::{
     planning::{
         change::{Change, Path, RollbackPoint},
-        network,
         network::{MeshReport, Verdict},
-        target::Target,
+        step::RuntimeSetup,
+        target::{Hosts, PerHost, Target},
     },
-    remote::{Operation, Remote},
+    remote::Remote,
 };
 
 /// The maximum number of connectivity tests. Hosts need a moment to learn of each other's new leases.
@@ -31,11 +32,18 @@ pub(super) const UNFINISHED: &str =
     "the network change is not finished. Run `cli cluster up` when this is fixed";
 
 impl<R: Remote> Cluster<'_, R> {
-    /// Applies the network change, and configures the container runtimes.
+    /// Applies the network change, and configures the container runtimes. overlayd `restarts` on some hosts,
+    /// and others are `joining` the overlay.
     ///
     /// # Errors
     /// Fails if the change was rolled back, or could not be verified.
-    pub(crate) async fn change_network(&mut self, change: &Change) -> Result<()> {
+    pub(super) async fn change_network(
+        &mut self,
+        change: &Change,
+        restarts: &Hosts,
+        runtimes: &PerHost<RuntimeSetup>,
+        joining: &Hosts,
+    ) -> Result<()> {
         let before = if let Some(before) = &change.before {
             before.clone()
         } else {
@@ -47,10 +55,8 @@ impl<R: Remote> Cluster<'_, R> {
             before
         };
         self.replace_config(&change.stored, &change.wanted, change.ends.clone()).await?;
-        let needs_restart = |target: &&Target| {
-            target.work.restarts_overlayd() || network::in_use(&target.machine) != Some(&change.wanted)
-        };
-        let to_restart: Vec<Target> = self.targets.iter().filter(needs_restart).cloned().collect();
+        let to_restart: Vec<Target> =
+            self.targets.iter().filter(|target| restarts.contains(&target.id)).cloned().collect();
         // Restart one host first where possible, so that a config that crashes overlayd affects only that
         // host.
         let (first, others) = to_restart.split_at(if change.restarts_all_at_once {
@@ -62,23 +68,25 @@ impl<R: Remote> Cluster<'_, R> {
         if failures.is_empty() {
             failures = self.restart_overlayd(others).await;
         }
+        let restarts_docker = |id: &HostId| runtimes.get(id).is_some_and(|setup| setup.docker.restart);
         if failures.is_empty() {
             self.screen.step(&format!(
                 "network: overlayd has the new config on {}",
                 format_host_count(self.targets.len())
             ));
             // Docker's bridge gets an IPv6 address only when Docker restarts.
-            let lacks_ipv6 = self.targets.iter().any(|target| target.work.docker.restart);
-            failures = self.find_regressions(&before, lacks_ipv6).await?;
+            let lacks_ipv6 = !self.remaining(restarts_docker).is_empty();
+            failures = self.find_regressions(&before, joining, lacks_ipv6).await?;
         }
         let mut restarted = Vec::new();
         if failures.is_empty() {
-            restarted.extend(self.targets.iter().filter(|target| target.work.docker.restart).cloned());
-            self.configure_runtimes().await;
+            let targets = self.targets.iter().filter(|target| restarts_docker(&target.id));
+            restarted.extend(targets.map(|target| (target.clone(), &runtimes[&target.id])));
+            self.configure_runtimes(runtimes).await;
         }
         if !restarted.is_empty() {
             // Test again, because containers use the new MTU only after Docker has restarted.
-            failures = self.find_regressions(&before, false).await?;
+            failures = self.find_regressions(&before, joining, false).await?;
         }
         // If the desired config equals the saved one, an interrupted command may already have been rolling
         // back.
@@ -90,27 +98,28 @@ impl<R: Remote> Cluster<'_, R> {
             "the new network does not work, and is being rolled back:\n  {}",
             failures.join("\n  ")
         ));
-        self.roll_back(change, &before, &restarted).await
+        self.roll_back(change, &before, &restarted, joining).await
     }
 
     /// Restores the previous network config. Always returns an error, which reports how far the rollback got.
     /// `restarted` lists the hosts whose Docker was already restarted with the new network.
     async fn roll_back(
-        &mut self,
+        &self,
         change: &Change,
         before: &RollbackPoint,
-        restarted: &[Target],
+        restarted: &[(Target, &RuntimeSetup)],
+        joining: &Hosts,
     ) -> Result<()> {
         let ends = &(&change.enables | &before.enables) - &Protection::in_text(&before.config);
         self.replace_config(&change.wanted, &before.config, ends).await?;
         let mut failures = self.restart_overlayd(&self.targets).await;
-        for target in restarted.iter().filter(|_| failures.is_empty()) {
-            if let Err(error) = target.apply(self.remote, Operation::Docker(&target.work.docker)).await {
+        for (target, setup) in restarted.iter().filter(|_| failures.is_empty()) {
+            if let Err(error) = target.configure_docker(self.session, &setup.docker).await {
                 self.screen.step(&format!("{}: {}", target.host.name, with_causes(&error)));
             }
         }
         if failures.is_empty() {
-            failures = self.find_regressions(before, false).await?;
+            failures = self.find_regressions(before, joining, false).await?;
         }
         ensure!(
             failures.is_empty(),
@@ -199,13 +208,18 @@ impl<R: Remote> Cluster<'_, R> {
     ///
     /// # Errors
     /// Fails if some paths could not be tested, which does not justify a rollback.
-    async fn find_regressions(&self, before: &RollbackPoint, lacks_ipv6: bool) -> Result<Vec<String>> {
+    async fn find_regressions(
+        &self,
+        before: &RollbackPoint,
+        joining: &Hosts,
+        lacks_ipv6: bool,
+    ) -> Result<Vec<String>> {
         if self.targets.len() < 2 {
             return Ok(Vec::new());
         }
         // The paths of a joining host did not work before, and cannot work until its Docker has restarted.
         // The command tests them at its end.
-        let compared = || self.targets.iter().filter(|target| !target.is_outside_overlay());
+        let compared = || self.targets.iter().filter(|target| !joining.contains(&target.id));
         let skipped = self.roster.hosts.iter().filter(|entry| compared().all(|target| target.id != entry.id));
         let skipped: Vec<IpAddr> = skipped.map(|entry| entry.host.reached_at().into()).collect();
         let is_relevant = |path: Path| {

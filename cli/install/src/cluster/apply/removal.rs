@@ -8,15 +8,19 @@ use cli_common::{
     output::with_causes,
 };
 use cli_protocol::cluster::{
-    files,
+    files, requests,
     store_wire::{Enforcement, Member, StoreChange},
 };
 use pki::identity::{KeyHash, Revocation};
 
-use super::steps::Cluster;
+use super::cluster::Cluster;
 use crate::cluster::{
-    planning::{cluster_checks, target::Target},
-    remote::{Operation, Remote},
+    planning::{
+        cluster_checks,
+        layout::Status,
+        target::{Hosts, Target},
+    },
+    remote::Remote,
 };
 
 /// How long members may take to learn of a revocation, in seconds.
@@ -54,7 +58,7 @@ impl<R: Remote> Cluster<'_, R> {
         if let Some(target) = self.departures.iter().find(|target| target.id == entry.id) {
             // Drain the host's DNS records first, because it cannot notify other hosts once its certificates
             // are revoked.
-            target.apply(self.remote, Operation::DrainDns).await?;
+            target.request(self.remote, requests::WithdrawNames).await?;
         }
         if let Some(id) = member {
             self.remove_member(*id).await?;
@@ -63,7 +67,7 @@ impl<R: Remote> Cluster<'_, R> {
         self.revoke(revocations.clone()).await?;
         if let Some(target) = self.departures.iter().find(|target| target.id == entry.id) {
             self.ensure_no_member(target).await?;
-            target.leave_for_good(self.remote).await?;
+            target.leave_for_good(self.session).await?;
         }
         // If another host has this address now, it takes over the subnet.
         let address = entry.host.reached_at();
@@ -91,19 +95,15 @@ impl<R: Remote> Cluster<'_, R> {
     }
 
     /// Moves aside the files that joining hosts still have from a cluster that they used to belong to.
-    pub(crate) async fn move_stale_files_aside(&mut self, has_store: bool) -> Result<()> {
-        for target in self.targets.iter().filter(|target| target.work.move_aside).cloned().collect::<Vec<_>>()
-        {
-            let teardown = async {
-                if has_store {
-                    self.ensure_no_member(&target).await?;
+    pub(super) async fn move_stale_files_aside(&mut self, hosts: &Hosts) -> Result<()> {
+        for id in self.remaining(|id| hosts.contains(id)) {
+            let take_down = async |cluster: &Self, target: &mut Target| {
+                if cluster.layout.status != Status::Missing {
+                    cluster.ensure_no_member(target).await?;
                 }
-                target.take_down(self.remote).await
+                target.take_down(cluster.session).await
             };
-            if let Err(why) = teardown.await.map_err(|error| with_causes(&error)) {
-                self.for_each_target(|other| other.id == target.id, async |_| Err(anyhow::anyhow!("{why}")))
-                    .await?;
-            }
+            self.on_host(id, take_down).await?;
         }
         Ok(())
     }
@@ -177,9 +177,9 @@ impl<R: Remote> Cluster<'_, R> {
     }
 
     /// Revokes the previous keys of worker hosts whose overlayd has been restarted with a new key.
-    pub(crate) async fn revoke_old_keys(&mut self) -> Result<()> {
+    pub(crate) async fn revoke_old_keys(&mut self, hosts: &Hosts) -> Result<()> {
         for Target { id, host, credentials, .. } in
-            self.targets.clone().into_iter().filter(|target| target.work.revoke_old_keys)
+            self.targets.clone().into_iter().filter(|target| hosts.contains(&target.id))
         {
             let Some(entry) = self.roster.entry(id) else { continue };
             let old_keys: Vec<KeyHash> = entry.keys.difference(&credentials.keys()).copied().collect();

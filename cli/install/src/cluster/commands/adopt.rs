@@ -1,65 +1,48 @@
 //! `cli cluster adopt`: turns a running cluster that was installed by hand into one that `cli cluster`
 //! manages.
 //!
-//! One plan covers both parts of the command: the [`adoption`] of the running daemons, and the steps of
-//! [`up`] that follow it. A rerun inspects the daemons again, and skips those that are done.
+//! The first plan is the [`adoption`] of the running daemons. The hosts are then inspected again, and the
+//! second plan is that of [`up`]. A rerun skips the daemons that are done.
 
 use std::{fmt::Write as _, net::Ipv4Addr};
 
 use anyhow::{Context as _, Result};
 use cli_common::{exit::Exit, hosts::Host, output::with_causes};
-use cli_protocol::cluster::{
-    adoption::{Daemon, ExistingStore},
-    wire::Service,
-};
+use cli_protocol::cluster::{adoption::ExistingStore, requests, wire::Service};
 use cli_ssh::finding::Finding;
 use futures_util::future::join_all;
 
-use super::{session::Session, survey, up};
+use super::{
+    survey,
+    up::{self, PlanRequest},
+};
 use crate::cluster::{
-    apply::steps::Cluster,
+    apply::cluster::Cluster,
     args::{AdoptArgs, ConsentArgs},
     authority::Authority,
     planning::{
-        adoption::{self, Adoption, Candidate},
+        adoption::{self, Candidate, Step},
         change::NetworkOptions,
         dns::Scope,
         inspected::InspectedHost,
         layout::{DesiredChange, Layout},
-        plan::{self, OptionalFeatures},
+        plan::Wishes,
         recognize::Survey,
-        releases,
     },
-    remote::Adopting,
+    remote::Remote,
+    session::{Refusal, Session},
 };
 
-/// A member through which the store is read before the adoption.
-type Access<'a> = (&'a InspectedHost, &'a Daemon);
-
-pub(crate) async fn run<R: Adopting>(session: &Session<'_, R>, args: &AdoptArgs) -> Result<Exit> {
+pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &AdoptArgs) -> Result<Exit> {
     let consent = &args.maintenance.consent;
-    let (survey, candidates) = match Box::pin(inspect(session, consent)).await? {
-        Ok(found) => found,
-        Err(exit) => return Ok(exit),
-    };
+    let (survey, candidates) = Box::pin(inspect(session, consent)).await?;
     let count = candidates.len();
-    let refuse = |findings: &[Finding]| {
-        session.screen.print_check_results(count, findings);
-        Ok(session.abort_on_problems())
-    };
 
-    let obstacles = adoption::reported_obstacles(&candidates);
-    if !obstacles.is_empty() {
-        return refuse(&obstacles);
-    }
-    let (store, access) = match read_store(session.remote, &candidates).await {
-        Ok(found) => found,
-        Err(finding) => return refuse(&[finding]),
-    };
-    let (adoption, mut layout) = match adoption::plan(survey, &candidates, &store, &session.seed) {
-        Ok(planned) => planned,
-        Err(findings) => return refuse(&findings),
-    };
+    require_none(session, count, &adoption::reported_obstacles(&candidates))?;
+    let found = read_store(session.remote, &candidates).await;
+    let (store, through) = found.map_err(|finding| refuse(session, count, &[finding]))?;
+    let planned = adoption::plan(survey, &candidates, &store, &session.seed);
+    let (adoption, mut layout) = planned.map_err(|findings| refuse(session, count, &findings))?;
 
     let network = NetworkOptions::default();
     let desired = DesiredChange {
@@ -69,64 +52,69 @@ pub(crate) async fn run<R: Adopting>(session: &Session<'_, R>, args: &AdoptArgs)
         ..DesiredChange::default()
     };
     layout.roster.choices.opens_ports |= args.open_ports;
-    let layout = survey::check(session, layout, desired).await?;
-    let features = features(session, consent);
-    let planned = match up::plan(session, layout, (consent, &network), None, false, features).await? {
-        Ok(planned) => planned,
-        Err(exit) => return Ok(exit),
-    };
+    let mut layout = Box::pin(survey::check(session, layout, desired)).await?;
+    if adoption.hosts.is_empty() {
+        return Box::pin(complete(session, consent, layout, false)).await;
+    }
+    layout.findings.retain(|finding| !adoption.resolves(finding));
+    session.accept_findings(count, layout.findings.clone())?;
 
-    let authority = match find_authority(session, &planned.layout, &candidates, consent) {
-        Ok(authority) => authority,
-        Err(why) => return Ok(session.abort(&why)),
-    };
-    if adoption.hosts.is_empty() && plan::is_empty(&planned.layout) {
-        return up::finish_without_changes(session, &planned.layout).await;
+    let authority = find_authority(session, &layout, &candidates, consent)?;
+    let steps = adoption.steps(&layout, through, session.default_features().restrict_workers);
+    let mut text = adoption::describe(&steps, &layout);
+    if let Some(root) = session.authorities.root_without(&authority) {
+        let _ = writeln!(text, "  copy the CA's key into {}, where later commands find it", root.display());
     }
-    let text = describe(session, &adoption, &planned, &authority);
-    if let Some(exit) = session.confirm(consent, &text, plan::stops_containers(&planned.layout))? {
-        return Ok(exit);
+    session.confirm(consent, &text, steps.iter().any(Step::stops_containers))?;
+
+    let authority = session.authorities.keep(authority, &layout.roster.hosts[0].host)?;
+    let mut cluster = Cluster::new(session, &layout);
+    for step in &steps {
+        Box::pin(step.run(&mut cluster, &authority)).await?;
     }
 
-    let authority = session.authorities.keep(authority, &planned.layout.roster.hosts[0].host)?;
-    if !adoption.hosts.is_empty() {
-        Box::pin(adopt(session, &adoption, &planned.layout, &authority, access)).await?;
-    }
-    Box::pin(complete(session, consent, desired, &planned.layout, authority)).await
+    let mut adopted = survey::inspect(session, desired).await?;
+    let was_shown = |finding: &Finding| {
+        layout.findings.iter().any(|shown| shown.check == finding.check && shown.host == finding.host)
+    };
+    adopted.findings.retain(|finding| finding.is_problem || !was_shown(finding));
+    Box::pin(complete(session, consent, adopted, true)).await
+}
+
+/// Prints the problems of this many hosts, none of which `--ignore` overrides.
+fn refuse<R>(session: &Session<'_, R>, count: usize, problems: &[Finding]) -> Refusal {
+    session.screen.print_check_results(count, problems);
+    Refusal::Problems
+}
+
+fn require_none<R>(session: &Session<'_, R>, count: usize, problems: &[Finding]) -> Result<(), Refusal> {
+    if problems.is_empty() { Ok(()) } else { Err(refuse(session, count, problems)) }
 }
 
 /// Inspects the hosts and their daemons. If a switch was cut short, finishes it first, because the store may
-/// need that member. The inner error is the exit code.
-async fn inspect<R: Adopting>(
+/// need that member.
+async fn inspect<R: Remote>(
     session: &Session<'_, R>,
     consent: &ConsentArgs,
-) -> Result<Result<(Survey, Vec<Candidate>), Exit>> {
+) -> Result<(Survey, Vec<Candidate>)> {
     loop {
-        let Some(survey) = survey::survey(session, false).await? else { return Ok(Err(Exit::Usage)) };
-        if !survey.failures.is_empty() {
-            let failures = survey.failures.iter().map(|(login, why)| Finding::fatal("login", login, why));
-            session.screen.print_check_results(survey.machines.len(), &failures.collect::<Vec<_>>());
-            return Ok(Err(session.abort_on_problems()));
-        }
+        let survey = survey::survey(session, false).await?;
+        let failures = survey.failures.iter().map(|(login, why)| Finding::fatal("login", login, why));
+        require_none(session, survey.machines.len(), &failures.collect::<Vec<_>>())?;
 
         let find = async |machine: &InspectedHost| {
-            let installation = session.remote.find_daemons(machine).await;
+            let installation = session.remote.request(machine, requests::FindDaemons).await;
             let installation = installation.with_context(|| machine.facts.name.clone())?;
             anyhow::Ok(Candidate { machine: machine.clone(), installation })
         };
         let found = join_all(survey.machines.iter().map(|machine| find(&machine.inspected))).await;
         let candidates = found.into_iter().collect::<Result<Vec<_>>>()?;
-
-        let unsupported = releases::unsupported_for_adoption(&candidates);
-        if !unsupported.is_empty() {
-            session.screen.print_check_results(candidates.len(), &unsupported);
-            return Ok(Err(session.abort_on_problems()));
-        }
+        require_none(session, candidates.len(), &adoption::unsupported_releases(&candidates))?;
 
         let unfinished = candidates
             .iter()
             .find_map(|candidate| Some((&candidate.machine, candidate.installation.unfinished.as_ref()?)));
-        let Some((machine, switch)) = unfinished else { return Ok(Ok((survey, candidates))) };
+        let Some((machine, switch)) = unfinished else { return Ok((survey, candidates)) };
 
         // The plan names its cluster by these hosts. Their addresses are not known without the store.
         let named = candidates
@@ -137,25 +125,25 @@ async fn inspect<R: Adopting>(
         let name = &machine.facts.name;
         let service = switch.daemon.service.name();
         let text = format!("  {name}: finish the change to {service}.service. Then plan the remaining work");
-        if let Some(exit) = session.confirm(consent, &text, false)? {
-            return Ok(Err(exit));
-        }
-        session.remote.switch_daemon(machine, switch).await.with_context(|| name.clone())?;
+        session.confirm(consent, &text, false)?;
+        let request = requests::SwitchDaemon { switch: switch.clone() };
+        session.remote.request(machine, request).await.with_context(|| name.clone())?;
         session.screen.step(&format!("{name}: {service}.service runs"));
     }
 }
 
-/// Reads the store through one of the members. Prefers a host with `admin.pem`, which authentication needs.
+/// Reads the store through one of the members, and returns that member's host too. Prefers a host with
+/// `admin.pem`, which authentication needs.
 async fn read_store<'a>(
-    remote: &impl Adopting,
+    remote: &impl Remote,
     candidates: &'a [Candidate],
-) -> Result<(ExistingStore, Access<'a>), Finding> {
+) -> Result<(ExistingStore, &'a Candidate), Finding> {
     let mut found = Vec::new();
     let mut failure = String::new();
-    for Candidate { machine, installation } in candidates {
+    for candidate @ Candidate { machine, installation } in candidates {
         let Some(member) = installation.daemon(Service::Store) else { continue };
-        match remote.read_existing_store(machine, member).await {
-            Ok(store) => found.push((store, (machine, member))),
+        match remote.request(machine, requests::ReadExistingStore { member: member.clone() }).await {
+            Ok(store) => found.push((store, candidate)),
             Err(error) => failure = format!("{}: {}", machine.facts.name, with_causes(&error)),
         }
     }
@@ -167,22 +155,13 @@ async fn read_store<'a>(
     })
 }
 
-/// Returns the features that `up` sets up. Containers are stopped for them only if the operator asks for it.
-fn features<R>(session: &Session<'_, R>, consent: &ConsentArgs) -> OptionalFeatures<'static> {
-    let mut features = session.default_features();
-    if features.scope == Scope::Everywhere && !consent.restart_docker {
-        features.scope = Scope::WithoutStops;
-    }
-    features
-}
-
-/// Opens the cluster's CA. The error says how to get its key, and continues "Nothing was changed".
+/// Opens the cluster's CA. The refusal says how to get its key.
 fn find_authority<R>(
     session: &Session<'_, R>,
     layout: &Layout,
     candidates: &[Candidate],
     consent: &ConsentArgs,
-) -> Result<Authority, String> {
+) -> Result<Authority, Refusal> {
     session.authorities.find(&layout.trusted().pem, consent.ca.as_deref()).map_err(|error| {
         let why = match consent.ca {
             Some(_) => with_causes(&error),
@@ -196,83 +175,45 @@ fn find_authority<R>(
             let path = installation.daemons.iter().find_map(|daemon| daemon.ca_key.as_ref())?;
             Some(format!(" {} has such a key in {path}.", machine.facts.name))
         });
-        format!(
+        Refusal::Because(format!(
             ": {why}.{} If the key is lost, replace the CA first, as in `cli help adoption`.",
             on_host.unwrap_or_default()
-        )
+        ))
     })
 }
 
-fn describe<R>(session: &Session<'_, R>, adoption: &Adoption, planned: &up::Plan, ca: &Authority) -> String {
-    // The switches issue these certificates, and their part of the plan says so.
-    let mut layout = planned.layout.clone();
-    for host in &adoption.hosts {
-        let Some(target) = layout.targets.iter_mut().find(|target| target.id == host.id) else { continue };
-        for name in host.switches.iter().flat_map(|switch| &switch.certificates) {
-            target.work.certificates.retain(|other| other != name);
-            target.work.restrict &= *name != "overlay";
-        }
-    }
-
-    let mut text = adoption.describe(&layout);
-    if let Some(root) = session.authorities.root_without(ca) {
-        let _ = writeln!(text, "  copy the CA's key into {}, where later commands find it", root.display());
-    }
-    let remaining = plan::describe(&layout, &planned.network.to_string());
-    format!("{text}{}\n{}", remaining.trim_end(), adoption::docker_restart_reason(&layout))
-}
-
-async fn adopt<R: Adopting>(
-    session: &Session<'_, R>,
-    adoption: &Adoption,
-    layout: &Layout,
-    authority: &Authority,
-    (machine, member): Access<'_>,
-) -> Result<()> {
-    let name = &machine.facts.name;
-    let backup =
-        session.remote.back_up_existing_store(machine, member).await.with_context(|| name.clone())?;
-    session.screen.step(&format!("the store's keys are saved in {name}:{backup}"));
-
-    let mut cluster = Cluster::new(session.remote, session.screen, layout);
-    cluster.switch_daemons(adoption, layout, authority).await?;
-    cluster.record_adoption(adoption).await?;
-    session.write_inventory(&layout.inventory())
-}
-
-/// Inspects the hosts again, and does the work of `cli cluster up`, which the operator has confirmed as
-/// `announced`.
-async fn complete<R: Adopting>(
+/// Does the work of `cli cluster up`. If that work `is_announced` in a plan that the operator has confirmed,
+/// this asks again only before it stops containers.
+async fn complete<R: Remote>(
     session: &Session<'_, R>,
     consent: &ConsentArgs,
-    desired: DesiredChange<'_>,
-    announced: &Layout,
-    authority: Authority,
+    mut layout: Layout,
+    is_announced: bool,
 ) -> Result<Exit> {
-    let network = NetworkOptions::default();
-    let Some(mut layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Failure) };
-    // The operator has seen the warnings.
-    layout.findings.retain(|finding| finding.is_problem);
-    let features = features(session, consent);
-    let mut planned = match up::plan(session, layout, (consent, &network), None, false, features).await? {
-        Ok(planned) => planned,
-        Err(exit) => return Ok(exit),
-    };
+    // Containers are stopped for the optional features only if the operator asks for it.
+    let mut features = session.default_features();
+    if features.scope == Scope::Everywhere && !consent.restart_docker {
+        features.scope = Scope::WithoutStops;
+    }
+    let network = &NetworkOptions::default();
+    let wishes = Wishes { features, network, may_stop_containers: consent.restart_docker };
+    let request = PlanRequest { wishes, departure: None, may_restart_store: false };
 
-    for target in planned.layout.targets.iter().filter(|target| target.work.docker.stops_containers()) {
-        if !announced.target(target.id).is_some_and(|target| target.work.docker.stops_containers()) {
-            return Ok(session.abort(&format!(
-                ": the remaining work would stop containers on {}, which the plan has not said. `cli cluster \
-                 up` shows that work.",
-                target.host.name
-            )));
-        }
+    let plan = Box::pin(up::plan(session, &mut layout, &request)).await?;
+    if plan.is_empty(&layout) && !is_announced {
+        return up::finish_without_changes(session, &layout).await;
+    }
+    let mut signer = up::find_signer(session, &layout, &plan, consent)?;
+    if !plan.is_empty(&layout) {
+        let reasons = plan.describe_docker_reasons(&layout);
+        session.print_plan(&format!("{}\n{reasons}", plan.describe(&layout).trim_end()));
+    }
+    let stops_containers = plan.stops_containers(&layout);
+    if stops_containers || !is_announced {
+        session.ask(consent, stops_containers)?;
     }
 
-    planned.authority = Some(authority);
-    let mut cluster = Cluster::new(session.remote, session.screen, &planned.layout);
-    let Some(removed) = up::apply(session, &mut cluster, &mut planned, consent, &network).await? else {
-        return Ok(session.abort_on_problems());
-    };
-    up::verify(session, &mut cluster, &planned, &removed).await
+    let mut cluster = Cluster::new(session, &layout);
+    plan.run(&mut cluster, &mut signer).await?;
+    Ok(up::finish(&cluster, &signer))
 }

@@ -3,30 +3,31 @@
 
 use std::{fs::File, path::Path};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use cli_common::{exit::Exit, output::with_causes};
-use cli_protocol::cluster::files;
+use cli_protocol::cluster::{files, requests};
 use cli_ssh::finding::Finding;
 use time::OffsetDateTime;
 
-use super::{session::Session, survey};
+use super::survey;
 use crate::cluster::{
     planning::{
         cluster_checks,
         recognize::{Machine, has_host_address},
     },
-    remote::Remote,
+    remote::{BackupSummary, Remote},
+    session::{Refusal, Session},
 };
 
 pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, file: Option<&Path>) -> Result<Exit> {
     if let Some(file) = file.filter(|file| file.symlink_metadata().is_ok()) {
-        return Ok(session.abort(&format!(": {} exists. Name another file.", file.display())));
+        bail!(Refusal::Because(format!(": {} exists. Name another file.", file.display())));
     }
     let parent =
         file.and_then(Path::parent).filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let cannot_write = || format!("cannot write into {}", parent.display());
     let directory = File::open(parent).with_context(cannot_write)?;
-    let Some(survey) = survey::survey(session, false).await? else { return Ok(Exit::Usage) };
+    let survey = survey::survey(session, false).await?;
     let hosts = survey.current_roster().list();
     let has_store_access = |machine: &&Machine| {
         machine.credentials.has("admin")
@@ -49,11 +50,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, file: Option<&Path>
         tempfile::Builder::new().prefix(".weft-backup").tempfile_in(parent).with_context(cannot_write)?;
     for machine in admins {
         session.screen.progress("saving the store's keys");
-        let fetched =
-            session.remote.fetch_backup(&machine.inspected, &machine.endpoints(), temp_file.path()).await;
-        let checked =
-            fetched.and_then(|is_current| Ok((is_current, session.remote.check_backup(temp_file.path())?)));
-        let (is_current, summary) = match checked {
+        let (is_current, summary) = match fetch(session.remote, machine, temp_file.path()).await {
             Ok(checked) => checked,
             Err(error) => {
                 session.screen.step(&format!("{}: {}", machine.inspected.facts.name, with_causes(&error)));
@@ -72,4 +69,13 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, file: Option<&Path>
     }
     session.screen.print("No backup was saved. Run `cli cluster check` to diagnose the store.");
     Ok(Exit::Failure)
+}
+
+/// Downloads a backup into an existing file, and verifies it. Also returns whether a quorum has confirmed
+/// that it is current.
+async fn fetch(remote: &impl Remote, through: &Machine, file: &Path) -> Result<(bool, BackupSummary)> {
+    let machine = &through.inspected;
+    let is_current = remote.request(machine, requests::SaveBackup { endpoints: through.endpoints() }).await?;
+    remote.download_backup(machine, file).await?;
+    Ok((is_current, remote.check_backup(file)?))
 }

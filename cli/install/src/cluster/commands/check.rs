@@ -4,22 +4,22 @@
 use anyhow::Result;
 use cli_common::exit::Exit;
 
-use super::{loss, session::Session, survey};
+use super::{loss, survey};
 use crate::cluster::{
-    apply::steps::Cluster,
+    apply::cluster::Cluster,
     planning::{
         access, checks, cluster_checks, dns,
         layout::{DesiredChange, Status},
         network,
-        plan::{self, VERSION},
-        releases,
+        releases::{self, VERSION},
     },
     remote::Remote,
+    session::Session,
 };
 
 pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {
     let desired = DesiredChange { may_add: true, ..DesiredChange::default() };
-    let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
+    let layout = survey::inspect(session, desired).await?;
     // The remaining checks would run the hosts' `cli`, and would recommend commands that are refused.
     if !releases::unsupported(&layout).is_empty() {
         session.screen.print_check_results(layout.survey.machines.len(), &layout.findings);
@@ -40,7 +40,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {
         Status::Working => {
             findings.extend(cluster_checks::members(&layout, |_| false));
             findings.extend(cluster_checks::pending(&layout, |target| {
-                !session.args.ignores("rights") && plan::is_overprivileged(&layout, target)
+                !session.args.ignores("rights") && access::is_overprivileged(&layout, target)
             }));
             if !session.args.ignores("rights") {
                 findings.extend(access::unrestricted_workers(&layout));
@@ -53,7 +53,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {
             }
         }
     }
-    let mut cluster = Cluster::new(session.remote, session.screen, &layout);
+    let mut cluster = Cluster::new(session, &layout);
     cluster.has_failed = session.has_problems(&mut findings);
     session.screen.print_check_results(layout.survey.machines.len(), &findings);
     Box::pin(loss::explain_lost_store(session, &layout)).await;

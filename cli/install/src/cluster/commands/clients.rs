@@ -2,17 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use cli_protocol::cluster::requests;
 use cli_ssh::finding::Finding;
 
-use super::session::Session;
 use crate::cluster::{
     planning::{
         clients::{CHECK, Clients, NEEDS_RESTART, Removals, new_servers},
         layout::Layout,
         moves::Move,
         recognize::Machine,
+        step::Plan,
     },
     remote::Remote,
+    session::Session,
 };
 
 /// Reads the tables through the first host that can. If none can, the checks say that the clients are
@@ -20,7 +22,8 @@ use crate::cluster::{
 pub(super) async fn read(remote: &impl Remote, layout: &Layout) -> Clients {
     let is_admin = |machine: &&Machine| machine.credentials.has("admin") && layout.survey.store.is_some();
     for machine in layout.survey.machines.iter().filter(is_admin) {
-        let tables = remote.read_clients(&machine.inspected, &machine.endpoints()).await.unwrap_or_default();
+        let request = requests::ReadClients { endpoints: machine.endpoints() };
+        let tables = remote.request(&machine.inspected, request).await.unwrap_or_default();
         // A host that is to be added may be in another cluster with the same CA.
         if layout.store.members.iter().any(|member| tables.contains_key(&member.id)) {
             return Clients::new(layout, tables);
@@ -30,9 +33,15 @@ pub(super) async fn read(remote: &impl Remote, layout: &Layout) -> Clients {
 }
 
 /// Checks the revocations, the removals of members and the members' new certificates in a plan.
-pub(super) async fn check_plan<R: Remote>(session: &Session<'_, R>, layout: &Layout) -> Vec<Finding> {
-    let removals = Removals::of(layout);
-    let servers = new_servers(layout, &layout.targets);
+pub(super) async fn check_plan<R: Remote>(
+    session: &Session<'_, R>,
+    layout: &Layout,
+    plan: &Plan,
+) -> Vec<Finding> {
+    let removals = Removals::of(layout, plan);
+    let certified =
+        layout.targets.iter().filter_map(|target| Some((target, &plan.certificates(target.id)?.names)));
+    let servers = new_servers(layout, certified);
     if removals.is_empty() && servers.is_empty() {
         return Vec::new();
     }
@@ -49,7 +58,7 @@ pub(super) async fn check_moves<R: Remote>(
     layout: &Layout,
     moves: &[Move],
 ) -> Vec<Finding> {
-    let servers = new_servers(layout, moves.iter().map(|host| &host.target));
+    let servers = new_servers(layout, moves.iter().map(|host| (&host.target, &host.certificates)));
     if servers.is_empty() {
         return Vec::new();
     }

@@ -3,26 +3,27 @@
 
 use std::fmt::Write as _;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use cli_common::{exit::Exit, hosts::Host, output::with_causes};
 use cli_protocol::cluster::files;
 use cli_ssh::finding::Finding;
 use futures_util::future::join_all;
 
-use super::{purge, session::Session, survey};
+use super::{purge, survey};
 use crate::cluster::{
-    apply::steps::format_host_count,
+    apply::cluster::format_host_count,
     args::ConsentArgs,
     planning::{
         cluster_checks,
         inspected::InspectedHost,
         layout::{DesiredChange, Layout, NOT_IN_CLUSTER},
-        plan,
         recognize::{Machine, has_host_address},
         releases,
         target::Target,
+        teardown,
     },
     remote::Remote,
+    session::{Refusal, Session},
 };
 
 pub(crate) async fn run<R: Remote>(
@@ -32,7 +33,7 @@ pub(crate) async fn run<R: Remote>(
     lost_names: &[String],
 ) -> Result<Exit> {
     let desired = DesiredChange { stops_store: true, ..DesiredChange::default() };
-    let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
+    let layout = survey::inspect(session, desired).await?;
     let mut remaining: Vec<Host> = layout.inventory();
     remaining.retain(|host| !layout.is_reached(host));
     let (lost, mut remaining): (Vec<Host>, Vec<Host>) =
@@ -41,10 +42,9 @@ pub(crate) async fn run<R: Remote>(
     let mut found = findings(&layout, &remaining);
     found.retain(|finding| lost.iter().all(|host| host.name != finding.host));
     found.extend(check_lost(session.remote, &layout, &lost).await?);
-    let has_problems = session.has_problems(&mut found);
-    session.screen.print_check_results(layout.survey.machines.len(), &found);
-    if has_problems || layout.survey.machines.is_empty() && lost.is_empty() {
-        return Ok(session.abort_on_problems());
+    session.accept_findings(layout.survey.machines.len(), found)?;
+    if layout.survey.machines.is_empty() && lost.is_empty() {
+        bail!(Refusal::Problems);
     }
 
     let targets = targets(&layout);
@@ -52,10 +52,7 @@ pub(crate) async fn run<R: Remote>(
     if !targets.is_empty() || !to_purge.is_empty() || !lost.is_empty() {
         let plan =
             describe_plan(&targets, should_purge) + &purge::describe(&to_purge) + &describe_lost(&lost);
-        let stops_containers = targets.iter().any(plan::has_containers);
-        if let Some(exit) = session.confirm(consent, &plan, stops_containers)? {
-            return Ok(exit);
-        }
+        session.confirm(consent, &plan, targets.iter().any(teardown::has_containers))?;
         // Save the host list in the local inventory, because the hosts are about to lose their copies.
         if !targets.is_empty() {
             session.write_inventory(&layout.inventory())?;
@@ -65,7 +62,7 @@ pub(crate) async fn run<R: Remote>(
     // Stop the store hosts last, so that overlayd has a store for as long as it runs.
     for is_store in [false, true] {
         let group: Vec<&Target> = targets.iter().filter(|target| target.host.is_store == is_store).collect();
-        let results = join_all(group.iter().map(|target| target.leave(session.remote))).await;
+        let results = join_all(group.iter().map(|target| target.leave(session))).await;
         for (Target { host, machine, .. }, result) in group.into_iter().zip(results) {
             match result {
                 Ok(()) => {
@@ -203,7 +200,7 @@ fn describe_plan(targets: &[Target], should_purge: bool) -> String {
         names.join(", ")
     );
     for target in targets {
-        text += &plan::describe_teardown(&target.host.name, target, should_purge);
+        text += &teardown::describe(&target.host.name, target, should_purge);
     }
     text
 }

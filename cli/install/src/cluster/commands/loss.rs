@@ -8,12 +8,11 @@ use cli_common::{
     output::{to_error_line, with_causes},
 };
 use cli_protocol::{
-    cluster::packages::Software,
+    cluster::{packages::Software, requests},
     projects::backups::{Listing, Repository, Snapshot, Versioned},
 };
 use overlay_api::containers::Name;
 
-use super::session::Session;
 use crate::cluster::{
     planning::{
         layout::Layout,
@@ -21,6 +20,7 @@ use crate::cluster::{
         target::Target,
     },
     remote::Remote,
+    session::Session,
 };
 
 /// Returns the loss of the host that `remove` or `replace` calls `name`.
@@ -82,7 +82,8 @@ async fn with_backups<R: Remote>(session: &Session<'_, R>, layout: &Layout, mut 
         for target in
             layout.targets.iter().filter(|target| target.host.is_store && !target.credentials.is_empty())
         {
-            let copy = session.remote.read_schedule(&target.machine, &project).await;
+            let copy =
+                target.request(session.remote, requests::ReadSchedule { project: project.clone() }).await;
             if !copy.is_ok_and(|copy| copy.is_none_or(|copy| copy.schedule.is_none())) {
                 loss.scheduled.insert(project);
                 break;
@@ -103,7 +104,7 @@ impl<R: Remote> Reader<'_, R> {
         let mut copies: Vec<(&Target, Versioned)> = Vec::new();
         let mut failure = None;
         for target in hosts.iter().filter(|target| !target.credentials.is_empty()) {
-            match self.remote.read_schedule(&target.machine, project).await {
+            match target.request(self.remote, requests::ReadSchedule { project: project.clone() }).await {
                 Ok(copy) => copies.extend(copy.map(|copy| (*target, copy))),
                 Err(error) => failure = Some(blame(target, &with_causes(&error))),
             }
@@ -143,7 +144,8 @@ impl<R: Remote> Reader<'_, R> {
             return Err(why.clone());
         }
 
-        let listing = self.remote.list_snapshots(&through.machine, project, repository).await;
+        let request = requests::ListSnapshots { project: project.clone(), repository: repository.clone() };
+        let listing = through.request(self.remote, request).await;
         let why = match listing.and_then(Listing::complete) {
             Ok(snapshots) => return Ok(snapshots),
             Err(error) => blame(through, &with_causes(&error)),

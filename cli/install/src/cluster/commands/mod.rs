@@ -1,4 +1,4 @@
-//! The subcommands of `cli cluster`. All except [`pack`] run in a [`session`], and begin with a [`survey`]
+//! The subcommands of `cli cluster`. All except [`pack`] run in a session, and begin with a [`survey`]
 //! that inspects the hosts and the store.
 
 pub(super) mod adopt;
@@ -14,7 +14,6 @@ pub(super) mod purge;
 pub(super) mod renew;
 pub(super) mod restore;
 pub(super) mod selection;
-pub(super) mod session;
 pub(super) mod survey;
 pub(super) mod up;
 pub(super) mod upgrade;

@@ -10,16 +10,15 @@ use std::fmt::Write as _;
 
 use anyhow::{Context as _, Result, ensure};
 use cli_common::{
-    exit::Exit,
     hosts::{Host, Roster},
     output::with_causes,
 };
-use cli_protocol::cluster::{files, store_wire::StoreChange, wire::Service};
+use cli_protocol::cluster::{files, requests, store_wire::StoreChange, wire::Service};
 use cli_ssh::finding::Finding;
 
-use super::{clients, session::Session};
+use super::clients;
 use crate::cluster::{
-    apply::{steps, steps::Cluster},
+    apply::cluster::Cluster,
     args::ConsentArgs,
     authority::Authority,
     planning::{
@@ -31,10 +30,12 @@ use crate::cluster::{
         moves,
         moves::Move,
         recognize::has_host_address,
-        target::Target,
+        step::{Certificates, OverlaySettings},
+        target::{Hosts, PerHost, Target},
         tunnel,
     },
-    remote::{Operation, Remote},
+    remote::Remote,
+    session::{Refusal, Session},
 };
 
 /// The number of other hosts that probe an old address.
@@ -47,7 +48,6 @@ pub(super) enum Next {
     /// Nothing was changed, so the layout is still valid.
     Plan,
     InspectAgain,
-    Exit(Exit),
 }
 
 /// Runs the first or the second step, depending on the state of the store.
@@ -103,14 +103,10 @@ pub(super) async fn run<R: Remote>(
         layout.findings.extend(blockers);
         return Ok(Next::Plan);
     }
-    let authority = match session.authorities.find(&layout.trusted().pem, consent.ca.as_deref()) {
-        Ok(authority) => authority,
-        Err(error) => return Ok(Next::Exit(session.abort(&format!(": {}.", with_causes(&error))))),
-    };
+    let authority = session.authorities.find(&layout.trusted().pem, consent.ca.as_deref());
+    let authority = authority.map_err(|error| Refusal::Because(format!(": {}.", with_causes(&error))))?;
     Box::pin(name_clients(session, layout, &hosts)).await;
-    if let Some(exit) = session.confirm(consent, &describe(&hosts, is_stopped), false)? {
-        return Ok(Next::Exit(exit));
-    }
+    session.confirm(consent, &describe(&hosts, is_stopped), false)?;
     admit_new_addresses(session.remote, layout, &hosts).await.context(UNFINISHED)?;
     if is_stopped {
         Box::pin(reconnect_members(session, layout, &authority, &hosts)).await.context(UNFINISHED)?;
@@ -249,16 +245,16 @@ async fn admit_new_addresses(remote: &impl Remote, layout: &Layout, hosts: &[Mov
     for target in unmoved.chain(hosts.iter().map(|host| &host.target)) {
         let facts = &target.machine.facts;
         let rules: Vec<_> = hosts.iter().flat_map(|host| host.firewall_rules(&facts.opened)).collect();
-        if let Some(firewall) = facts.firewall
-            && !rules.is_empty()
-        {
-            target
-                .apply(remote, Operation::OpenPorts(firewall, &rules))
-                .await
-                .with_context(|| facts.name.clone())?;
+        if !rules.is_empty() {
+            target.open_ports(remote, &rules).await.with_context(|| facts.name.clone())?;
         }
     }
     Ok(())
+}
+
+fn certificates(hosts: &[Move]) -> PerHost<Certificates> {
+    let of_host = |host: &Move| Some((host.target.id, Certificates::named(host.certificates.clone())?));
+    hosts.iter().filter_map(of_host).collect()
 }
 
 /// Restarts the members so that they find each other at their current addresses. They keep their data and
@@ -270,18 +266,18 @@ async fn reconnect_members<R: Remote>(
     members: &[Move],
 ) -> Result<()> {
     let remote = session.remote;
-    let mut cluster = Cluster::new(remote, session.screen, layout);
+    let mut cluster = Cluster::new(session, layout);
     // The roster has the old addresses. Without it, the steps use those of the targets, and wait only for a
     // quorum.
     cluster.roster = Roster::default();
     cluster.targets = members.iter().map(|member| member.target.clone()).collect();
-    cluster.issue_certificates(authority, |_| true).await?;
+    cluster.issue_certificates(authority, &certificates(members)).await?;
     let urls = [(files::EXTRA_PEER_URLS, moves::extra_peer_urls(members))];
     let restart = async |target: &mut Target| {
         let member = members.iter().find(|member| member.target.id == target.id);
         let settings = member.and_then(Move::store_settings).context("its member has no settings")?;
         target.write(remote, files::STORE_ENV, 0o640, &files::with_variables(&settings, "", &urls)).await?;
-        target.apply(remote, Operation::StartStore).await
+        target.start_store(remote).await
     };
     cluster.for_each_target(|_| true, restart).await?;
     // If there is still no quorum, the next inspection reports that with the fix.
@@ -298,26 +294,33 @@ async fn move_hosts<R: Remote>(
 ) -> Result<()> {
     let remote = session.remote;
     let move_of = |id| hosts.iter().find(|host| host.target.id == id);
-    let mut cluster = Cluster::new(remote, session.screen, layout);
+    let mut cluster = Cluster::new(session, layout);
     // The layout may include other changes, which the operator has not confirmed yet.
     cluster.roster = layout.survey.current_roster();
     cluster
         .targets
         .retain(|target| move_of(target.id).is_some() || has_host_address(&target.machine, &target.host));
+    let mut stopped = Hosts::new();
     for target in &mut cluster.targets {
         if let Some(moved) = move_of(target.id) {
             target.clone_from(&moved.target);
         }
-        target.work.new_member = !target.machine.has_data();
-        target.work.start_store =
-            target.host.is_store && target.machine.has_data() && !target.machine.runs("store");
+        if !target.machine.has_data() {
+            cluster.without_member.insert(target.id);
+        } else if target.host.is_store && !target.machine.runs("store") && move_of(target.id).is_none() {
+            stopped.insert(target.id);
+        }
     }
-    cluster.issue_certificates(authority, |_| true).await?;
+    cluster.issue_certificates(authority, &certificates(hosts)).await?;
     ensure!(cluster.unfinished.is_empty(), "not all hosts have their new certificates");
     for host in hosts {
-        move_host(&mut cluster, host).await.with_context(|| host.target.host.name.clone())?;
+        let must_start =
+            move_host(&mut cluster, host).await.with_context(|| host.target.host.name.clone())?;
+        if must_start {
+            stopped.insert(host.target.id);
+        }
     }
-    session.screen.step(&cluster.start_members().await?);
+    session.screen.step(&cluster.start_members(&stopped).await?);
     let record = |roster: &mut Roster| {
         for entry in &mut roster.hosts {
             if let Some(Move { target, .. }) = move_of(entry.id) {
@@ -331,10 +334,8 @@ async fn move_hosts<R: Remote>(
     record(&mut roster);
     let all = roster.list();
     let restart = async |target: &mut Target| {
-        for (path, mode, contents) in steps::settings(target, &all) {
-            target.write(remote, path, mode, &contents).await?;
-        }
-        target.apply(remote, Operation::Restart(Service::Overlayd)).await?;
+        target.write_settings(remote, &all, &OverlaySettings::default()).await?;
+        target.restart(remote, Service::Overlayd).await?;
         if let Some([_, new]) = move_of(target.id).map(Move::addresses) {
             session.screen.step(&format!("{} has the address {new}", target.host.name));
         }
@@ -351,8 +352,9 @@ async fn move_hosts<R: Remote>(
     session.write_inventory(&Layout { roster, ..layout.clone() }.inventory())
 }
 
-/// Replaces a host's old address in its member, its leases and its own settings.
-async fn move_host<R: Remote>(cluster: &mut Cluster<'_, R>, host: &Move) -> Result<()> {
+/// Replaces a host's old address in its member, its leases and its own settings. Returns whether its member
+/// must be started.
+async fn move_host<R: Remote>(cluster: &mut Cluster<'_, R>, host: &Move) -> Result<bool> {
     let remote = cluster.remote;
     let [old, new] = [&host.old, &host.target.host].map(Host::reached_at);
     let store = cluster.read_store().await?;
@@ -373,7 +375,7 @@ async fn move_host<R: Remote>(cluster: &mut Cluster<'_, R>, host: &Move) -> Resu
 
     if host.old.public != host.target.host.public {
         // overlayd cannot know that its public address is gone, and would take its lease back.
-        host.target.apply(remote, Operation::StopOverlayd).await?;
+        host.target.request(remote, requests::StopOverlayd).await?;
     }
     if old != new {
         cluster.change_store(StoreChange::MoveLeases { from: old.into(), to: new.into() }).await?;
@@ -381,7 +383,7 @@ async fn move_host<R: Remote>(cluster: &mut Cluster<'_, R>, host: &Move) -> Resu
 
     let target =
         cluster.targets.iter_mut().find(|target| target.id == host.target.id).context("it has failed")?;
-    target.work.start_store = target.machine.has_data()
+    let must_start = target.machine.has_data()
         && member.is_some_and(|member| !member.is_serving || host.target.host.public.is_some());
     if let Some(settings) = host.store_settings() {
         target.write(remote, files::STORE_ENV, 0o640, &settings).await?;
@@ -390,5 +392,5 @@ async fn move_host<R: Remote>(cluster: &mut Cluster<'_, R>, host: &Move) -> Resu
         let settings = tunnel::with_address(settings, &host.old, &host.target.host);
         target.write(remote, files::OVERLAYD_ENV, 0o640, &settings).await?;
     }
-    Ok(())
+    Ok(must_start)
 }

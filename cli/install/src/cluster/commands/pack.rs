@@ -15,24 +15,33 @@ use cli_common::{
     hosts::{self, Entry, Host, Roster},
     output::OutputFormat,
 };
-use cli_protocol::cluster::{
-    files, host_key, requests,
-    store_wire::StoreChange,
-    wire::{Facts, Service},
+use cli_protocol::{
+    Call,
+    cluster::{
+        files, host_key,
+        requests::{self, Request},
+        store_wire::StoreChange,
+        wire::{Facts, Service},
+    },
 };
 use cli_ssh::{
     binaries::{Binaries, Release},
-    connection::Connection,
     screen::Screen,
 };
+use serde_json::Value;
 
 use crate::cluster::{
-    apply::{certificates, members, steps},
+    apply::members,
     args::PackArgs,
     authority::{Authority, CaDirs},
-    planning::{credentials::Credentials, encryption, inspected::InspectedHost, target::Target},
-    remote::Operation,
-    transport::operations::Executor,
+    planning::{
+        credentials::Credentials,
+        encryption,
+        inspected::InspectedHost,
+        step::{Certificates, MemberSettings, OverlaySettings},
+        target::Target,
+    },
+    remote::Agent,
 };
 
 /// How long an installer waits for the other hosts to be installed.
@@ -126,13 +135,46 @@ fn write_header(host: &Host, binaries: &Release, path: &Path) -> Result<File> {
     Ok(file)
 }
 
-/// Generates a private key, adds it to the installer, and returns a signing request for it.
-async fn generate_key(installer: &mut Connection, path: &str) -> Result<String> {
-    let dir = tempfile::tempdir()?;
-    let key_path = dir.path().join("key.pem");
-    let request = host_key::signing_request(&key_path)?;
-    installer.write(path, 0o600, &fs::read(key_path)?).await?;
-    Ok(request)
+/// A host's file, which records the requests that its agent will answer.
+struct Installer(File);
+
+impl Installer {
+    fn record(&self, request: &Request, payload: &[u8]) -> Result<()> {
+        let mut file = &self.0;
+        file.write_all(cli_protocol::encode(request)?.as_bytes())?;
+        Ok(file.write_all(payload)?)
+    }
+
+    /// Generates a private key, adds it to the installer, and returns a signing request for it.
+    fn generate_key(&self, path: &Path) -> Result<String> {
+        let dir = tempfile::tempdir()?;
+        let key_path = dir.path().join("key.pem");
+        let request = host_key::signing_request(&key_path)?;
+        let key = fs::read(key_path)?;
+        self.record(
+            &requests::Write { path: path.to_owned(), mode: 0o600, size: key.len() as u64 }.into(),
+            &key,
+        )?;
+        Ok(request)
+    }
+}
+
+impl Agent for Installer {
+    async fn send<C: Call<Protocol = Request>>(
+        &self,
+        _: &InspectedHost,
+        call: C,
+        payload: &[u8],
+    ) -> Result<C::Response> {
+        let request: Request = call.into();
+        let response = match &request {
+            Request::Key(key) => Value::String(self.generate_key(&key.path)?),
+            // The only file that the steps delete is a key, which the installer replaces anyway.
+            Request::Delete(_) => Value::Null,
+            _ => self.record(&request, payload).map(|()| Value::Null)?,
+        };
+        Ok(serde_json::from_value(response)?)
+    }
 }
 
 /// Writes the installer for one host to `path`.
@@ -146,68 +188,67 @@ async fn pack(
 ) -> Result<()> {
     let host = &entry.host;
     let all = roster.list();
-    let installer = &mut Connection::File(write_header(host, binaries, path)?);
+    let installer = &Installer(write_header(host, binaries, path)?);
     // Assume a recent systemd: the units must be chosen before the host can be inspected.
     let machine = InspectedHost {
         facts: Facts { systemd: Some(u32::MAX), ..Facts::default() },
         ..InspectedHost::default()
     };
     let mut target = Target::new(entry, machine, Credentials::default());
-    target.work.restrict = !host.is_store;
-    let executor =
-        Executor { host, machine: &target.machine, binaries, screen: &Screen::new(OutputFormat::Simple) };
-    executor.apply(installer, Operation::Install).await?;
-    installer.write(files::HOSTS, 0o644, hosts::print(&[]).as_bytes()).await?;
-    installer.write(files::CA, 0o644, authority.pem.as_bytes()).await?;
-    for name in files::certificates_of(host) {
-        let [certificate, key] = files::certificate(name);
-        let signed = authority.sign(
-            name,
-            host,
-            &certificates::identity(&target, &all),
-            &generate_key(installer, &key).await?,
-        )?;
-        installer.write(&certificate, 0o644, signed.as_bytes()).await?;
-    }
-    for (path, mode, contents) in steps::settings(&target, &all) {
-        installer.write(path, mode, contents.as_bytes()).await?;
-    }
-    installer.perform(requests::Tell { text: "installed".to_owned() }).await?;
-    let stores = || all.iter().filter(|host| host.is_store);
+
+    installer.install(&target.machine, binaries).await?;
+    let certificates =
+        Certificates { names: files::certificates_of(host).to_vec(), restricts: !host.is_store };
+    target.certify(installer, authority, &certificates, &all, None).await?;
+    target.write_settings(installer, &all, &OverlaySettings::default()).await?;
+    installer.record(&tell("installed"), &[])?;
     if host.is_store {
-        let settings = members::settings(&target, &host.name, &files::initial_cluster(stores()), true);
-        installer.write(files::STORE_ENV, 0o640, settings.as_bytes()).await?;
-        installer.perform(requests::KeepRevocations).await?;
-        executor.apply(installer, Operation::StartStore).await?;
+        let cluster = files::initial_cluster(all.iter().filter(|host| host.is_store));
+        let settings = members::settings(&target, &MemberSettings::default(), &host.name, &cluster, true);
+        target.write(installer, files::STORE_ENV, 0o640, &settings).await?;
     }
-    let names: Vec<&str> = stores().map(|host| host.name.as_str()).collect();
-    let waiting = format!(
+    start_steps(host, roster, network_config(args)).iter().try_for_each(|step| installer.record(step, &[]))
+}
+
+fn tell(text: &str) -> Request {
+    requests::Tell { text: text.to_owned() }.into()
+}
+
+/// Returns the steps that start an installed host's services. `config` is the network config.
+fn start_steps(host: &Host, roster: &Roster, config: String) -> Vec<Request> {
+    let all = roster.list();
+    let names: Vec<&str> = all.iter().filter(|host| host.is_store).map(|host| host.name.as_str()).collect();
+    let waiting = tell(&format!(
         "waiting for the store, which needs a quorum of {}: run their installers, too",
         names.join(", ")
-    );
-    installer.perform(requests::Tell { text: waiting }).await?;
-    if host.is_store {
-        installer.perform(requests::WaitForStore { endpoints: files::client_urls(&all) }).await?;
-        let config = network_config(args);
-        // Neither change overwrites a value that the store already has.
-        for change in
-            [StoreChange::Roster { json: roster.to_json(), revision: 0 }, StoreChange::Network { config }]
-        {
-            installer.perform(requests::ChangeStore { endpoints: files::client_urls(&all), change }).await?;
-        }
-        executor.apply(installer, Operation::StartBackups).await?;
-    }
-    installer.perform(requests::SetUpNames).await?;
-    installer
-        .perform(requests::Restart {
-            service: Service::Overlayd,
-            limit_s: Some(OTHER_HOSTS_TIMEOUT.as_secs()),
-        })
-        .await?;
-    installer.perform(requests::ConfigureDocker { restart: false, settings: None }).await?;
+    ));
+
+    let endpoints = || files::client_urls(&all);
+    let change = |change| Request::from(requests::ChangeStore { endpoints: endpoints(), change });
+    let mut steps = if host.is_store {
+        vec![
+            Request::from(requests::KeepRevocations),
+            requests::Restart { service: Service::Store, limit_s: None }.into(),
+            waiting,
+            requests::WaitForStore { endpoints: endpoints() }.into(),
+            // Neither change overwrites a value that the store already has.
+            change(StoreChange::Roster { json: roster.to_json(), revision: 0 }),
+            change(StoreChange::Network { config }),
+            requests::StartBackups.into(),
+        ]
+    } else {
+        vec![waiting]
+    };
+
     let done = "done. Docker uses the host's subnet when it is restarted, which stops its containers: \
         systemctl restart docker";
-    installer.perform(requests::Tell { text: done.to_owned() }).await
+    steps.extend([
+        Request::from(requests::SetUpNames),
+        requests::Restart { service: Service::Overlayd, limit_s: Some(OTHER_HOSTS_TIMEOUT.as_secs()) }.into(),
+        requests::ConfigureDocker { restart: false, settings: None }.into(),
+        tell(done),
+    ]);
+    steps
 }
 
 #[cfg(test)]

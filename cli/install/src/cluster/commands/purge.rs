@@ -2,15 +2,16 @@
 
 use std::net::Ipv4Addr;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use cli_common::{exit::Exit, hosts::Host, output::with_causes};
+use cli_protocol::cluster::requests;
 use futures_util::future::join_all;
 
-use super::session::Session;
 use crate::cluster::{
     args::ConsentArgs,
     planning::inspected::InspectedHost,
-    remote::{Operation, Remote},
+    remote::Remote,
+    session::{Refusal, Session},
 };
 
 /// Purges only the hosts on the command line. It never tears down a cluster, because the user may mean just
@@ -22,14 +23,12 @@ pub(crate) async fn named_hosts<R: Remote>(session: &Session<'_, R>, consent: &C
 
     let mut hosts = Vec::new();
     for (inspected, ssh) in session.remote.inspect(&destinations).await.into_iter().zip(destinations) {
-        let machine = match inspected {
-            Ok(machine) => machine,
-            Err(error) => return Ok(session.abort(&format!(": {ssh}: {}", with_causes(&error)))),
-        };
+        let machine =
+            inspected.map_err(|error| Refusal::Because(format!(": {ssh}: {}", with_causes(&error))))?;
 
         let name = machine.facts.name.clone();
         if machine.facts.weft.is_in_use() {
-            return Ok(session.abort(&format!(
+            bail!(Refusal::Because(format!(
                 ": {name} still belongs to a cluster. Run `cli cluster remove {name}` first. If it was \
                  removed while it was down, add it again with `cli cluster up {ssh}` before that."
             )));
@@ -41,9 +40,7 @@ pub(crate) async fn named_hosts<R: Remote>(session: &Session<'_, R>, consent: &C
     }
 
     session.screen.print_plan("none: these hosts have left theirs", &describe(&hosts));
-    if let Some(exit) = session.ask(consent, false)? {
-        return Ok(exit);
-    }
+    session.ask(consent, false)?;
     Ok(if apply(session, &hosts).await.is_empty() { Exit::Success } else { Exit::Failure })
 }
 
@@ -68,12 +65,15 @@ pub(super) fn describe(hosts: &[(Host, InspectedHost)]) -> String {
 
 /// Purges the hosts, and returns those on which that has failed.
 pub(super) async fn apply<R: Remote>(session: &Session<'_, R>, hosts: &[(Host, InspectedHost)]) -> Vec<Host> {
-    let purges = hosts.iter().map(|(host, machine)| session.remote.apply(host, machine, Operation::Purge));
+    let purges = hosts.iter().map(|(_, machine)| session.remote.request(machine, requests::Purge));
 
     let mut failed = Vec::new();
     for ((host, _), result) in hosts.iter().zip(join_all(purges).await) {
         match result {
-            Ok(()) => session.screen.step(&format!("{}: Weft is uninstalled", host.name)),
+            Ok(failures) => {
+                session.report(host, &failures);
+                session.screen.step(&format!("{}: Weft is uninstalled", host.name));
+            }
             Err(error) => {
                 session.screen.step(&format!("{}: {}", host.name, with_causes(&error)));
                 failed.push(host.clone());

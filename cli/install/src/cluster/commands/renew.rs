@@ -1,26 +1,24 @@
 //! `cli cluster renew`, which reissues the certificates, optionally with a new CA.
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use cli_common::{exit::Exit, hosts::Roster, output::with_causes, section::plural};
 use cli_protocol::cluster::files;
 use pki::identity::HostId;
 
-use super::{
-    clients,
-    maintenance::{begin, report_findings},
-    session::Session,
-    survey,
-};
+use super::{clients, maintenance::begin, survey};
 use crate::cluster::{
-    apply::steps::Cluster,
+    apply::cluster::Cluster,
     args::RenewArgs,
     authority::Authority,
     planning::{
         clients::{Clients, list},
         cluster_checks,
         layout::{DesiredChange, Layout, Status},
+        step::Certificates,
+        target::PerHost,
     },
     remote::Remote,
+    session::{Refusal, Session},
 };
 
 const UNFINISHED: &str =
@@ -45,9 +43,7 @@ enum Step {
 pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &RenewArgs) -> Result<Exit> {
     let RenewArgs { new_ca, keep_old_ca, ref maintenance } = *args;
     let consent = &maintenance.consent;
-    let Some(mut layout) = survey::inspect(session, DesiredChange::default()).await? else {
-        return Ok(Exit::Usage);
-    };
+    let layout = survey::inspect(session, DesiredChange::default()).await?;
     let trusted = layout.trusted().pem.clone();
     // Two trusted CAs mean that a CA rotation was interrupted.
     let is_mid_rotation = layout.trusted().count() > 1;
@@ -77,9 +73,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &RenewArgs) -
     if layout.status == Status::Stopped && layout.targets.is_empty() && !layout.survey.machines.is_empty() {
         findings.push(cluster_checks::no_quorum(&layout));
     }
-    if report_findings(session, &layout, findings) {
-        return Ok(session.abort_on_problems());
-    }
+    session.accept_findings(layout.survey.machines.len(), [layout.findings.clone(), findings].concat())?;
     if trusted.is_empty() || layout.targets.is_empty() {
         session.screen.print("nothing to do: there is no cluster yet. `cli cluster up` creates one");
         return Ok(Exit::Success);
@@ -87,7 +81,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &RenewArgs) -
     let key_dir = match key_dir {
         Ok(key_dir) if is_mid_rotation || !new_ca => Some(key_dir),
         Err(error) if !new_ca => {
-            return Ok(session.abort(&format!(": {}. If it is lost, add --new-ca.", with_causes(&error))));
+            bail!(Refusal::Because(format!(": {}. If it is lost, add --new-ca.", with_causes(&error))));
         }
         Ok(_) | Err(_) => None,
     };
@@ -95,14 +89,13 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &RenewArgs) -
     if new_ca && step == Step::Rotate && key_dir.is_some() {
         text = format!("{text}\n  {REUSED_CA}");
     }
-    if let Some(exit) = session.confirm(consent, &text, false)? {
-        return Ok(exit);
-    }
-    for target in &mut layout.targets {
-        target.work.certificates = files::certificates_of(&target.host).to_vec();
+    session.confirm(consent, &text, false)?;
+    let certificates = layout.per_host(|target| {
+        let mut names = files::certificates_of(&target.host).to_vec();
         // Clients that have not switched yet accept only the old CA's certificates from the members.
-        target.work.certificates.retain(|name| step != Step::BeginRotation || *name != "server");
-    }
+        names.retain(|name| step != Step::BeginRotation || *name != "server");
+        Certificates::named(names)
+    });
     let mut cluster = begin(session, &layout).await?;
     let authority = match key_dir {
         Some(key_dir) if step != Step::Renew => Authority::open(key_dir, &trusted)?,
@@ -110,13 +103,13 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &RenewArgs) -
         None => session.authorities.create(&layout.roster.hosts[0].host)?,
     };
     match step {
-        Step::Renew => cluster.issue_certificates(&authority, |_| true).await?,
+        Step::Renew => cluster.issue_certificates(&authority, &certificates).await?,
         Step::BeginRotation => {
-            let both = add_ca(&mut cluster, authority, &trusted).await?;
+            let both = add_ca(&mut cluster, authority, &trusted, &certificates).await?;
             session.screen.print(&describe_switch(&clients, &both));
         }
         Step::Rotate => {
-            let both = add_ca(&mut cluster, authority, &trusted).await?;
+            let both = add_ca(&mut cluster, authority, &trusted, &certificates).await?;
             remove_old_ca(&mut cluster, &both, layout.status).await?;
         }
     }
@@ -185,11 +178,12 @@ async fn add_ca<R: Remote>(
     cluster: &mut Cluster<'_, R>,
     new_ca: Authority,
     trusted: &str,
+    certificates: &PerHost<Certificates>,
 ) -> Result<Authority> {
     let both = new_ca.also_trusting(trusted);
     cluster.trust(&both.pem).await?;
     ensure!(cluster.unfinished.is_empty(), UNFINISHED);
-    cluster.issue_certificates(&both, |_| true).await?;
+    cluster.issue_certificates(&both, certificates).await?;
     ensure!(cluster.unfinished.is_empty(), UNFINISHED);
     cluster
         .screen

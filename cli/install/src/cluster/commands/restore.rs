@@ -10,23 +10,28 @@
 
 use std::{fmt::Write as _, net::Ipv4Addr, path::Path};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::{
     exit::Exit,
     hosts::{self, Roster},
     output::with_causes,
     shortfall::Shortfall,
 };
-use cli_protocol::cluster::{files, store_wire::StoreChange, wire::Service};
+use cli_protocol::cluster::{
+    files, requests,
+    store_wire::StoreChange,
+    wire::{OpenedBackup, Service},
+};
 use cli_ssh::finding::Finding;
 use futures_util::future::join_all;
 use overlay_api::protection::{Acknowledgements, Protection, Protections};
 use pki::identity::{HostId, Revocation};
 use tempfile::NamedTempFile;
+use weft_common::progress::Progress;
 
-use super::{session::Session, survey, up};
+use super::{survey, up};
 use crate::cluster::{
-    apply::{members, steps::Cluster},
+    apply::{cluster::Cluster, members},
     args::ChangeArgs,
     planning::{
         cluster_checks, journal,
@@ -34,9 +39,11 @@ use crate::cluster::{
         layout::{DesiredChange, Layout},
         recognize::{Machine, has_host_address},
         restored_network,
+        step::MemberSettings,
         target::Target,
     },
-    remote::{BackupSummary, Operation, Remote},
+    remote::{BackupSummary, Remote},
+    session::{Refusal, Session},
 };
 
 /// The amount added to the revision, so that clients never see it decrease, and reread all keys.
@@ -46,7 +53,44 @@ const INCOMPLETE: &str = "no quorum of the members could be queried, so revocati
                           may be missing. If hosts were removed or got new keys since then, run `cli cluster \
                           renew --new-ca` afterwards";
 
-/// The plan for a restore.
+/// A part of a restore.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    StageBackup,
+    StopMembers,
+    /// Starts the new member on loopback. Its cluster token keeps the old members out.
+    StartMember,
+    KeepNetwork,
+    KeepServices,
+    /// Writes the roster and the revocations.
+    KeepHosts,
+    /// Moves the new member to its usual URLs, verifies it, and deletes the journal.
+    Serve,
+    RestartOverlayd,
+    StartBackups,
+}
+
+const STEPS: [Step; 9] = [
+    Step::StageBackup,
+    Step::StopMembers,
+    Step::StartMember,
+    Step::KeepNetwork,
+    Step::KeepServices,
+    Step::KeepHosts,
+    Step::Serve,
+    Step::RestartOverlayd,
+    Step::StartBackups,
+];
+
+/// The results that steps leave for later ones.
+#[derive(Default)]
+struct Results {
+    /// The revocations that the restored store has.
+    revocations: Vec<Revocation>,
+    has_network: bool,
+}
+
+/// The inputs of the steps.
 struct Plan<'a> {
     layout: &'a Layout,
     file: &'a Path,
@@ -71,30 +115,27 @@ pub(crate) async fn run<R: Remote>(
     let on_host = file.to_str().filter(|_| !file.exists()).and_then(|text| text.split_once(':'));
     let (copy, location) = match on_host.filter(|(host, _)| !host.contains('/')) {
         Some((host, path)) => match Box::pin(copy_from(session, host, path)).await {
-            Ok(Some((copy, location))) => (Some(copy), location),
-            Ok(None) => return Ok(Exit::Usage),
-            Err(error) => return Ok(session.abort(&format!(": {host}: {}.", with_causes(&error)))),
+            Ok((copy, location)) => (Some(copy), location),
+            Err(error) if error.is::<Refusal>() => return Err(error),
+            Err(error) => bail!(Refusal::Because(format!(": {host}: {}.", with_causes(&error)))),
         },
         None => (None, file.display().to_string()),
     };
     let file = copy.as_ref().map_or(file, NamedTempFile::path);
-    let backup = match session.remote.check_backup(file) {
-        Ok(backup) => backup,
-        Err(error) => {
-            let why = with_causes(&error).replace(&file.display().to_string(), &location);
-            return Ok(session.abort(&format!(": {why}.")));
-        }
-    };
+    let backup = session.remote.check_backup(file).map_err(|error| {
+        let why = with_causes(&error).replace(&file.display().to_string(), &location);
+        Refusal::Because(format!(": {why}."))
+    })?;
+
     if session.args.hosts.is_empty() && session.read_inventory()?.is_empty() {
-        cli_common::output::print_stderr(format_args!(
+        bail!(Refusal::Usage(format!(
             "no hosts: {} is missing or empty, so name a host after the file. If the cluster was torn down, \
              create a new one with `cli cluster up HOST`, and restore with --ignore backup",
             session.inventory.path.display()
-        ));
-        return Ok(Exit::Usage);
+        )));
     }
     let desired = DesiredChange { stops_store: true, ..DesiredChange::default() };
-    let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
+    let layout = survey::inspect(session, desired).await?;
     let mut findings =
         [layout.findings.clone(), check_still_reachable(session.remote, &layout).await?].concat();
     findings.extend(journal::check_backup_origin(&layout, backup.roster.as_ref()));
@@ -104,7 +145,7 @@ pub(crate) async fn run<R: Remote>(
     let Some(first) =
         first_host(&layout, &backup.revoked).filter(|_| !findings.iter().any(|finding| finding.is_problem))
     else {
-        return Ok(session.abort_on_problems());
+        bail!(Refusal::Problems);
     };
     let is_own_backup = journal::check_backup_origin(&layout, backup.roster.as_ref()).is_none();
     let mut journal = Journal::new(&layout);
@@ -113,11 +154,9 @@ pub(crate) async fn run<R: Remote>(
         kept_network.map(|running| running.for_backup(backup.network.as_deref(), is_own_backup));
     let plan =
         Plan { layout: &layout, file, location, backup, first, journal, is_own_backup, restores_network };
-    if let Some(exit) = session.confirm(&args.consent, &plan.describe(), false)? {
-        return Ok(exit);
-    }
+    session.confirm(&args.consent, &STEPS.map(|step| plan.describe(step)).concat(), false)?;
     let is_verified = Box::pin(plan.apply(session)).await?;
-    let up_result = Box::pin(up::run(session, args, None, None)).await;
+    let up_result = session.conclude(Box::pin(up::run(session, args, None, None)).await);
     if let Some(warning) = journal::split_brain_warning(&layout) {
         session.screen.print(&format!("Note: {warning}."));
     }
@@ -136,14 +175,13 @@ pub(crate) async fn run<R: Remote>(
 }
 
 /// Copies a backup from a host into a private temporary file. Returns that file and the source as
-/// `HOST:PATH`, or `None` if it is unclear which cluster is meant. An empty `path` selects the host's newest
-/// intact backup.
+/// `HOST:PATH`. An empty `path` selects the host's newest intact backup.
 async fn copy_from<R: Remote>(
     session: &Session<'_, R>,
     name: &str,
     path: &str,
-) -> Result<Option<(NamedTempFile, String)>> {
-    let Some(survey) = survey::survey(session, true).await? else { return Ok(None) };
+) -> Result<(NamedTempFile, String)> {
+    let survey = survey::survey(session, true).await?;
     let host = survey.current_roster().list().into_iter().find(|host| host.is_called(name));
     let is_source = |Machine { inspected, .. }: &&Machine| {
         host.as_ref().map_or(inspected.facts.name == name || inspected.ssh == name, |host| {
@@ -159,9 +197,15 @@ async fn copy_from<R: Remote>(
         .tempfile_in(session.inventory.path.with_file_name("."))
         .or_else(|_| builder.tempfile())?;
     session.screen.progress(&format!("{name}: fetching the backup"));
-    let path = (!path.is_empty()).then_some(Path::new(path));
-    let path = session.remote.copy_backup(&machine.inspected, path, copy.path()).await?;
-    Ok(Some((copy, format!("{name}:{path}"))))
+    let machine = &machine.inspected;
+    let path = (!path.is_empty()).then(|| path.into());
+    let OpenedBackup { path, skipped } =
+        session.remote.request(machine, requests::OpenBackup { path }).await?;
+    for line in skipped {
+        session.screen.print(&format!("{}:{line}", machine.facts.name));
+    }
+    session.remote.download_backup(machine, copy.path()).await?;
+    Ok((copy, format!("{name}:{path}")))
 }
 
 /// Chooses the host for the first member. Prefers one that the operator named, then the host of an earlier
@@ -231,16 +275,33 @@ async fn check_still_reachable(remote: &impl Remote, layout: &Layout) -> Result<
 }
 
 impl Plan<'_> {
-    fn describe(&self) -> String {
-        let names: Vec<&str> = old_members(self.layout).map(|target| target.host.name.as_str()).collect();
-        let mut text = format!(
-            "  restore the store from {} ({}). All later writes are lost\n  {}: stop the store, and move its \
-             data aside\n  {}: start a new member from the backup\n",
-            self.location,
-            self.backup,
-            names.join(", "),
-            self.first.host.name
-        );
+    /// Returns a step's lines of the plan.
+    fn describe(&self, step: Step) -> String {
+        match step {
+            Step::StageBackup => {
+                let Self { location, backup, .. } = self;
+                format!("  restore the store from {location} ({backup}). All later writes are lost\n")
+            }
+            Step::StopMembers => {
+                let names: Vec<&str> =
+                    old_members(self.layout).map(|target| target.host.name.as_str()).collect();
+                format!("  {}: stop the store, and move its data aside\n", names.join(", "))
+            }
+            Step::StartMember => self.describe_new_store(),
+            Step::KeepNetwork => self.describe_network(),
+            Step::KeepServices if self.journal.services.version() > 0 => {
+                "  keep the current service addresses and active instances\n".to_owned()
+            }
+            Step::KeepHosts if !self.journal.is_complete => format!("  {INCOMPLETE}\n"),
+            Step::RestartOverlayd => {
+                "  restart overlayd on every host. Then plan the remaining work\n".to_owned()
+            }
+            Step::KeepServices | Step::KeepHosts | Step::Serve | Step::StartBackups => String::new(),
+        }
+    }
+
+    fn describe_new_store(&self) -> String {
+        let mut text = format!("  {}: start a new member from the backup\n", self.first.host.name);
         for entry in journal::lost_members(self.layout) {
             let name = &entry.host.name;
             let _ = writeln!(
@@ -251,15 +312,7 @@ impl Plan<'_> {
         if let Some(warning) = journal::split_brain_warning(self.layout) {
             let _ = writeln!(text, "  {warning}");
         }
-        text += "  hosts that were added since the backup stay, and those that were removed stay out\n";
-        text += &self.describe_network();
-        if self.journal.services.version() > 0 {
-            text += "  keep the current service addresses and active instances\n";
-        }
-        if !self.journal.is_complete {
-            let _ = writeln!(text, "  {INCOMPLETE}");
-        }
-        text + "  restart overlayd on every host. Then plan the remaining work\n"
+        text + "  hosts that were added since the backup stay, and those that were removed stay out\n"
     }
 
     fn describe_network(&self) -> String {
@@ -284,96 +337,153 @@ impl Plan<'_> {
     /// Replaces the store with a single member restored from the backup. Returns whether that member was
     /// confirmed to reject all revoked certificates.
     async fn apply<R: Remote>(&self, session: &Session<'_, R>) -> Result<bool> {
-        let remote = session.remote;
-        let name = &self.first.host.name;
-        let bump =
-            self.journal.revision.saturating_sub(self.backup.revision).max(0).saturating_add(REVISION_BUMP);
-        // A new cluster token keeps the old members out of the new store.
-        let token = HostId::from_bytes(session.seed).to_string();
-        session.screen.progress(&format!("{name}: copying the backup"));
-        let staged =
-            self.first.apply(remote, Operation::StageBackup { file: self.file, token: &token, bump }).await;
-        staged.with_context(|| format!("{name} cannot restore the backup, so the store is left as it is"))?;
-        session.write_inventory(&self.layout.inventory())?;
-
-        let mut cluster = Cluster::new(remote, session.screen, self.layout);
+        let mut cluster = Cluster::new(session, self.layout);
         cluster.targets = vec![self.first.clone()];
         cluster.departures = Vec::new();
-        let has_network = Box::pin(self.replace_store(&mut cluster, bump))
-            .await
-            .context("the restore is not finished. Run the same command again when this is fixed")?;
-        let is_verified = !cluster.has_failed;
 
-        // The backup may lack a host's subnet lease. Restarting overlayd makes it acquire the lease again.
-        cluster.targets.clone_from(&self.layout.targets);
-        let restart =
-            async |target: &mut Target| target.apply(remote, Operation::Restart(Service::Overlayd)).await;
-        // `for_each_target` prints the failures, and `up` retries with new settings.
-        let _ =
-            cluster.for_each_target(|target| has_network && target.machine.runs("overlayd"), restart).await;
-
-        // The restored store has records only of backups older than the restored one, or none at all, so
-        // every store host runs its backup job now.
-        let has_timer = |target: &Target| {
-            target.host.is_store && target.machine.facts.weft.backup_timer.as_deref() == Some("enabled")
-        };
-        for target in cluster.targets.iter_mut().filter(|target| has_timer(target)) {
-            let _ = target.apply(remote, Operation::StartBackups).await;
+        let mut results = Results::default();
+        for step in STEPS {
+            let result = Box::pin(self.run(step, &mut cluster, &mut results)).await;
+            if step == Step::StageBackup {
+                result?;
+            } else {
+                result
+                    .context("the restore is not finished. Run the same command again when this is fixed")?;
+            }
         }
-        Ok(is_verified)
+        Ok(!cluster.has_failed)
     }
 
-    /// Runs the steps between writing the journal and deleting it. Returns whether the store has a network
-    /// configuration.
-    async fn replace_store<R: Remote>(&self, cluster: &mut Cluster<'_, R>, bump: i64) -> Result<bool> {
-        let remote = cluster.remote;
+    async fn run<R: Remote>(
+        &self,
+        step: Step,
+        cluster: &mut Cluster<'_, R>,
+        results: &mut Results,
+    ) -> Result<()> {
+        let (session, remote) = (cluster.session, cluster.remote);
         let name = &self.first.host.name;
-        let mut first = self.first.clone();
-        first.write(remote, files::JOURNAL, 0o600, &serde_json::to_string(&self.journal)?).await?;
-        for target in old_members(self.layout).filter(|target| target.id != self.first.id) {
-            stop_member(remote, target).await.with_context(|| target.host.name.clone())?;
+        match step {
+            Step::StageBackup => {
+                session.screen.progress(&format!("{name}: copying the backup"));
+                let staged = self.stage(session).await;
+                staged.with_context(|| {
+                    format!("{name} cannot restore the backup, so the store is left as it is")
+                })?;
+                session.write_inventory(&self.layout.inventory())?;
+            }
+            Step::StopMembers => {
+                let journal = serde_json::to_string(&self.journal)?;
+                cluster.targets[0].write(remote, files::JOURNAL, 0o600, &journal).await?;
+                for target in old_members(self.layout).filter(|target| target.id != self.first.id) {
+                    stop_member(session, target).await.with_context(|| target.host.name.clone())?;
+                }
+            }
+            Step::StartMember => self.start_on_loopback(cluster).await?,
+            Step::KeepNetwork => {
+                self.carry_over_network(cluster).await?;
+                self.acknowledge_downgrades(cluster).await?;
+            }
+            Step::KeepServices => self.carry_over_services(cluster).await?,
+            Step::KeepHosts => results.revocations = self.carry_over(cluster).await?,
+            Step::Serve => results.has_network = self.serve(cluster, &results.revocations).await?,
+            // The backup may lack a host's subnet lease. Restarting overlayd makes it acquire that again.
+            Step::RestartOverlayd => {
+                cluster.targets.clone_from(&self.layout.targets);
+                let has_network = results.has_network;
+                let restart = async |target: &mut Target| target.restart(remote, Service::Overlayd).await;
+                // `for_each_target` prints the failures, and `up` retries with new settings.
+                let _ = cluster
+                    .for_each_target(|target| has_network && target.machine.runs("overlayd"), restart)
+                    .await;
+            }
+            // The restored store has records only of backups older than the restored one, or none at all, so
+            // every store host runs its backup job now.
+            Step::StartBackups => {
+                for target in cluster.targets.iter().filter(|target| target.host.is_store) {
+                    if target.machine.facts.weft.backup_timer.as_deref() == Some("enabled") {
+                        let _ = target.start_backups(session).await;
+                    }
+                }
+            }
         }
-        let final_settings =
-            members::settings(&first, name, &files::initial_cluster([&first.host].into_iter()), false);
+        Ok(())
+    }
+
+    /// Returns the amount that is added to the backup's revision.
+    fn bump(&self) -> i64 {
+        self.journal.revision.saturating_sub(self.backup.revision).max(0).saturating_add(REVISION_BUMP)
+    }
+
+    /// Restores the backup into a staging directory, as the data of a single member.
+    async fn stage<R: Remote>(&self, session: &Session<'_, R>) -> Result<()> {
+        let Target { host, machine, .. } = self.first;
+        let _progress = Progress::start("sending and unpacking the backup");
+        session.remote.copy(machine, files::RESTORE, 0o600, self.file).await?;
+
+        let request = requests::StageBackup {
+            name: host.name.clone(),
+            url: files::peer_url(host.reached_at()),
+            token: HostId::from_bytes(session.seed).to_string(),
+            bump: self.bump(),
+        };
+        session.remote.request(machine, request).await
+    }
+
+    /// Returns the new member's `store.env`.
+    fn settings(&self) -> String {
+        let host = &self.first.host;
+        let cluster = files::initial_cluster([host].into_iter());
+        members::settings(self.first, &MemberSettings::default(), &host.name, &cluster, false)
+    }
+
+    async fn start_on_loopback<R: Remote>(&self, cluster: &mut Cluster<'_, R>) -> Result<()> {
+        let (session, remote) = (cluster.session, cluster.remote);
         let loopback_url = hosts::client_url(Ipv4Addr::LOCALHOST);
         let urls = [
             ("ETCD_LISTEN_PEER_URLS", files::peer_url(Ipv4Addr::LOCALHOST)),
             ("ETCD_LISTEN_CLIENT_URLS", loopback_url.clone()),
             ("ETCD_ADVERTISE_CLIENT_URLS", loopback_url.clone()),
         ];
-        first
-            .write(remote, files::STORE_ENV, 0o640, &files::with_variables(&final_settings, "", &urls))
-            .await?;
-        for operation in [Operation::MoveDataAside, Operation::UseBackup, Operation::Restart(Service::Store)]
-        {
-            first.apply(remote, operation).await.with_context(|| name.clone())?;
-        }
+        let settings = files::with_variables(&self.settings(), "", &urls);
+        cluster.targets[0].write(remote, files::STORE_ENV, 0o640, &settings).await?;
 
+        let start = async {
+            self.first.move_data_aside(session).await?;
+            self.first.request(remote, requests::UseBackup).await?;
+            self.first.restart(remote, Service::Store).await
+        };
+        start.await.with_context(|| self.first.host.name.clone())?;
         cluster.endpoint_override = Some(loopback_url);
-        cluster.wait_for_store().await?;
-        self.carry_over_network(cluster).await?;
-        self.acknowledge_downgrades(cluster).await?;
-        self.carry_over_services(cluster).await?;
-        let revocations = self.carry_over(cluster).await?;
-        first.write(remote, files::STORE_ENV, 0o640, &final_settings).await?;
-        first.apply(remote, Operation::Restart(Service::Store)).await.with_context(|| name.clone())?;
+        cluster.wait_for_store().await.map(drop)
+    }
+
+    /// Returns whether the store has a network config.
+    async fn serve<R: Remote>(
+        &self,
+        cluster: &mut Cluster<'_, R>,
+        revocations: &[Revocation],
+    ) -> Result<bool> {
+        let (remote, first) = (cluster.remote, self.first);
+        let name = &first.host.name;
+        cluster.targets[0].write(remote, files::STORE_ENV, 0o640, &self.settings()).await?;
+        first.restart(remote, Service::Store).await.with_context(|| name.clone())?;
         cluster.endpoint_override = None;
         cluster.wait_for_store().await?;
 
         let store = cluster.read_store().await?;
         let is_restored =
-            store.members.len() == 1 && store.revision > self.backup.revision.saturating_add(bump);
+            store.members.len() == 1 && store.revision > self.backup.revision.saturating_add(self.bump());
         ensure!(is_restored, "the store that answers is not the restored one");
         cluster.screen.step(&format!("{name} serves the keys of {}", self.location));
-        let unconfirmed = cluster.unconfirmed_revocations(&revocations).await?;
+        let unconfirmed = cluster.unconfirmed_revocations(revocations).await?;
         if !unconfirmed.is_empty() {
             cluster.fail(&format!("revoked certificates may be accepted:\n  {}", unconfirmed.join("\n  ")));
         } else if !revocations.is_empty() {
             cluster.screen.step(&format!("{name} refuses all certificates that are known to be revoked"));
         }
         let others = self.layout.targets.iter().filter(|target| target.id != first.id);
-        for target in others.filter(|target| target.machine.file(files::JOURNAL).is_some()).chain([&first]) {
-            target.apply(remote, Operation::Delete { path: files::JOURNAL }).await?;
+        for target in others.filter(|target| target.machine.file(files::JOURNAL).is_some()).chain([first]) {
+            target.delete(remote, files::JOURNAL).await?;
         }
         Ok(store.network.is_some())
     }
@@ -456,13 +566,11 @@ impl Plan<'_> {
 
 /// Stops a member permanently. Its state becomes `existing`, so that it does not bootstrap a new store at the
 /// next boot.
-async fn stop_member(remote: &impl Remote, target: &Target) -> Result<()> {
+async fn stop_member<R: Remote>(session: &Session<'_, R>, target: &Target) -> Result<()> {
     if let Some(settings) = target.machine.file(files::STORE_ENV) {
         let state = [("ETCD_INITIAL_CLUSTER_STATE", "existing".to_owned())];
         let contents = files::with_variables(settings, "", &state);
-        target
-            .apply(remote, Operation::Write { path: files::STORE_ENV, mode: 0o640, contents: &contents })
-            .await?;
+        session.remote.write(&target.machine, files::STORE_ENV, 0o640, contents.as_bytes()).await?;
     }
-    target.apply(remote, Operation::MoveDataAside).await
+    target.move_data_aside(session).await
 }

@@ -4,16 +4,15 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, bail};
 use cli_common::{
     hosts::{self, Host, Roster},
     output::with_causes,
 };
-use cli_protocol::cluster::{files, store_wire::StoreState};
+use cli_protocol::cluster::{files, requests, store_wire::StoreState};
 use cli_ssh::finding::Finding;
 use futures_util::future::join_all;
 
-use super::session::Session;
 use crate::cluster::{
     planning::{
         checks, cluster_checks,
@@ -21,33 +20,32 @@ use crate::cluster::{
         encryption,
         inspected::InspectedHost,
         journal::Journal,
-        layout::{DesiredChange, Layout},
+        layout::{DesiredChange, Layout, Status},
         network, ports,
         recognize::{Machine, Survey, has_host_address, leads_to},
         releases, sites,
         target::Target,
     },
+    probes,
     remote::Remote,
+    session::{Refusal, Session},
 };
 
 /// How long running members get to elect a leader, in seconds.
 const ELECTION_TIMEOUT_S: u64 = 4;
 
-/// Surveys the cluster, computes its new layout, and checks the hosts against that. If it is unclear which
-/// hosts are meant, prints why and returns `None`.
+/// Surveys the cluster, computes its new layout, and checks the hosts against that.
 pub(crate) async fn inspect<R: Remote>(
     session: &Session<'_, R>,
     desired: DesiredChange<'_>,
-) -> Result<Option<Layout>> {
-    let Some(survey) = survey(session, desired.stops_store).await? else { return Ok(None) };
-    let layout = match Layout::new(survey, desired, &session.seed) {
-        Ok(layout) => layout,
-        Err(why) => {
-            cli_common::output::print_stderr(why);
-            return Ok(None);
-        }
-    };
-    check(session, layout, desired).await.map(Some)
+) -> Result<Layout> {
+    let survey = Box::pin(survey(session, desired.stops_store)).await?;
+    let mut layout =
+        Layout::new(survey, desired, &session.seed).map_err(|why| Refusal::Usage(why.to_string()))?;
+    if desired.may_add && layout.status != Status::Stopped {
+        encryption::record_choice(&mut layout, desired.network);
+    }
+    Box::pin(check(session, layout, desired)).await
 }
 
 /// Checks the hosts against a layout, and adds the findings to it.
@@ -80,7 +78,7 @@ pub(super) async fn check<R: Remote>(
         layout.findings.extend(findings);
     }
     let may_open = desired.may_add && desired.open_ports.unwrap_or(layout.roster.choices.opens_ports);
-    let mut probes = session.remote.test_ports(&layout.machines()).await?;
+    let mut probes = probes::test_ports(session.remote, &layout.machines()).await?;
     for Target { host, machine, .. } in &mut layout.targets {
         let is_blocked = |probes: &ports::ProbeResult| probes.is_blocked_at(host);
         machine.firewall_to_open =
@@ -93,23 +91,19 @@ pub(super) async fn check<R: Remote>(
     Ok(layout)
 }
 
-/// Logs in to the hosts and reads the store, without any checks. If no host is known, or `weft.hosts` belongs
-/// to another cluster, prints that and returns `None`. With `uses_journal`, the roster comes from the journal
-/// of an interrupted restore, because the store may hold the backup's roster.
-pub(crate) async fn survey<R: Remote>(
-    session: &Session<'_, R>,
-    uses_journal: bool,
-) -> Result<Option<Survey>> {
+/// Logs in to the hosts and reads the store, without any checks. Refuses if no host is known, or `weft.hosts`
+/// belongs to another cluster. With `uses_journal`, the roster comes from the journal of an interrupted
+/// restore, because the store may hold the backup's roster.
+pub(crate) async fn survey<R: Remote>(session: &Session<'_, R>, uses_journal: bool) -> Result<Survey> {
     session.screen.begin_checks();
     let named = &session.args.hosts;
     let mut listed = session.read_inventory()?;
     if listed.is_empty() && named.is_empty() {
-        cli_common::output::print_stderr(format_args!(
+        bail!(Refusal::Usage(format!(
             "no hosts: name them, as in `cli cluster up root@192.168.31.63 root@192.168.31.65`. The \
              inventory {} is missing or empty. For an existing cluster, run `cli cluster use`",
             session.inventory.path.display()
-        ));
-        return Ok(None);
+        )));
     }
     // Use one destination for each host: a second login would wait for the first one's lock.
     let mut destination = |name: &String| match listed.iter_mut().find(|host| leads_to(name, host)) {
@@ -134,13 +128,12 @@ pub(crate) async fn survey<R: Remote>(
         let destinations = unvisited(&survey);
         if destinations.is_empty() {
             if session.fingerprints().is_other_cluster(&survey.keys()) {
-                refuse_other_cluster(session, &survey);
-                return Ok(None);
+                bail!(other_cluster(session, &survey));
             }
             if survey.machines.iter().any(|machine| machine.is_named) {
                 find_nat(session.remote, &mut survey).await?;
             }
-            return Ok(Some(survey));
+            return Ok(survey);
         }
         log_in(session.remote, &mut survey, destinations).await;
     }
@@ -160,19 +153,21 @@ async fn find_nat(remote: &impl Remote, survey: &mut Survey) -> Result<()> {
             machines.push((inspected, recorded.or(line)));
         }
     }
-    remote.find_nat(machines).await
+    let (mut machines, recorded): (Vec<_>, Vec<_>) = machines.into_iter().unzip();
+    probes::find_nat(remote, &mut machines).await?;
+    probes::find_sites(remote, &mut machines, &recorded).await
 }
 
-fn refuse_other_cluster<R>(session: &Session<'_, R>, survey: &Survey) {
+fn other_cluster<R>(session: &Session<'_, R>, survey: &Survey) -> Refusal {
     let ours = survey.machines.iter().filter(|machine| machine.belongs_to_cluster);
     let names: Vec<&str> = ours.map(|machine| machine.inspected.facts.name.as_str()).collect();
-    session.abort(&format!(
+    Refusal::OtherCluster(format!(
         ": {} was written for a different cluster from the one on {}: neither the CA nor any member \
          matches. Delete the file, and run `cli cluster up HOST` with a host of the intended cluster to \
          recreate it.",
         session.inventory.path.display(),
         names.join(", ")
-    ));
+    ))
 }
 
 /// Inspects the `wanted` SSH destinations, and adds the machines and login failures to `survey`.
@@ -234,8 +229,9 @@ async fn query_store(remote: &impl Remote, through: &[&Machine]) -> Result<Store
     let is_running = through.iter().any(|machine| machine.inspected.runs("store"));
     let deadline = remote.elapsed_s() + ELECTION_TIMEOUT_S;
     loop {
-        let query =
-            async |machine: &Machine| remote.read_store(&machine.inspected, &machine.endpoints()).await;
+        let query = async |machine: &Machine| {
+            remote.request(&machine.inspected, requests::ReadStore { endpoints: machine.endpoints() }).await
+        };
         let mut answers = Vec::new();
         let mut failure = None;
         for answer in join_all(through.iter().map(|machine| query(machine))).await {

@@ -1,45 +1,41 @@
 //! `cli cluster upgrade`, which does a rolling upgrade of the binaries.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use cli_common::exit::Exit;
-use cli_protocol::cluster::wire::Service;
-
-use super::{
-    maintenance::{begin, report_findings},
-    session::Session,
-    survey,
+use cli_protocol::cluster::{
+    requests,
+    wire::{OptionalLine, Service},
 };
+
+use super::{maintenance::begin, survey};
 use crate::cluster::{
-    apply::steps::{Cluster, format_host_count},
+    apply::cluster::{Cluster, format_host_count},
     args::ConsentArgs,
     planning::{
-        access, checks, cluster_checks,
+        access,
+        change::NetworkOptions,
+        checks, cluster_checks,
         layout::{DesiredChange, Layout},
-        plan,
-        plan::VERSION,
-        target::Target,
+        plan::{self, Wishes},
+        releases::VERSION,
+        target::{Hosts, Target},
     },
-    remote::{Operation, Remote},
+    remote::Remote,
+    session::Session,
 };
 
 /// Installs this machine's binaries on the hosts.
 pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentArgs) -> Result<Exit> {
-    let Some(mut layout) = survey::inspect(session, DesiredChange::default()).await? else {
-        return Ok(Exit::Usage);
-    };
-    for target in &mut layout.targets {
-        target.work.install = session.remote.has_different_binaries(&target.machine);
-        // An interrupted `up` has not created this host's member yet.
-        target.work.new_member = target.host.is_store && !target.machine.has_data();
-    }
+    let layout = survey::inspect(session, DesiredChange::default()).await?;
+    let install = layout.hosts(|target| session.remote.has_different_binaries(&target.machine));
 
     // After an interrupted upgrade, a host may have the new binaries and still run the old ones.
     let needs_upgrade =
-        |target: &&Target| target.work.install || !target.machine.facts.weft.outdated.is_empty();
+        |target: &&Target| install.contains(&target.id) || !target.machine.facts.weft.outdated.is_empty();
     let mut to_upgrade: Vec<&Target> = layout.targets.iter().filter(needs_upgrade).collect();
 
     let mut findings = checks::versions(&layout.machines(), VERSION, true);
-    let replaced = to_upgrade.iter().filter(|target| target.work.install);
+    let replaced = to_upgrade.iter().filter(|target| install.contains(&target.id));
     findings.extend(checks::replaceable(
         &replaced.map(|target| (&target.host, &target.machine)).collect::<Vec<_>>(),
     ));
@@ -49,13 +45,10 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
             to_upgrade.iter().any(|target| target.id == entry.id)
         }));
     }
-    if report_findings(session, &layout, findings) {
-        return Ok(session.abort_on_problems());
-    }
+    session.accept_findings(layout.survey.machines.len(), [layout.findings.clone(), findings].concat())?;
     if to_upgrade.is_empty() {
         session.screen.print("nothing to do: every reachable host already has these binaries");
-        let cluster = Cluster::new(session.remote, session.screen, &layout);
-        return Ok(finish(session, &cluster, layout));
+        return Ok(finish(&Cluster::new(session, &layout)));
     }
 
     let old_version = layout.targets.iter().filter_map(|target| target.machine.facts.weft.version.as_deref());
@@ -69,49 +62,58 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
          `cli help upgrading` describes the rollback",
         names.join(", ")
     );
-    if let Some(exit) = session.confirm(consent, &text, false)? {
-        return Ok(exit);
-    }
+    session.confirm(consent, &text, false)?;
 
     let mut cluster = begin(session, &layout).await?;
+    // An interrupted `up` has not created these hosts' members yet.
+    cluster.without_member = layout.hosts(|target| target.host.is_store && !target.machine.has_data());
     let save = async |through: &Target, endpoints: &[String]| {
-        Ok(format!("{}:{}", through.host.name, session.remote.back_up(&through.machine, endpoints).await?))
+        let saved =
+            through.request(session.remote, requests::KeepBackup { endpoints: endpoints.to_vec() }).await;
+        let OptionalLine(file) = saved.context("the store's keys cannot be saved")?;
+        Ok(format!("{}:{}", through.host.name, file.unwrap_or_default()))
     };
     session.screen.step(&format!("the store's keys are saved in {}", cluster.with_store(save).await?));
 
-    rolling_upgrade(&mut cluster, &to_upgrade).await?;
+    rolling_upgrade(&mut cluster, &to_upgrade, &install).await?;
     cluster.test_paths().await?;
-    Ok(finish(session, &cluster, layout))
+    Ok(finish(&cluster))
 }
 
 /// Recommends `cli cluster up` if that has work to do with the new binaries, and returns the exit code.
-fn finish<R: Remote>(session: &Session<'_, R>, cluster: &Cluster<'_, R>, mut layout: Layout) -> Exit {
+fn finish<R: Remote>(cluster: &Cluster<'_, R>) -> Exit {
+    let session = cluster.session;
     // Only the cluster's targets were inspected after the upgrade.
-    layout.targets.clone_from(&cluster.targets);
-    plan::assign_work(&mut layout, session.default_features());
+    let layout = Layout { targets: cluster.targets.clone(), ..cluster.layout.clone() };
+    let network = &NetworkOptions::default();
+    let wishes = Wishes { features: session.default_features(), network, may_stop_containers: false };
 
-    if layout.targets.iter().any(|target| !target.work.is_done()) {
+    if plan::plan(&layout, wishes, &mut Vec::new()).is_some_and(|plan| plan.changes_hosts()) {
         session.screen.print("Now run `cli cluster up`, which brings the hosts' settings up to date.");
     }
     cluster.finish()
 }
 
 /// Upgrades these hosts in order, and waits until each works again. All members of the store are restarted
-/// before the first overlayd.
-async fn rolling_upgrade<R: Remote>(cluster: &mut Cluster<'_, R>, order: &[&Target]) -> Result<()> {
+/// before the first overlayd. Only the hosts in `install` still lack the new binaries.
+async fn rolling_upgrade<R: Remote>(
+    cluster: &mut Cluster<'_, R>,
+    order: &[&Target],
+    install: &Hosts,
+) -> Result<()> {
     let remote = cluster.remote;
     for service in [Service::Store, Service::Overlayd] {
-        for Target { id, host, work, .. } in order {
+        for Target { id, host, .. } in order {
             let name = &host.name;
-            let has_member = host.is_store && !work.new_member;
+            let has_member = host.is_store && !cluster.without_member.contains(id);
             let has_service = has_member || service == Service::Overlayd;
             cluster.screen.progress(&format!("{name}: {}", service.name()));
 
             let restart = async |target: &mut Target| {
-                if std::mem::take(&mut target.work.install) {
-                    target.apply(remote, Operation::Install).await?;
+                if service == Service::Store && install.contains(id) {
+                    target.install(remote).await?;
                 }
-                if has_service { target.apply(remote, Operation::Restart(service)).await } else { Ok(()) }
+                if has_service { target.restart(remote, service).await } else { Ok(()) }
             };
             let count = cluster.for_each_target(|target| target.id == *id, restart).await?;
             if service == Service::Store && has_member && count > 0 {

@@ -3,14 +3,13 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeMap,
     fs,
     future::poll_fn,
-    net::Ipv4Addr,
     path::{Path, PathBuf},
     pin::Pin,
     rc::Rc,
     task::{Context, Poll, Waker},
+    time::Duration,
 };
 
 use anyhow::{Context as _, Result, ensure};
@@ -18,28 +17,27 @@ use clap::{Args as _, FromArgMatches as _};
 use cli_common::{
     exit::Exit,
     hosts::{self, Host, locate::Inventory},
-    known_clients::MemberTable,
     output::with_causes,
-    run::Output,
 };
-use cli_protocol::cluster::{
-    store_wire::{StoreChange, StoreState},
-    wire::{Diagnosis, LOCKED},
+use cli_protocol::{
+    Call,
+    cluster::{requests::Request, wire::LOCKED},
 };
-use cli_protocol::projects::backups::{Listing, Repository, Versioned};
-use cli_ssh::screen::Screen;
-use overlay_api::containers::Name;
+use cli_ssh::{binaries, screen::Screen};
 use rand::RngExt as _;
 use tempfile::TempDir;
 
-use super::world::{Release, World};
+use super::{
+    agent,
+    world::{Release, World},
+};
 use crate::cluster::{
     args::ClusterArgs,
     authority::CaDirs,
-    commands::session::Session,
     dispatch,
-    planning::{inspected::InspectedHost, ports::ProbeResult},
-    remote::{BackupSummary, Operation, Remote},
+    planning::inspected::InspectedHost,
+    remote::{Agent, BackupSummary, Remote},
+    session::Session,
 };
 
 /// An admin's machine: a temporary directory with the inventory and the CA keys.
@@ -110,6 +108,11 @@ impl Admin {
             id,
             seconds: Cell::new(0),
             changes: Cell::new(0),
+            binaries: binaries::Release {
+                machine: "",
+                paths: ["/dev/null"; 3].map(PathBuf::from),
+                sums: Release::Current.sums(),
+            },
         });
         let own_screen = Rc::clone(&screen);
         let own_remote = Rc::clone(&remote);
@@ -169,6 +172,7 @@ struct SimulatedRemote {
     id: usize,
     seconds: Cell<u64>,
     changes: Cell<usize>,
+    binaries: binaries::Release,
 }
 
 async fn yield_once() {
@@ -176,35 +180,30 @@ async fn yield_once() {
     poll_fn(|_| if std::mem::replace(&mut has_waited, true) { Poll::Ready(()) } else { Poll::Pending }).await;
 }
 
-impl SimulatedRemote {
-    /// Yields once, and then calls `act` with the index of `machine` in the world. Fails if this command is
-    /// no longer logged in there.
-    async fn run_on<T>(
+impl Agent for SimulatedRemote {
+    /// Yields once, and then lets the machine answer. The response to a change may be lost while faults are
+    /// enabled.
+    async fn send<C: Call<Protocol = Request>>(
         &self,
         machine: &InspectedHost,
-        act: impl FnOnce(&mut World, usize) -> Result<T>,
-    ) -> Result<T> {
-        yield_once().await;
+        call: C,
+        payload: &[u8],
+    ) -> Result<C::Response> {
+        let request: Request = call.into();
+        let is_trivial = agent::is_trivial(&request);
+        if !is_trivial {
+            yield_once().await;
+        }
+
         let world = &mut *self.world.borrow_mut();
         let index = world.index_of(machine.facts.addresses[0].ip);
         ensure!(world.machines[index].login == Some(self.id), "the connection is lost");
-        act(world, index)
-    }
-
-    /// Runs `act` like [`Self::run_on`], but counts it as a change, and may drop its response while faults
-    /// are enabled.
-    async fn change<T>(
-        &self,
-        machine: &InspectedHost,
-        act: impl FnOnce(&mut World, usize) -> Result<T>,
-    ) -> Result<T> {
-        self.run_on(machine, |world, at| {
+        let response = world.answer(index, &request, payload);
+        if !agent::is_read_only(&request) {
             self.changes.set(self.changes.get() + 1);
-            let result = act(world, at);
-            ensure!(!world.has_faults || !world.rng.random_bool(0.01), "the answer is lost");
-            result
-        })
-        .await
+            ensure!(is_trivial || !world.has_faults || !world.rng.random_bool(0.01), "the answer is lost");
+        }
+        Ok(serde_json::from_value(response?).expect("the response must have the request's type"))
     }
 }
 
@@ -227,83 +226,8 @@ impl Remote for SimulatedRemote {
         destinations.iter().map(inspect).collect()
     }
 
-    async fn find_nat(&self, _: Vec<(&mut InspectedHost, Option<&Host>)>) -> Result<()> {
-        Ok(())
-    }
-
-    async fn test_ports(&self, _: &[(&Host, &InspectedHost)]) -> Result<Vec<ProbeResult>> {
-        Ok(Vec::new())
-    }
-
-    async fn reaches(&self, from: &InspectedHost, address: Ipv4Addr) -> Result<bool> {
-        self.run_on(from, |world, _| {
-            Ok(world.machines.iter().any(|machine| machine.address == address && machine.is_on))
-        })
-        .await
-    }
-
-    fn has_different_binaries(&self, machine: &InspectedHost) -> bool {
-        machine.facts.weft.sums == [format!("{:?}", Release::Earlier)]
-    }
-
-    async fn apply(&self, _: &Host, machine: &InspectedHost, operation: Operation<'_>) -> Result<()> {
-        self.change(machine, |world, at| world.apply(at, operation)).await
-    }
-
-    async fn signing_request(&self, machine: &InspectedHost, key: &str) -> Result<String> {
-        self.change(machine, |world, at| Ok(world.signing_request(at, key))).await
-    }
-
-    async fn read_store(&self, through: &InspectedHost, endpoints: &[String]) -> Result<StoreState> {
-        self.run_on(through, |world, at| world.read_store(at, endpoints)).await
-    }
-
-    async fn read_clients(
-        &self,
-        through: &InspectedHost,
-        endpoints: &[String],
-    ) -> Result<BTreeMap<u64, MemberTable>> {
-        self.run_on(through, |world, at| world.read_clients(at, endpoints)).await
-    }
-
-    async fn change_store(
-        &self,
-        through: &InspectedHost,
-        endpoints: &[String],
-        change: &StoreChange,
-    ) -> Result<bool> {
-        self.change(through, |world, at| world.change_store(at, endpoints, change)).await
-    }
-
-    async fn back_up(&self, through: &InspectedHost, endpoints: &[String]) -> Result<String> {
-        self.read_store(through, endpoints).await.map(|_| "backup.db".to_owned())
-    }
-
-    async fn read_schedule(&self, from: &InspectedHost, _: &Name) -> Result<Option<Versioned>> {
-        self.run_on(from, |_, _| Ok(None)).await
-    }
-
-    async fn list_snapshots(&self, through: &InspectedHost, _: &Name, _: &Repository) -> Result<Listing> {
-        self.run_on(through, |_, _| Ok(Listing::Snapshots(Vec::new()))).await
-    }
-
-    async fn fetch_backup(&self, through: &InspectedHost, endpoints: &[String], file: &Path) -> Result<bool> {
-        self.run_on(through, |world, at| {
-            let is_current = world.read_store(at, endpoints)?.has_quorum;
-            fs::write(file, world.backups.len().to_string())?;
-            world.backups.push(world.store.clone());
-            Ok(is_current)
-        })
-        .await
-    }
-
-    async fn copy_backup(&self, from: &InspectedHost, _: Option<&Path>, file: &Path) -> Result<String> {
-        self.run_on(from, |world, at| {
-            let number = world.machines[at].disk.backup.ok_or_else(|| anyhow::anyhow!("it has no backup"))?;
-            fs::write(file, number.to_string())?;
-            Ok("daily.db".to_owned())
-        })
-        .await
+    fn binaries(&self, _: &InspectedHost) -> Result<&binaries::Release> {
+        Ok(&self.binaries)
     }
 
     fn check_backup(&self, file: &Path) -> Result<BackupSummary> {
@@ -319,25 +243,10 @@ impl Remote for SimulatedRemote {
         })
     }
 
-    async fn diagnose(&self, through: &InspectedHost, _: &[String], diagnosis: Diagnosis) -> Result<Output> {
-        self.run_on(through, |world, _| {
-            let is_mesh = matches!(diagnosis, Diagnosis::Mesh);
-            if is_mesh && let Some(stdout) = world.probe_overrides.pop_front().flatten() {
-                return Ok(Output { code: Some(1), stdout, ..Output::default() });
-            }
-            let paths = if is_mesh { world.paths() } else { Vec::new() };
-            let is_healthy = world.has_quorum() && paths.iter().all(|path| path["status"] == "reached");
-            let text = if is_healthy { "matrix\nmesh is complete\n" } else { "matrix\nmesh is broken\n" };
-            let stdout = serde_json::json!({"paths": paths, "problems": [], "text": text}).to_string();
-            Ok(Output { code: Some(i32::from(!is_healthy)), stdout, ..Output::default() })
-        })
-        .await
-    }
-
-    async fn pause(&self) {
+    async fn sleep(&self, duration: Duration) {
         yield_once().await;
         // A fast clock means fewer waiting steps, so more faults hit the steps that change something.
-        self.seconds.set(self.seconds.get() + 4);
+        self.seconds.set(self.seconds.get() + 4 * duration.as_secs());
     }
 
     fn elapsed_s(&self) -> u64 {

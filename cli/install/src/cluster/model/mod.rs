@@ -2,8 +2,9 @@
 //!
 //! | Invariant | Checked in |
 //! |---|---|
-//! | No current member's data is moved aside, no second store is bootstrapped, only hosts in the roster are installed, and every host list can be parsed | [`world`] |
+//! | No current member's data is moved aside, no second store is bootstrapped, only hosts in the roster are installed, and every host list can be parsed | [`world`], [`agent`] |
 //! | A restore ends no protection, only a protection that a command line names is acknowledged, and hosts report exactly the other downgrades | [`world`] |
+//! | An adoption keeps every member's data and every subnet, and stops one daemon at a time | [`adoption`] |
 //! | No command locks out a foreign client, unless it has `--ignore clients` or says that it cannot tell | [`clients`] |
 //! | Statements about certificates and members, and "nothing was changed", are true when they are printed | [`Simulation::step`] |
 //! | Once fault injection stops, following the printed advice produces a working cluster in a few commands | [`advice`], [`Simulation::assert_works`] |
@@ -16,7 +17,9 @@
 
 mod access;
 mod admin;
+mod adoption;
 mod advice;
+mod agent;
 mod changes;
 mod choices;
 mod clients;
@@ -44,8 +47,13 @@ use self::{
     world::{Disk, Release, World, identity},
 };
 use super::{
-    apply::{members, steps},
-    planning::{credentials::Credentials, inspected::InspectedHost, target::Target},
+    apply::{host, members},
+    planning::{
+        credentials::Credentials,
+        inspected::InspectedHost,
+        step::{MemberSettings, OverlaySettings},
+        target::Target,
+    },
 };
 
 /// A simulated cluster with two admins who run commands against it.
@@ -229,11 +237,13 @@ impl Simulation {
             }
             let machine = InspectedHost { facts: world.facts(index), ..Default::default() };
             let target = Target::new(&Entry::founding(host.clone()), machine, Credentials::default());
-            for (path, _, contents) in steps::settings(&target, &list) {
+            for (path, _, contents) in host::settings(&target, &list, &OverlaySettings::default()) {
                 world.write(index, path, &contents);
             }
             if host.is_store {
-                world.write(index, files::STORE_ENV, &members::settings(&target, &host.name, &cluster, true));
+                let settings =
+                    members::settings(&target, &MemberSettings::default(), &host.name, &cluster, true);
+                world.write(index, files::STORE_ENV, &settings);
             }
         }
         drop(world);

@@ -110,7 +110,7 @@ fn hosts_report_exactly_the_downgrades_that_nobody_requested() {
 }
 
 impl Simulation {
-    fn random_below(&self, end: usize) -> usize {
+    pub(super) fn random_below(&self, end: usize) -> usize {
         self.world().rng.random_range(0..end)
     }
 

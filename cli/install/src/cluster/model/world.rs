@@ -15,7 +15,7 @@ use cli_common::{
     output::OutputFormat,
 };
 use cli_protocol::cluster::{
-    dockerd, files, settings,
+    files, settings,
     settings::DNS_VARIABLE,
     store_wire::{Enforcement, Member, StoreChange, StoreState},
     wire::{Address, AllowRule, DnsFacts, Docker, Facts, Firewall, Installed, Service},
@@ -31,11 +31,8 @@ use pki::{
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, json};
 
-use super::clients::ForeignClient;
-use crate::cluster::{
-    planning::{credentials::certificates, journal::Journal, plan::VERSION},
-    remote::Operation,
-};
+use super::{adoption::ManualSetup, clients::ForeignClient};
+use crate::cluster::planning::{credentials::certificates, journal::Journal, releases::VERSION};
 
 /// A release of the binaries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,6 +45,11 @@ pub(super) enum Release {
 }
 
 impl Release {
+    /// Returns the checksums of the three binaries.
+    pub(super) fn sums(self) -> [String; 3] {
+        ["store", "overlayd", "cli"].map(|name| format!("{self:?} {name}"))
+    }
+
     fn version(self) -> &'static str {
         match self {
             Self::Unsupported => "0.6.0",
@@ -94,6 +96,9 @@ pub(super) struct Disk {
     pub(super) active_settings: BTreeMap<String, String>,
     /// The daily backup, as an index into [`World::backups`], if the backup timer is enabled.
     pub(super) backup: Option<usize>,
+    /// The backup that the agent has opened and not read yet, as such an index.
+    pub(super) opened_backup: Option<usize>,
+    pub(super) manual: ManualSetup,
 }
 
 /// A simulated machine, which may or may not be a host of the cluster.
@@ -131,7 +136,7 @@ impl SimulatedMachine {
         urls != Some(hosts::client_url(Ipv4Addr::LOCALHOST).as_str())
     }
 
-    fn has_had(&self, address: Ipv4Addr) -> bool {
+    pub(super) fn has_had(&self, address: Ipv4Addr) -> bool {
         self.address == address || self.former_addresses.contains(&address)
     }
 
@@ -201,7 +206,7 @@ pub(super) struct Store {
     pub(super) roster: Option<String>,
     pub(super) revision: i64,
     /// How many revisions the next write skips.
-    bump: i64,
+    pub(super) bump: i64,
     pub(super) network: Option<String>,
     pub(super) network_before: Option<String>,
     /// Whether the network config is a v2 key.
@@ -411,7 +416,7 @@ impl World {
         let weft = Installed {
             version: disk.binaries.map(|release| format!("cli {}", release.version())),
             files: disk.files.clone(),
-            sums: disk.binaries.iter().map(|release| format!("{release:?}")).collect(),
+            sums: disk.binaries.into_iter().flat_map(Release::sums).collect(),
             has_data: disk.data.is_some(),
             running: services.iter().filter(|(_, runs)| *runs).map(|(name, _)| (*name).to_owned()).collect(),
             outdated: disk
@@ -431,7 +436,7 @@ impl World {
                 .map(|_| if disk.backup.is_some() { "enabled" } else { "disabled" }.to_owned()),
             ..Installed::default()
         };
-        Facts {
+        let mut facts = Facts {
             name: name.clone(),
             machine_id: index.to_string(),
             systemd: Some(252),
@@ -452,7 +457,9 @@ impl World {
             },
             weft,
             ..Facts::default()
-        }
+        };
+        disk.manual.conceal(&mut facts);
+        facts
     }
 
     pub(super) fn signing_request(&mut self, index: usize, path: &str) -> String {
@@ -472,105 +479,12 @@ impl World {
         if files::CERTIFICATES.iter().any(|name| files::certificate(name)[0] == path) {
             self.issued.push((index, contents.to_owned()));
         }
-        self.machines[index].disk.files.insert(path.to_owned(), contents.to_owned());
+        let disk = &mut self.machines[index].disk;
+        disk.manual.own_files.remove(path);
+        disk.files.insert(path.to_owned(), contents.to_owned());
     }
 
-    pub(super) fn apply(&mut self, index: usize, operation: Operation<'_>) -> Result<()> {
-        let address = self.machines[index].address;
-        let is_listed = self.roster().is_none_or(|roster| {
-            roster.hosts.iter().any(|entry| self.machines[index].has_had(entry.host.address))
-        });
-        match operation {
-            Operation::OpenPorts(_, rules) => self.machines[index].disk.opened.extend(rules),
-            Operation::RemoveRules(rules) => {
-                self.machines[index].disk.opened.retain(|rule| !rules.contains(rule));
-            }
-            Operation::ClosePorts => self.machines[index].disk.opened.clear(),
-            Operation::VerifyTunnel | Operation::DrainDns => {}
-            Operation::StopOverlayd => self.machines[index].disk.overlayd = None,
-            Operation::DisableStore => self.machines[index].disk.backup = None,
-            Operation::StartBackups => {
-                self.machines[index].disk.backup.get_or_insert(self.backups.len());
-                self.backups.push(self.store.clone());
-            }
-            Operation::Install => {
-                assert!(is_listed, "the binaries were installed on {address}, which is not in the cluster");
-                self.machines[index].disk.binaries = Some(Release::Current);
-            }
-            Operation::Write { path, contents, .. } => self.write(index, path, contents),
-            Operation::Delete { path } => {
-                self.machines[index].disk.keys.remove(path);
-                self.machines[index].disk.files.remove(path);
-            }
-            Operation::StageBackup { file, bump, .. } => {
-                let backup = self.backup(file)?.clone();
-                self.machines[index].disk.staged = Some(Store { bump, ..backup });
-            }
-            Operation::UseBackup => self.use_backup(index),
-            Operation::StartStore => self.start_store(index),
-            Operation::Restart(Service::Store) => {
-                self.start_store(index);
-                ensure!(
-                    self.machines[index].disk.store.is_some() && self.has_quorum(),
-                    "store does not start"
-                );
-            }
-            Operation::Restart(Service::Overlayd) => self.start_overlayd(index)?,
-            Operation::Docker(work) => {
-                self.write(index, dockerd::DROP_IN, "[Service]");
-                if let Some(new) = work.settings {
-                    assert!(
-                        self.machines[index].disk.dns.is_served,
-                        "containers at {address} would use a DNS server that is not running"
-                    );
-                    self.write(index, settings::FILE, &new.render());
-                }
-                if work.restart {
-                    self.machines[index].restart_docker()?;
-                }
-            }
-            Operation::StartDns(work) => {
-                let disk = &mut self.machines[index].disk;
-                assert!(disk.binaries.is_some(), "{address} has no such services");
-                assert!(!work.start.contains(&settings::UNIT) || disk.files.contains_key(settings::FILE));
-                disk.dns.services.extend(work.start.iter().map(ToString::to_string));
-            }
-            Operation::DeleteSecrets => {
-                let stays = self.roster().is_some_and(|roster| roster.hosts.len() > 1) && is_listed;
-                assert!(!stays, "the secrets of {address} are deleted, although it stays in the cluster");
-            }
-            Operation::Purge => {
-                let disk = &mut self.machines[index].disk;
-                assert!(disk.data.is_none(), "a member's data is purged");
-                assert!(!disk.files.contains_key(files::HOSTS), "a host of a cluster is purged");
-                *disk = Disk::default();
-            }
-            Operation::MoveDataAside | Operation::TearDown => {
-                let is_last = is_listed && self.roster().is_some_and(|roster| roster.hosts.len() == 1);
-                let is_teardown =
-                    (is_last || self.is_tearing_down) && matches!(operation, Operation::TearDown);
-                let is_restore = self
-                    .machines
-                    .iter()
-                    .any(|machine| machine.disk.staged.is_some() && !machine.file(files::JOURNAL).is_empty());
-                assert!(
-                    is_teardown || is_restore || !self.is_member(&self.machines[index]),
-                    "the data of the current member at {address} must not be moved aside"
-                );
-                let disk = &mut self.machines[index].disk;
-                disk.data = None;
-                disk.is_data_stale = false;
-                disk.store = None;
-                disk.revoked = BTreeSet::new();
-                if matches!(operation, Operation::TearDown) {
-                    *disk = Disk { binaries: disk.binaries, ..Disk::default() };
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn use_backup(&mut self, index: usize) {
+    pub(super) fn use_backup(&mut self, index: usize) {
         // Check only hosts that this command is logged in to. A member that was lost when the plan was made
         // may be running again.
         let mut running = self.store.members.iter().filter_map(|member| self.running(member));
@@ -778,6 +692,10 @@ impl World {
 
     pub(super) fn read_store(&mut self, through: usize, endpoints: &[String]) -> Result<StoreState> {
         self.connect(through, "admin", endpoints)?;
+        self.store_state()
+    }
+
+    pub(super) fn store_state(&self) -> Result<StoreState> {
         let has_quorum = self.has_quorum();
         let member = |member: &SimulatedMember| {
             let disk = self.running(member).map(|machine| &machine.disk);

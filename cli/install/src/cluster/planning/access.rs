@@ -30,12 +30,12 @@ pub(crate) fn undecided_member(layout: &Layout, Target { host, machine, .. }: &T
 }
 
 /// Returns whether this is a worker host without a worker certificate.
-pub(super) fn has_full_permissions(Target { host, credentials, .. }: &Target) -> bool {
+fn has_full_permissions(Target { host, credentials, .. }: &Target) -> bool {
     !host.is_store && !credentials.is_restricted()
 }
 
 /// Returns why the host's overlayd would not work with a worker certificate, and the fix.
-pub(super) fn obstacle(layout: &Layout, Target { machine, .. }: &Target) -> Option<String> {
+fn obstacle(layout: &Layout, Target { machine, .. }: &Target) -> Option<String> {
     let prefix = files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), "FLANNELD_ETCD_PREFIX");
     if prefix.is_some_and(|prefix| prefix != NETWORK_PREFIX) {
         return Some(format!(
@@ -52,6 +52,12 @@ pub(super) fn obstacle(layout: &Layout, Target { machine, .. }: &Target) -> Opti
         return Some(text.to_owned());
     }
     None
+}
+
+/// Returns whether this is a worker host whose certificate has more permissions than it needs, and which can
+/// work with a worker certificate.
+pub(crate) fn is_overprivileged(layout: &Layout, target: &Target) -> bool {
+    has_full_permissions(target) && obstacle(layout, target).is_none()
 }
 
 /// Reports the worker hosts that cannot get a worker certificate. That keeps a new host from joining.

@@ -14,12 +14,12 @@
 
 use std::net::Ipv4Addr;
 
-use cli_common::hosts::Host;
+use cli_common::hosts::{self, Host};
 use cli_protocol::cluster::wire::{Address, Facts};
 use cli_ssh::finding::Finding;
 use overlay_types::{Subnet, non_host_address_kind, site};
 
-use super::{checks, inspected::InspectedHost};
+use super::inspected::InspectedHost;
 
 /// Name prefixes of interfaces that other hosts cannot reach.
 const LOCAL_INTERFACE_PREFIXES: [&str; 9] =
@@ -79,7 +79,7 @@ pub(crate) fn find_address(facts: &Facts, ip: Ipv4Addr) -> Option<&Address> {
 pub(crate) fn choose(listed: &[Host], inspected: &[InspectedHost]) -> Result<Vec<HostAddresses>, Finding> {
     let listed_as = |inspected: &InspectedHost| listed.iter().find(|host| host.name == inspected.facts.name);
     let check = |inspected| match listed_as(inspected) {
-        Some(host) => checks::check_address(host, inspected),
+        Some(host) => check_address(host, inspected),
         None => check_destination(inspected),
     };
     if let Some(problem) = inspected.iter().find_map(check) {
@@ -198,6 +198,27 @@ fn candidates(inspected: &InspectedHost, cluster_network: Option<Subnet>) -> Vec
         in_cluster_network.or(from_ssh)
     };
     preferred.map_or_else(|| external_addresses(facts).collect(), |address| vec![address])
+}
+
+/// Checks that a host still has its recorded address.
+pub(crate) fn check_address(host: &Host, inspected: &InspectedHost) -> Option<Finding> {
+    if inspected.facts.addresses.iter().any(|address| address.ip == host.address) {
+        return None;
+    }
+
+    let present: Vec<String> =
+        inspected.facts.addresses.iter().map(|address| address.ip.to_string()).collect();
+    let name = &host.name;
+    let address = host.address;
+    let text = format!(
+        "its address is {address} in the list of hosts, but it has {}. Restore the old address, or record \
+         the new one: `cli cluster up {}`. If another machine now uses the old address and this host is not \
+         a clone, add --ignore address. Behind NAT, its inventory line is `{name} OWN_ADDRESS \
+         public={address}`",
+        present.join(", "),
+        if hosts::is_destination(&inspected.ssh) { &inspected.ssh } else { "root@NEW" }
+    );
+    Some(Finding::problem("address", &host.name, text))
 }
 
 #[cfg(test)]

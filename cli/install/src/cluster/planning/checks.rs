@@ -3,7 +3,7 @@
 
 use std::{cmp::Ordering, time::Duration};
 
-use cli_common::hosts::{self, Host};
+use cli_common::hosts::Host;
 use cli_protocol::cluster::{dockerd, files, packages::Software, ports::CLUSTER_PORTS, wire::Facts};
 use cli_ssh::finding::Finding;
 use overlay_types::Subnet;
@@ -25,27 +25,6 @@ const SLOW_SUDO: Duration = Duration::from_secs(5);
 /// Candidates for the containers' /16 network, as their first two octets. The first network that no host uses
 /// is chosen.
 const NETWORKS: [[u8; 2]; 6] = [[172, 17], [10, 77], [10, 78], [172, 29], [10, 177], [192, 168]];
-
-/// Checks that a host still has its recorded address.
-pub(crate) fn check_address(host: &Host, inspected: &InspectedHost) -> Option<Finding> {
-    if inspected.facts.addresses.iter().any(|address| address.ip == host.address) {
-        return None;
-    }
-
-    let present: Vec<String> =
-        inspected.facts.addresses.iter().map(|address| address.ip.to_string()).collect();
-    let name = &host.name;
-    let address = host.address;
-    let text = format!(
-        "its address is {address} in the list of hosts, but it has {}. Restore the old address, or record \
-         the new one: `cli cluster up {}`. If another machine now uses the old address and this host is not \
-         a clone, add --ignore address. Behind NAT, its inventory line is `{name} OWN_ADDRESS \
-         public={address}`",
-        present.join(", "),
-        if hosts::is_destination(&inspected.ssh) { &inspected.ssh } else { "root@NEW" }
-    );
-    Some(Finding::problem("address", &host.name, text))
-}
 
 /// Checks each host by itself, and the clocks against each other.
 pub(crate) fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {

@@ -13,7 +13,7 @@ use super::{
     layout::{Layout, Status},
     loss::lost_store_host,
     recognize::{Survey, has_host_address},
-    target::Target,
+    target::{Hosts, Target},
 };
 
 /// Checks that every host has a unique name, address and machine id.
@@ -245,11 +245,10 @@ pub(crate) fn unhealthy_member_advice(name: &str) -> String {
     )
 }
 
-/// Warns of the members that run but do not serve, and that the plan leaves as they are.
-pub(crate) fn unhealthy_members(layout: &Layout) -> Vec<Finding> {
-    let is_unhealthy = |Target { host, work, .. }: &&Target| {
-        let is_left_alone =
-            layout.status == Status::Working && host.is_store && !work.new_member && !work.start_store;
+/// Warns of the members that run but do not serve, except those that the plan starts or replaces.
+pub(crate) fn unhealthy_members(layout: &Layout, started: &Hosts) -> Vec<Finding> {
+    let is_unhealthy = |Target { id, host, .. }: &&Target| {
+        let is_left_alone = layout.status == Status::Working && host.is_store && !started.contains(id);
         is_left_alone && member_of(layout, host).is_some_and(|member| !member.is_serving)
     };
     let warning = |target: &Target| {

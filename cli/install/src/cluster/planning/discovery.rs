@@ -5,10 +5,44 @@
 
 use cli_protocol::cluster::files;
 use cli_ssh::finding::Finding;
-use overlay_api::containers::discovery::VARIABLE;
+use overlay_api::{
+    config::DEFAULT_DISCOVERY_SOCKET,
+    containers::discovery::{Prefixes, VARIABLE},
+};
 
-pub(crate) use super::discovery_setting::Discovery;
 use super::{dns, inspected::InspectedHost, target::Target};
+
+/// The setting of the discovery API in a host's `overlayd.env`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Discovery {
+    Off,
+    On(Prefixes),
+}
+
+impl Discovery {
+    fn parse(value: Option<&str>) -> Option<Self> {
+        Some(Prefixes::parse_setting(value.unwrap_or_default()).ok()?.map_or(Self::Off, Self::On))
+    }
+
+    /// Returns the variable for `overlayd.env`.
+    pub(crate) fn variable(&self) -> (&'static str, String) {
+        match self {
+            Self::Off => (VARIABLE, String::new()),
+            Self::On(prefixes) => (VARIABLE, prefixes.to_string()),
+        }
+    }
+
+    /// Describes the change to this setting for the printed plan.
+    pub(crate) fn describe(&self) -> String {
+        match self {
+            Self::Off => "disable the discovery API".to_owned(),
+            Self::On(prefixes) => format!(
+                "share the labels \"{prefixes}\" with all hosts, and serve the discovery API at \
+                 {DEFAULT_DISCOVERY_SOCKET}"
+            ),
+        }
+    }
+}
 
 fn setting(machine: &InspectedHost) -> Option<&str> {
     files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), VARIABLE)
@@ -39,7 +73,7 @@ pub(crate) fn work(
 }
 
 /// Reports the hosts on which `--discovery` cannot take effect.
-pub(crate) fn check(Target { host, machine, work, .. }: &Target) -> Option<Finding> {
+pub(crate) fn check(Target { host, machine, .. }: &Target, dns: &dns::Work) -> Option<Finding> {
     let text = "it gets no discovery API, because it has no container runtime or DNS is disabled there";
-    (!work.dns.results_in_dns(machine)).then(|| Finding::warning("names", &host.name, text))
+    (!dns.results_in_dns(machine)).then(|| Finding::warning("names", &host.name, text))
 }

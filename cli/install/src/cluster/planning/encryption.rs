@@ -10,7 +10,7 @@ use super::{
     change::NetworkOptions,
     layout::{Layout, Status},
     moves::Move,
-    network, sites,
+    sites,
 };
 
 /// Returns the reason for encrypting a new network of these hosts by default, if there is one.
@@ -27,7 +27,7 @@ fn has_public_address(host: &Host) -> bool {
 }
 
 /// Records the operator's choice in the roster. A choice counts only once a host has a public address.
-pub(super) fn record_choice(layout: &mut Layout, requested: Option<&NetworkOptions>) {
+pub(crate) fn record_choice(layout: &mut Layout, requested: Option<&NetworkOptions>) {
     let is_marked = layout.targets.iter().any(|target| target.machine.file(files::UNENCRYPTED).is_some());
     let earlier = layout.roster.choices.declines_encryption || layout.survey.roster.is_none() && is_marked;
 
@@ -94,7 +94,7 @@ pub(crate) fn check_moves(
 
 /// Returns whether the network is unencrypted although the operator has never declined encryption.
 fn lacks_choice(layout: &Layout) -> bool {
-    let is_unencrypted = match network::planned_config(layout) {
+    let is_unencrypted = match layout.planned_config() {
         Some(config) => !Protection::in_text(config).contains(&Protection::Encryption),
         None => layout.targets.iter().any(|target| !target.machine.tunnel_ports.is_encrypted),
     };

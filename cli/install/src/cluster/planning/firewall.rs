@@ -13,24 +13,29 @@ use overlay_types::{Family, Subnet};
 
 use super::{
     address,
-    layout::{Layout, Status},
+    layout::Layout,
     maintenance, ports,
-    target::Target,
+    target::{Hosts, PerHost, Target},
 };
 
-/// Adds the changes of each target's firewall to its work. Without `--open-ports`, returns warnings with the
-/// commands to run instead. `networks` are the container networks.
-pub(crate) fn assign_rules(layout: &mut Layout, networks: &[Subnet], metrics: bool) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    if layout.status == Status::Stopped {
-        return findings;
-    }
+/// The changes to the hosts' firewalls.
+#[derive(Default)]
+pub(super) struct Changes {
+    pub(super) added: PerHost<Vec<AllowRule>>,
+    /// The rules that an earlier command has added, and that no host needs any more.
+    pub(super) stale: PerHost<Vec<AllowRule>>,
+    /// The commands to run instead, if the cluster does not use `--open-ports`.
+    pub(super) warnings: Vec<Finding>,
+}
 
-    for index in 0..layout.targets.len() {
-        let target = &layout.targets[index];
+/// Plans the changes. `networks` are the container networks, and `metrics` the hosts that begin to serve
+/// metrics.
+pub(super) fn plan(layout: &Layout, networks: &[Subnet], metrics: &Hosts) -> Changes {
+    let mut changes = Changes::default();
+    for target in &layout.targets {
         let Some(firewall) = target.machine.facts.firewall else { continue };
         let opened = &target.machine.facts.opened;
-        let wanted = wanted_rules(layout, target, networks, metrics);
+        let wanted = wanted_rules(layout, target, networks, metrics.contains(&target.id));
         let mut missing: Vec<AllowRule> =
             wanted.iter().copied().filter(|rule| !opened.contains(rule)).collect();
 
@@ -42,8 +47,8 @@ pub(crate) fn assign_rules(layout: &mut Layout, networks: &[Subnet], metrics: bo
             let is_stale =
                 |rule: &AllowRule| knows_all_sources && is_maintained(*rule) && !wanted.contains(rule);
             let stale = opened.iter().copied().filter(is_stale).collect();
-            let work = &mut layout.targets[index].work;
-            (work.firewall_rules, work.stale_rules) = (added, stale);
+            changes.added.insert(target.id, added);
+            changes.stale.insert(target.id, stale);
             continue;
         }
 
@@ -51,10 +56,12 @@ pub(crate) fn assign_rules(layout: &mut Layout, networks: &[Subnet], metrics: bo
         if !missing.is_empty() {
             let command = ports::allow_command(firewall, &missing);
             let text = format!("its firewall may block traffic. Add --open-ports, or run there: {command}");
-            findings.push(Finding::warning("ports", &target.host.name, text));
+            changes.warnings.push(Finding::warning("ports", &target.host.name, text));
         }
     }
-    findings
+    changes.added.retain(|_, rules| !rules.is_empty());
+    changes.stale.retain(|_, rules| !rules.is_empty());
+    changes
 }
 
 /// Returns whether a rule is removed when no host needs it. A TCP port that is open for all sources stays so,
@@ -66,7 +73,7 @@ fn is_maintained(rule: AllowRule) -> bool {
 /// Returns the rules that a host needs. The cluster's ports come last, so that a successful probe of them
 /// implies that all rules are in place.
 fn wanted_rules(layout: &Layout, target: &Target, networks: &[Subnet], metrics: bool) -> Vec<AllowRule> {
-    let Target { host, machine, work, .. } = target;
+    let Target { host, machine, .. } = target;
     let opened = &machine.facts.opened;
     let mut rules = Vec::new();
     if machine.firewall_to_open.is_some() || host.site.is_some() && layout.roster.choices.opens_ports {
@@ -74,7 +81,7 @@ fn wanted_rules(layout: &Layout, target: &Target, networks: &[Subnet], metrics: 
     } else {
         rules.extend(layout.change.as_ref().and_then(|change| change.added_ipv6).map(AllowRule::Network));
     }
-    if metrics || work.maintenance.enables_metrics {
+    if metrics {
         let ports = maintenance::metrics_ports(host, machine);
         rules.extend(ports.into_iter().map(|port| AllowRule::Port(Port::Tcp(port))));
     }
@@ -128,8 +135,8 @@ fn other_sources(Target { host, machine, .. }: &Target) -> Vec<Ipv4Addr> {
     first.map(|first| first.ip).into_iter().chain(chosen).collect()
 }
 
-/// Returns the lines of the plan about a host's firewall.
-pub(super) fn describe(Target { host, machine, work, .. }: &Target) -> String {
+/// Returns the lines of the plan about these rules of a host's firewall. `verb` says what happens to them.
+pub(super) fn describe(Target { host, machine, .. }: &Target, verb: &str, rules: &[AllowRule]) -> String {
     let (firewall, network) = match machine.facts.firewall {
         Some(Firewall::Ufw) => ("ufw", "let the probes of `cli ping-mesh` through ufw"),
         Some(Firewall::Firewalld) => ("firewalld", "put the containers' addresses into the trusted zone"),
@@ -137,26 +144,19 @@ pub(super) fn describe(Target { host, machine, work, .. }: &Target) -> String {
     };
 
     let mut text = String::new();
-    for (verb, rules) in [("open", &work.firewall_rules), ("remove the rule that opens", &work.stale_rules)] {
-        let by_port = grouped(rules.iter().filter_map(|rule| match *rule {
-            AllowRule::Port(port) => Some((port, "all sources".to_owned())),
-            AllowRule::PortFrom(port, source) => Some((port, format_source(source))),
-            AllowRule::Network(_) => None,
-        }));
-        let by_sources = grouped(
-            by_port.into_iter().map(|(port, sources): (Port, Vec<String>)| (sources.join(", "), port)),
-        );
-        for (sources, ports) in by_sources {
-            let ports: Vec<Port> = ports;
-            let _ = writeln!(
-                text,
-                "  {}: {verb} {} in {firewall}, for {sources}",
-                host.name,
-                ports::list(&ports)
-            );
-        }
+    let by_port = grouped(rules.iter().filter_map(|rule| match *rule {
+        AllowRule::Port(port) => Some((port, "all sources".to_owned())),
+        AllowRule::PortFrom(port, source) => Some((port, format_source(source))),
+        AllowRule::Network(_) => None,
+    }));
+    let by_sources =
+        grouped(by_port.into_iter().map(|(port, sources): (Port, Vec<String>)| (sources.join(", "), port)));
+    for (sources, ports) in by_sources {
+        let ports: Vec<Port> = ports;
+        let _ =
+            writeln!(text, "  {}: {verb} {} in {firewall}, for {sources}", host.name, ports::list(&ports));
     }
-    if work.firewall_rules.iter().any(|rule| rule.port().is_none()) {
+    if rules.iter().any(|rule| rule.port().is_none()) {
         let _ = writeln!(text, "  {}: {network}", host.name);
     }
     text

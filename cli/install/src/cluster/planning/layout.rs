@@ -14,12 +14,11 @@ use super::{
     address,
     change::{Change, NetworkOptions},
     credentials::{Credentials, TrustedCas},
-    encryption,
     inspected::InspectedHost,
     logins,
     recognize::{Machine, Match, Relation, Survey, has_host_address, member_on},
     stores::StoreRequest,
-    target::Target,
+    target::{Hosts, PerHost, Target},
 };
 
 /// The message for a host that the command cannot work on.
@@ -160,9 +159,6 @@ impl Layout {
             }
         }
 
-        if may_add {
-            encryption::record_choice(&mut layout, desired.network);
-        }
         layout.randomize_sole_member_id(seed);
         layout.finish();
         Ok(layout)
@@ -178,6 +174,21 @@ impl Layout {
 
     pub(crate) fn target(&self, id: HostId) -> Option<&Target> {
         self.targets.iter().find(|target| target.id == id)
+    }
+
+    /// Returns the targets that satisfy `is_chosen`.
+    pub(crate) fn hosts(&self, is_chosen: impl Fn(&Target) -> bool) -> Hosts {
+        self.targets.iter().filter(|target| is_chosen(target)).map(|target| target.id).collect()
+    }
+
+    /// Returns the targets for which `work` returns something, each with that value.
+    pub(crate) fn per_host<T>(&self, mut work: impl FnMut(&Target) -> Option<T>) -> PerHost<T> {
+        self.targets.iter().filter_map(|target| Some((target.id, work(target)?))).collect()
+    }
+
+    /// Returns the config that an existing network will have after this command.
+    pub(crate) fn planned_config(&self) -> Option<&String> {
+        self.change.as_ref().map(|change| &change.wanted).or(self.store.network.as_ref())
     }
 
     /// Whether this host, or another machine at its address, was reached.

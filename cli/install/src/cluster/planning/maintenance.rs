@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use cli_common::{backup::rotation, hosts::Host};
+use cli_common::hosts::Host;
 use cli_protocol::cluster::{
     files,
     files::{COMPACTION, HEALTH_IP, HEALTH_PORT, METRICS_URLS},
@@ -18,7 +18,7 @@ use super::inspected::InspectedHost;
 /// Kubernetes API server compacts after minutes by itself, so it needs no revisions this old.
 const HISTORY_RETENTION: &str = "1h";
 
-type Variables = Vec<(&'static str, String)>;
+pub(crate) type Variables = Vec<(&'static str, String)>;
 
 /// The maintenance features to set up on a host.
 #[derive(Debug, Clone, Copy)]
@@ -129,32 +129,6 @@ impl Work {
             store,
             overlayd,
         }
-    }
-
-    /// Describes this work for the printed plan, without the host's name. `restarts` is whether the host has
-    /// an existing member that new settings would restart.
-    pub(crate) fn describe(&self, restarts: bool) -> String {
-        let sets = |wanted| self.store.iter().any(|(name, _)| *name == wanted);
-        let parts = [
-            (
-                self.backups,
-                format!("a backup of the store (not of volumes) every day, in {}", rotation::BACKUP_DIR),
-            ),
-            (
-                sets(COMPACTION),
-                format!(
-                    "keep old versions of keys for an hour or two (all of them with {COMPACTION}=0 in \
-                     store.env)"
-                ),
-            ),
-            (self.enables_metrics, "serve metrics to anyone who can reach its address".to_owned()),
-            (
-                !self.enables_metrics && (sets(METRICS_URLS) || !self.overlayd.is_empty()),
-                "disable metrics".to_owned(),
-            ),
-            (restarts && !self.store.is_empty(), "restart the member, one host at a time".to_owned()),
-        ];
-        parts.into_iter().filter_map(|(is_due, text)| is_due.then_some(text)).collect::<Vec<_>>().join("; ")
     }
 }
 

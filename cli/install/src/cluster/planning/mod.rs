@@ -7,10 +7,11 @@
 //!
 //! | Task | Modules |
 //! |---|---|
-//! | Matching machines to hosts | [`inspected`], [`recognize`], [`credentials`] |
+//! | Matching machines to hosts | [`inspected`], [`recognize`], [`credentials`], [`target`] |
 //! | Computing the desired state of the cluster | [`layout`], [`stores`], [`address`], [`nat`], [`sites`], [`encryption`], [`moves`], [`change`], [`network`], [`journal`], [`restored_network`] |
 //! | Preflight checks | [`access`], [`checks`], [`cluster_checks`], [`logins`], [`ports`], [`releases`] |
-//! | Computing the remaining work on each host | [`plan`], [`target`], [`firewall`], [`docker`], [`dns`], [`discovery`], [`tunnel`], [`maintenance`] |
+//! | Listing and describing the steps of `up` | [`step`], [`plan`], [`describe`], [`teardown`] |
+//! | Computing the remaining work on each host | [`firewall`], [`docker`], [`dns`], [`discovery`], [`tunnel`], [`maintenance`] |
 //! | Taking over a cluster that was installed by hand | [`adoption`] |
 //! | Keeping the store's other clients working | [`clients`] |
 //! | Advice for the projects on a host that leaves | [`loss`] |
@@ -23,8 +24,8 @@ pub(super) mod checks;
 pub(super) mod clients;
 pub(super) mod cluster_checks;
 pub(super) mod credentials;
+mod describe;
 pub(super) mod discovery;
-mod discovery_setting;
 pub(super) mod dns;
 pub(super) mod docker;
 pub(super) mod encryption;
@@ -44,6 +45,8 @@ pub(super) mod recognize;
 pub(super) mod releases;
 pub(super) mod restored_network;
 pub(super) mod sites;
+pub(super) mod step;
 mod stores;
 pub(super) mod target;
+pub(super) mod teardown;
 pub(super) mod tunnel;

@@ -9,7 +9,7 @@ use cli_ssh::finding::Finding;
 use overlay_types::Subnet;
 
 use super::{
-    address, checks, cluster_checks,
+    address, cluster_checks,
     inspected::InspectedHost,
     layout::Layout,
     recognize::{Machine, has_host_address, member_on},
@@ -23,6 +23,8 @@ pub(crate) struct Move {
     pub(crate) target: Target,
     /// The host as it is recorded.
     pub(crate) old: Host,
+    /// The names of the certificates that must be issued for the current address.
+    pub(crate) certificates: Vec<&'static str>,
 }
 
 impl Move {
@@ -35,12 +37,12 @@ impl Move {
             host.public = address::new_public(&old, &machine.inspected, listed).or(old.public);
         }
 
+        let mut certificates = Vec::new();
         if *host != old {
             host.ssh.clone_from(&machine.inspected.ssh);
-            target.work.certificates =
-                files::CERTIFICATES.into_iter().filter(|name| machine.credentials.has(name)).collect();
+            certificates.extend(files::CERTIFICATES.into_iter().filter(|name| machine.credentials.has(name)));
         }
-        Self { target, old }
+        Self { target, old, certificates }
     }
 
     pub(crate) fn has_new_address(&self) -> bool {
@@ -93,7 +95,7 @@ impl Move {
 
     /// Reports that the host has lost its address, and how to confirm the new one.
     pub(crate) fn unconfirmed(&self) -> Option<Finding> {
-        checks::check_address(&self.old, &self.target.machine)
+        address::check_address(&self.old, &self.target.machine)
     }
 
     /// Reports that the new address is recorded for another host, whose member and lease are known by it.

@@ -19,6 +19,7 @@ use super::{
     checks, encryption,
     inspected::InspectedHost,
     layout::{Layout, Status},
+    target::Hosts,
     tunnel::TunnelPorts,
 };
 
@@ -59,7 +60,7 @@ pub(crate) fn plan(layout: &mut Layout, options: Option<&NetworkOptions>) {
                 .collect::<BTreeSet<_>>(),
         )
     };
-    let text = planned_config(layout).or(first_config.as_ref());
+    let text = layout.planned_config().or(first_config.as_ref());
     let is_encrypted = text.is_some_and(|text| Protection::in_text(text).contains(&Protection::Encryption));
     let Some(ports) = text.and_then(|text| ports_of(text)) else { return };
     for target in &mut layout.targets {
@@ -227,14 +228,9 @@ pub(crate) fn warnings(layout: &Layout) -> Vec<Finding> {
     hosts.map(|(host, _)| Finding::warning("network", &host.name, text)).collect()
 }
 
-/// Returns the config that an existing network will have after this command.
-pub(crate) fn planned_config(layout: &Layout) -> Option<&String> {
-    layout.change.as_ref().map(|change| &change.wanted).or(layout.store.network.as_ref())
-}
-
-/// Returns the joining hosts, if `config` is the result of `cli cluster up --direct-routing` and can be
-/// rolled back.
-pub(crate) fn untested_direct_hosts(layout: &Layout, config: &str) -> Vec<IpAddr> {
+/// Returns the addresses of the `joining` hosts, if `config` is the result of `cli cluster up
+/// --direct-routing` and can be rolled back.
+pub(crate) fn untested_direct_hosts(layout: &Layout, config: &str, joining: &Hosts) -> Vec<IpAddr> {
     let is_direct =
         NetworkConfig::parse(config).is_ok_and(|config| config.backend.has_strict_direct_routing());
     // The command that finishes that change tests all paths.
@@ -243,17 +239,8 @@ pub(crate) fn untested_direct_hosts(layout: &Layout, config: &str) -> Vec<IpAddr
         return Vec::new();
     }
 
-    let joining = layout.targets.iter().filter(|target| target.is_outside_overlay());
+    let joining = layout.targets.iter().filter(|target| joining.contains(&target.id));
     joining.map(|target| target.host.reached_at().into()).collect()
-}
-
-/// Returns the line of the plan that announces the test of direct routing, if there is one.
-pub(super) fn describe_direct_routing_test(layout: &Layout) -> &'static str {
-    if planned_config(layout).is_some_and(|config| !untested_direct_hosts(layout, config).is_empty()) {
-        return "  test direct routing with the new hosts, and switch all hosts to the tunnel if only that \
-                works\n";
-    }
-    ""
 }
 
 /// The output of `cli ping-mesh -o json`.

@@ -5,10 +5,12 @@ use cli_protocol::version::{OLDEST_SUPPORTED, UPGRADE_WITH_CLI, Version, unsuppo
 use cli_ssh::finding::Finding;
 
 use super::{
-    adoption::Candidate,
     inspected::InspectedHost,
     layout::{Layout, Status},
 };
+
+/// The version of this binary, and of the binaries that it installs.
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Parses a version such as `0.7.0`. An invalid one compares as older than all releases.
 pub(super) fn parse(version: &str) -> Option<Version> {
@@ -27,7 +29,7 @@ pub(super) fn is_too_old(version: &str) -> bool {
     parse(version) < Some(OLDEST_SUPPORTED)
 }
 
-fn refusal(machine: &InspectedHost, version: &str, how: &str) -> Finding {
+pub(super) fn refusal(machine: &InspectedHost, version: &str, how: &str) -> Finding {
     Finding::fatal("version", &machine.facts.name, unsupported_host(Some(version), how))
 }
 
@@ -53,16 +55,6 @@ pub(crate) fn unsupported(layout: &Layout) -> Vec<Finding> {
         Some(refusal(machine, version, how))
     };
     machines.into_iter().filter_map(check).collect()
-}
-
-/// Reports the manually installed hosts that run a release which is too old, or that would keep one.
-pub(crate) fn unsupported_for_adoption(candidates: &[Candidate]) -> Vec<Finding> {
-    let check = |Candidate { machine, installation }: &Candidate| {
-        let running = installation.daemons.iter().map(|daemon| daemon.version.as_str());
-        let version = running.chain(installed(machine)).find(|version| is_too_old(version))?;
-        Some(refusal(machine, version, "replace its binaries as `cli help upgrading` describes"))
-    };
-    candidates.iter().filter_map(check).collect()
 }
 
 #[cfg(test)]

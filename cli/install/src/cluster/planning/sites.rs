@@ -58,7 +58,7 @@ pub(super) fn describe(layout: &Layout) -> String {
     let hosts = layout.roster.list();
     let mut sites = hosts.iter().filter_map(|host| host.site.as_ref());
     let Some(first_site) = sites.next() else { return String::new() };
-    if !layout.targets.iter().any(|target| target.work.start_overlayd) {
+    if layout.targets.iter().all(|target| target.machine.runs("overlayd")) {
         return String::new();
     }
 

@@ -2,6 +2,4 @@
 //! requests of [`cli_protocol::cluster`].
 
 mod backup_status;
-pub(super) mod operations;
 pub(super) mod over_ssh;
-pub(super) mod probes;

@@ -1,4 +1,4 @@
-//! Formats the first part of an adoption's plan, and its warnings.
+//! Formats the steps of an adoption, and its warnings.
 
 use std::fmt::Write as _;
 
@@ -12,8 +12,10 @@ use cli_protocol::cluster::{
 use cli_ssh::finding::Finding;
 use overlay_api::{config::network::NetworkConfig, protection::Protection};
 
-use super::{AdoptedHost, Adoption, PlannedSwitch, settings::enforces_policies, subnet_env_after_switch};
-use crate::cluster::planning::{layout::Layout, plan::VERSION};
+use super::{
+    AdoptedHost, Adoption, PlannedSwitch, Step, settings::enforces_policies, subnet_env_after_switch,
+};
+use crate::cluster::planning::{layout::Layout, releases::VERSION};
 
 impl Adoption {
     pub(super) fn warnings(&self) -> Vec<Finding> {
@@ -38,78 +40,100 @@ impl Adoption {
         }
         findings
     }
+}
 
-    /// Returns the lines of the plan. `layout` is the cluster after the switches.
-    pub(crate) fn describe(&self, layout: &Layout) -> String {
-        if self.hosts.is_empty() {
-            return String::new();
-        }
+/// The parts of the text, in the order in which they are printed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Topic {
+    Backup,
+    /// The lines about the target with this index.
+    Host(usize),
+    Restarts,
+    Afterwards,
+}
 
-        let mut text =
-            "  back up the store. Keep its members and keys, the CA, the network config and the hosts' \
-            subnets\n"
-                .to_owned();
-        for host in &self.hosts {
-            for line in describe_host(host) {
-                let _ = writeln!(text, "  {}: {line}", host.candidate.name());
+/// Formats the plan.
+pub(crate) fn describe(steps: &[Step<'_>], layout: &Layout) -> String {
+    let mut lines: Vec<(Topic, String)> = steps.iter().flat_map(|step| step.describe(layout)).collect();
+    lines.sort_by_key(|(topic, _)| *topic);
+    // All switches of a service have the same line about their order.
+    lines.dedup();
+
+    let mut text = String::new();
+    for (_, line) in lines {
+        let _ = writeln!(text, "  {line}");
+    }
+    text
+}
+
+impl Step<'_> {
+    fn describe(&self, layout: &Layout) -> Vec<(Topic, String)> {
+        let about = |host: &AdoptedHost, line: String| {
+            let index = layout.targets.iter().position(|target| target.id == host.id);
+            (Topic::Host(index.unwrap_or_default()), format!("{}: {line}", host.candidate.name()))
+        };
+
+        match self {
+            Self::BackUp(_) => {
+                let line = "back up the store. Keep its members and keys, the CA, the network config and the \
+                    hosts' subnets";
+                vec![(Topic::Backup, line.to_owned())]
+            }
+            Self::Prepare(hosts) => {
+                hosts.iter().filter_map(|host| Some(about(host, describe_installation(host)?))).collect()
+            }
+            Self::Switch { host, switch, .. } => {
+                let lines = describe_switch(host, switch).into_iter().map(|line| about(host, line));
+                lines.chain([(Topic::Restarts, describe_restarts(switch.daemon.service, layout))]).collect()
+            }
+            Self::Record(_) => {
+                let line = format!(
+                    "the earlier certificates stay valid. The old units stay in place, and {DIR} gets copies \
+                     of the replaced settings and keys: `cli help adoption` says how to return to them"
+                );
+                vec![(Topic::Afterwards, line)]
+            }
+            Self::PlanRemainingWork(joining) => {
+                let mut text = "then plan and do the remaining work of `cli cluster up`, such as DNS and \
+                    daily backups\n"
+                    .to_owned();
+                text.extend(joining.iter().map(|(name, docker)| docker.describe(name)));
+                text.lines().map(|line| (Topic::Afterwards, line.trim().to_owned())).collect()
             }
         }
-
-        let switches = |service| self.hosts.iter().any(|host| host.switch(service).is_some());
-        if switches(Service::Store) {
-            text += if layout.store.members.len() < 3 {
-                "  restart the members one at a time. The store has fewer than three, and pauses meanwhile\n"
-            } else {
-                "  restart the members one at a time, so that the store keeps its quorum\n"
-            };
-        }
-        if switches(Service::Overlayd) {
-            text += "  restart overlayd on one host at a time. Containers keep running";
-            text += if self.may_pause_traffic(layout) {
-                ". Where overlayd itself forwards or encrypts their packets, they pause for some seconds\n"
-            } else {
-                ", and stay connected\n"
-            };
-        }
-        let _ = writeln!(
-            text,
-            "  the earlier certificates stay valid. The old units stay in place, and {DIR} gets copies of \
-             the replaced settings and keys: `cli help adoption` says how to return to them"
-        );
-        text
-    }
-
-    /// Returns whether some host may forward packets in a process that stops with the old unit.
-    fn may_pause_traffic(&self, layout: &Layout) -> bool {
-        let config = layout.store.network.as_deref().unwrap_or_default();
-        let is_udp = NetworkConfig::parse(config).is_ok_and(|config| config.backend.lease_type() == "udp");
-        is_udp
-            || Protection::in_text(config).contains(&Protection::Encryption)
-            || self.hosts.iter().any(|host| !host.candidate.machine.facts.has_vxlan)
     }
 }
 
-fn describe_host(host: &AdoptedHost) -> Vec<String> {
+fn describe_installation(host: &AdoptedHost) -> Option<String> {
     let machine = &host.candidate.machine;
-    let mut lines = Vec::new();
-    if machine.needs_binaries() {
-        let replaces = if machine.facts.weft.sums.is_empty() { "" } else { ", in place of those in /usr" };
-        lines.push(format!("install the binaries and units of Weft {VERSION}{replaces}"));
-    }
+    let replaces = if machine.facts.weft.sums.is_empty() { "" } else { ", in place of those in /usr" };
+    machine.needs_binaries().then(|| format!("install the binaries and units of Weft {VERSION}{replaces}"))
+}
 
-    for switch in &host.switches {
-        lines.extend(describe_switch(host, switch));
-    }
-    if host.switch(Service::Store).is_some() && !host.record.server_names.is_empty() {
-        lines.push(format!(
-            "keep {} in its member's certificate",
-            to_line(&host.record.server_names.join(", "))
-        ));
-    }
-    if host.switch(Service::Overlayd).is_some() {
-        lines.extend(describe_docker(host));
-    }
-    lines
+fn describe_restarts(service: Service, layout: &Layout) -> String {
+    let text = match service {
+        Service::Store if layout.store.members.len() < 3 => {
+            "restart the members one at a time. The store has fewer than three, and pauses meanwhile"
+        }
+        Service::Store => "restart the members one at a time, so that the store keeps its quorum",
+        Service::Overlayd if may_pause_traffic(layout) => {
+            "restart overlayd on one host at a time. Containers keep running. Where overlayd itself forwards \
+             or encrypts their packets, they pause for some seconds"
+        }
+        Service::Overlayd => {
+            "restart overlayd on one host at a time. Containers keep running, and stay connected"
+        }
+    };
+    text.to_owned()
+}
+
+/// Returns whether some host may forward packets in a process that stops with the old unit.
+fn may_pause_traffic(layout: &Layout) -> bool {
+    let config = layout.store.network.as_deref().unwrap_or_default();
+    let is_udp = NetworkConfig::parse(config).is_ok_and(|config| config.backend.lease_type() == "udp");
+    is_udp
+        || Protection::in_text(config).contains(&Protection::Encryption)
+        || layout.targets.iter().any(|target| !target.machine.facts.has_vxlan)
 }
 
 fn describe_switch(host: &AdoptedHost, switch: &PlannedSwitch) -> Vec<String> {
@@ -154,6 +178,13 @@ fn describe_switch(host: &AdoptedHost, switch: &PlannedSwitch) -> Vec<String> {
     if !certificates.is_empty() {
         lines.push(format!("its own keys and certificates in /etc/weft/ssl: {}", certificates.join(", ")));
     }
+
+    let names = &host.record.server_names;
+    if service == Service::Overlayd {
+        lines.extend(describe_docker(host));
+    } else if !names.is_empty() {
+        lines.push(format!("keep {} in its member's certificate", to_line(&names.join(", "))));
+    }
     lines
 }
 
@@ -175,20 +206,4 @@ fn describe_docker(host: &AdoptedHost) -> Option<String> {
         let _ = write!(line, ". It stops reading {}", installation.docker_subnet_files.join(" and "));
     }
     Some(line)
-}
-
-/// Returns the lines that say why the plan restarts Docker.
-pub(crate) fn docker_restart_reason(layout: &Layout) -> String {
-    let mut text = String::new();
-    for target in layout.targets.iter().filter(|target| target.work.docker.restart) {
-        let reason = if target.is_outside_overlay() {
-            "every host of the cluster is in the overlay, and Docker takes its subnet only when it starts"
-        } else if target.work.docker.settings.is_some() {
-            "`cli deploy` needs DNS and the network weft, which takes half of docker0's addresses"
-        } else {
-            "it does not run with the network's current settings"
-        };
-        let _ = writeln!(text, "  {}: Docker restarts because {reason}", target.host.name);
-    }
-    text
 }

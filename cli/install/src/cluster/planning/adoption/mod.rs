@@ -1,15 +1,16 @@
 //! Plans `cli cluster adopt`. These modules perform no I/O.
 //!
 //! An adoption first *switches* each running daemon to its packaged unit, with a certificate that identifies
-//! its host. The hosts then look like those of an interrupted `cli cluster up`, whose steps do the rest. To
-//! show both parts in one plan, this module computes the [`Layout`] that will exist between them.
+//! its host. The hosts then look like those of an interrupted `cli cluster up`, which inspects them again and
+//! does the rest.
 //!
 //! | Module | Responsibility |
 //! |---|---|
 //! | [`identify`] | Matches the machines to the store's members and leases |
 //! | [`obstacles`] | Finds what the adoption would break or lose |
 //! | [`settings`] | Computes the environment files of the packaged units |
-//! | [`describe`] | Formats the plan |
+//! | [`steps`] | Lists the steps |
+//! | [`describe`] | Formats the steps |
 //! | [`record`] | Keeps what later commands must know about the earlier certificates |
 
 mod describe;
@@ -17,28 +18,27 @@ mod identify;
 mod obstacles;
 pub(crate) mod record;
 mod settings;
+mod steps;
 #[cfg(test)]
 mod tests;
 
 use cli_common::hosts::{self, Entry, Host, Roster};
 use cli_protocol::cluster::{
-    adoption::{Daemon, ExistingStore, Installation, RECORD, Record},
-    dockerd::{self, Setup},
+    adoption::{Daemon, ExistingStore, Installation, Record},
     files,
-    wire::{Installed, Service},
+    wire::Service,
 };
 use cli_ssh::finding::Finding;
 use overlay_api::wire::env::{Previous, SubnetFile};
 use overlay_types::Family;
 use pki::identity::HostId;
 
-pub(crate) use self::describe::docker_restart_reason;
+pub(crate) use self::{describe::describe, obstacles::unsupported_releases, steps::Step};
 use super::{
     checks,
     credentials::{Credentials, TrustedCas},
     inspected::InspectedHost,
     layout::{Layout, Status},
-    plan::VERSION,
     recognize::Survey,
     target::Target,
 };
@@ -79,7 +79,6 @@ pub(crate) struct PlannedSwitch {
 #[derive(Debug, Clone)]
 pub(crate) struct AdoptedHost {
     pub(crate) id: HostId,
-    /// The host as it is now.
     pub(crate) candidate: Candidate,
     pub(crate) switches: Vec<PlannedSwitch>,
     pub(crate) record: Record,
@@ -95,6 +94,21 @@ impl AdoptedHost {
 #[derive(Debug, Clone)]
 pub(crate) struct Adoption {
     pub(crate) hosts: Vec<AdoptedHost>,
+}
+
+impl Adoption {
+    /// Returns whether a finding of the ordinary preflight checks may only mean that a host is not adopted
+    /// yet. The checks run again after the switches.
+    pub(crate) fn resolves(&self, finding: &Finding) -> bool {
+        let Some(host) = self.hosts.iter().find(|host| host.candidate.name() == finding.host) else {
+            return false;
+        };
+        match finding.check {
+            "taken" | "space" => true,
+            "docker" | "names" | "address" => host.candidate.daemon(Service::Overlayd).is_some(),
+            _ => false,
+        }
+    }
 }
 
 /// Returns a problem that `--ignore` cannot override, because the adoption would lose or break something.
@@ -117,7 +131,7 @@ pub(crate) fn reported_obstacles(candidates: &[Candidate]) -> Vec<Finding> {
     findings
 }
 
-/// Returns the switches, and the layout of the cluster after them. The ids of the hosts derive from `seed`.
+/// Returns the switches, and the layout of the cluster. The ids of the hosts derive from `seed`.
 ///
 /// # Errors
 /// Returns the obstacles.
@@ -164,18 +178,18 @@ pub(crate) fn plan(
     let mut adoption = Adoption { hosts: Vec::new() };
     let mut targets = Vec::new();
     for (entry, candidate, credentials) in identified {
-        let mut machine = candidate.machine.clone();
         if !candidate.is_managed() {
             let switches = switches(&entry, candidate, &credentials, &all, store);
             let record = record::of_host(&entry.host, candidate, candidates);
-            let host = AdoptedHost { id: entry.id, candidate: candidate.clone(), switches, record };
-            machine = after_switches(&host, store);
-            adoption.hosts.push(host);
+            adoption.hosts.push(AdoptedHost { id: entry.id, candidate: candidate.clone(), switches, record });
         }
-        targets.push(Target::new(&entry, machine, credentials));
+        targets.push(Target::new(&entry, candidate.machine.clone(), credentials));
     }
 
-    let installed = adoption.hosts.iter().filter(|host| host.candidate.machine.needs_binaries());
+    // The ordinary preflight checks report a read-only directory.
+    let is_packaged =
+        |machine: &InspectedHost| machine.needs_binaries() && machine.facts.weft.package.is_some();
+    let installed = adoption.hosts.iter().filter(|host| is_packaged(&host.candidate.machine));
     let installed =
         installed.filter_map(|host| Some((&roster.entry(host.id)?.host, &host.candidate.machine)));
     let mut findings = checks::replaceable(&installed.collect::<Vec<_>>());
@@ -254,55 +268,6 @@ fn switches(
         }
     }
     planned
-}
-
-/// Returns a machine as it will be inspected after the installation and the switches.
-fn after_switches(host: &AdoptedHost, store: &ExistingStore) -> InspectedHost {
-    let Candidate { machine, installation } = &host.candidate;
-    let mut after = machine.clone();
-    let facts = &mut after.facts;
-
-    if machine.needs_binaries() {
-        facts.weft = Installed {
-            version: Some(format!("cli {VERSION}")),
-            backup_timer: facts.weft.backup_timer.clone().or(Some("disabled".to_owned())),
-            ..facts.weft.clone()
-        };
-    }
-    facts.weft.files.extend([files::HOSTS, RECORD].map(|path| (path.to_owned(), String::new())));
-
-    for PlannedSwitch { daemon, settings, .. } in &host.switches {
-        let service = daemon.service;
-        facts
-            .conflicting_services
-            .retain(|name| daemon.own_unit.as_ref().is_none_or(|unit| unit.name != *name));
-        facts.weft.running.push(service.name().to_owned());
-        facts.weft.has_data |= service == Service::Store;
-        facts.weft.files.insert(files::env_file(service).to_owned(), settings.clone());
-
-        let watched =
-            files::WATCHED.iter().filter(|(owner, _)| *owner == service).flat_map(|(_, names)| *names);
-        let values =
-            watched.filter_map(|name| Some(((*name).to_owned(), files::variable(settings, name)?.into())));
-        facts.weft.in_force.extend(values);
-    }
-
-    if host.switch(Service::Overlayd).is_some() {
-        let subnet_env = subnet_env_after_switch(machine);
-        if let Some(docker) = &mut facts.docker {
-            *docker = installation.released(docker);
-            if let Setup::DropIns(command_drop_in) = Setup::determine(docker, &subnet_env) {
-                docker.command_drop_in = command_drop_in;
-                facts.weft.files.insert(dockerd::DROP_IN.to_owned(), "[Service]".to_owned());
-            }
-        }
-        facts.weft.files.insert(files::SUBNET_ENV.to_owned(), subnet_env);
-        facts
-            .weft
-            .files
-            .extend(store.state.network.clone().map(|config| (files::CONFIG_IN_USE.into(), config)));
-    }
-    after
 }
 
 /// Returns the host's `subnet.env` in overlayd's own form. `mk-docker-opts.sh` may have replaced that with

@@ -13,9 +13,8 @@ use weft_common::flags::parse_bool;
 use super::{Candidate, obstacle, subnet_env_after_switch};
 use crate::cluster::planning::{
     credentials::{Credentials, certificates},
-    plan::VERSION,
     recognize::listens_at,
-    releases,
+    releases::{self, VERSION},
 };
 
 /// Returns the certificate of the one CA that all daemons trust.
@@ -189,4 +188,15 @@ pub(super) fn of_releases(candidates: &[Candidate]) -> Vec<Finding> {
         findings.push(Finding::problem("version", candidate.name(), text));
     }
     findings
+}
+
+/// Reports the hosts that run a release which is too old, or that would keep one.
+pub(crate) fn unsupported_releases(candidates: &[Candidate]) -> Vec<Finding> {
+    let check = |Candidate { machine, installation }: &Candidate| {
+        let running = installation.daemons.iter().map(|daemon| daemon.version.as_str());
+        let mut versions = running.chain(releases::installed(machine));
+        let version = versions.find(|version| releases::is_too_old(version))?;
+        Some(releases::refusal(machine, version, "replace its binaries as `cli help upgrading` describes"))
+    };
+    candidates.iter().filter_map(check).collect()
 }

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, net::Ipv4Addr};
 
 use cli_protocol::cluster::{
-    adoption::OwnUnit,
+    adoption::{OwnUnit, RECORD},
     store_wire::{Enforcement, Member, StoreState},
     wire::{Address, Container, Docker, DockerOption, Facts},
 };
@@ -15,10 +15,7 @@ use pki::{
 use time::OffsetDateTime;
 
 use super::*;
-use crate::cluster::planning::{
-    dns::Scope,
-    plan::{self, OptionalFeatures},
-};
+use crate::cluster::planning::dns::{self, Scope};
 
 const NETWORK: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 
@@ -134,36 +131,17 @@ impl Site {
     }
 }
 
-fn with_work(mut layout: Layout, scope: Scope) -> Layout {
-    let features = OptionalFeatures {
-        backups: true,
-        metrics: None,
-        discovery: None,
-        restrict_workers: true,
-        scope,
-        include_existing_hosts: true,
-    };
-    plan::assign_work(&mut layout, features);
-    assert_eq!(plan::assign_docker_restarts(&mut layout, false, false), []);
-    layout
-}
-
 #[test]
 fn members_and_containers_are_kept() {
-    let (adoption, layout) = tutorial().plan().unwrap();
-    let layout = with_work(layout, Scope::WithoutStops);
+    let site = tutorial();
+    let (adoption, layout) = site.plan().unwrap();
+    assert!(layout.targets.iter().all(|target| target.host.is_store));
 
-    for Target { host, work, machine, .. } in &layout.targets {
-        assert!(host.is_store);
-        assert!(!work.new_member);
-        assert!(!work.docker.restart);
-        assert!(work.dns.serve);
-        assert_eq!(work.dns.settings, None);
-        assert_eq!(work.start_overlayd, host.name == "web1");
-        assert_eq!(machine.facts.conflicting_services, [""; 0]);
-    }
+    let steps = adoption.steps(&layout, &site.candidates[0], true);
+    assert!(!steps.iter().any(Step::stops_containers));
 
-    let text = adoption.describe(&layout);
+    let text = describe(&steps, &layout);
+    assert_eq!(text.matches("restart the members one at a time").count(), 1);
     for line in [
         "web2: replace etcd.service (/opt/etcd) with store.service\n",
         "web2: carry over --listen-client-urls, --name to /etc/weft/store.env\n",
@@ -177,10 +155,31 @@ fn members_and_containers_are_kept() {
 }
 
 #[test]
-fn restart_of_docker_has_a_reason() {
-    let layout = with_work(tutorial().plan().unwrap().1, Scope::Everywhere);
-    assert!(plan::stops_containers(&layout));
-    assert!(docker_restart_reason(&layout).starts_with("  web2: Docker restarts because `cli deploy` needs"));
+fn first_plan_names_the_containers_that_a_host_without_overlayd_loses() {
+    let mut site = tutorial();
+    let docker = site.candidates[1].machine.facts.docker.clone().unwrap();
+    site.candidates[0].machine.facts.docker =
+        Some(Docker { command: "/usr/bin/dockerd".to_owned(), options: Vec::new(), ..docker });
+
+    let (adoption, layout) = site.plan().unwrap();
+    let steps = adoption.steps(&layout, &site.candidates[0], true);
+    assert!(steps.iter().any(Step::stops_containers));
+    assert!(describe(&steps, &layout).contains("web1: restart Docker, which stops a container"));
+}
+
+#[test]
+fn ordinary_checks_do_not_take_the_old_units_for_problems() {
+    let mut site = tutorial();
+    for candidate in &mut site.candidates {
+        candidate.machine.facts.systemd = Some(252);
+        candidate.machine.facts.has_firewall_tool = true;
+    }
+    site.candidates[2].machine.clock_skew_ms = 3_600_000;
+
+    let (adoption, layout) = site.plan().unwrap();
+    let mut problems = checks::hosts(&layout.machines());
+    problems.retain(|finding| finding.is_problem && !adoption.resolves(finding));
+    assert_eq!(problems.iter().map(|finding| finding.check).collect::<Vec<_>>(), ["clock"]);
 }
 
 #[test]
@@ -223,9 +222,11 @@ fn host_with_network_policies_keeps_them_and_gets_no_dns() {
         assert_eq!(site.setting(Service::Overlayd, name).unwrap(), expected);
     }
 
-    let layout = with_work(site.plan().unwrap().1, Scope::Everywhere);
-    let gets_dns: Vec<_> = layout.targets.iter().map(|target| target.work.dns.is_pending()).collect();
-    assert_eq!(gets_dns, [true, false, true]);
+    let mut machine = site.candidates[1].machine.clone();
+    assert!(dns::Work::new(&machine, Scope::Everywhere).is_pending());
+    let settings = site.plan().unwrap().0.hosts[1].switch(Service::Overlayd).unwrap().settings.clone();
+    machine.facts.weft.files.insert(files::OVERLAYD_ENV.to_owned(), settings);
+    assert!(!dns::Work::new(&machine, Scope::Everywhere).is_pending());
 }
 
 #[test]
@@ -321,10 +322,8 @@ fn only_names_that_the_ca_has_signed_are_kept() {
 
 #[test]
 fn a_release_before_0_7_0_is_refused_whether_it_runs_or_is_only_installed() {
-    use crate::cluster::planning::releases::unsupported_for_adoption;
-
     let mut site = tutorial();
-    assert_eq!(unsupported_for_adoption(&site.candidates), []);
+    assert_eq!(unsupported_releases(&site.candidates), []);
 
     "0.6.0".clone_into(&mut site.daemon(Service::Overlayd).version);
     let packaged = &mut site.candidates[2].machine.facts.weft;
@@ -333,7 +332,7 @@ fn a_release_before_0_7_0_is_refused_whether_it_runs_or_is_only_installed() {
     // The adoption replaces binaries that neither run nor belong to a package.
     site.candidates[0].machine.facts.weft.version = Some("cli 0.5.0".to_owned());
 
-    let findings = unsupported_for_adoption(&site.candidates);
+    let findings = unsupported_releases(&site.candidates);
     let hosts: Vec<&str> = findings.iter().map(|finding| finding.host.as_str()).collect();
     assert_eq!(hosts, ["web2", "web3"]);
     assert!(findings.iter().all(|finding| finding.is_fatal));

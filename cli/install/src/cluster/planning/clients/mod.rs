@@ -22,6 +22,7 @@ use pki::{identity::Revocation, inspect::Certificate};
 use self::foreign::Home;
 use super::{
     layout::{Layout, Status},
+    step::{Plan, Step},
     target::Target,
 };
 
@@ -53,7 +54,7 @@ pub(crate) struct Removals {
 }
 
 impl Removals {
-    pub(crate) fn of(layout: &Layout) -> Self {
+    pub(crate) fn of(layout: &Layout, plan: &Plan) -> Self {
         let mut removals = Self::default();
         // Without a quorum nothing is removed, and removing the last host ends the store on purpose.
         if layout.status != Status::Working || layout.roster.hosts.is_empty() {
@@ -75,15 +76,18 @@ impl Removals {
             }
         }
 
+        let retired = plan.hosts(|step| matches!(step, Step::RetireMembers(_)));
+        let revoked = plan.hosts(|step| matches!(step, Step::RevokeOldKeys(_)));
         for target in &layout.targets {
-            if target.work.retire_member {
+            if retired.contains(&target.id) {
                 removals.members.push(target.host.clone());
             }
             if let Some(entry) = layout.roster.entry(target.id)
-                && target.work.revoke_old_keys
+                && revoked.contains(&target.id)
             {
+                let gets_key = plan.certificates(target.id).is_some_and(|new| new.restricts);
                 let mut old = entry.keys.clone();
-                old.retain(|key| target.work.restrict || !target.credentials.keys().contains(key));
+                old.retain(|key| gets_key || !target.credentials.keys().contains(key));
                 old.retain(|key| !layout.roster.is_shared(key, entry.id));
                 removals
                     .revoked
@@ -273,13 +277,17 @@ impl Clients {
     }
 }
 
-/// Returns the names of the targets that get a `server` certificate while two CAs are trusted.
-pub(crate) fn new_servers<'a>(layout: &Layout, targets: impl IntoIterator<Item = &'a Target>) -> Vec<String> {
+/// Returns the names of the targets that get a `server` certificate while two CAs are trusted. Each target
+/// comes with the names of its new certificates.
+pub(crate) fn new_servers<'a>(
+    layout: &Layout,
+    targets: impl Iterator<Item = (&'a Target, &'a Vec<&'static str>)>,
+) -> Vec<String> {
     if layout.trusted().count() < 2 {
         return Vec::new();
     }
-    let certified = targets.into_iter().filter(|target| target.work.certificates.contains(&"server"));
-    certified.map(|target| target.host.name.clone()).collect()
+    let certified = targets.filter(|(_, names)| names.contains(&"server"));
+    certified.map(|(target, _)| target.host.name.clone()).collect()
 }
 
 /// Returns whether the client has a certificate from `new_ca`.

@@ -7,24 +7,30 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{
     exit::Exit,
-    hosts::{self, Host, Roster},
+    hosts::{self, Roster},
     output::with_causes,
     run::Output,
 };
 use cli_protocol::cluster::{
-    files,
+    files, requests,
     store_wire::{StoreChange, StoreState},
-    wire::{Diagnosis, Service},
+    wire::{AllowRule, Diagnosis},
 };
 use cli_ssh::{finding::Finding, screen::Screen};
 use futures_util::future::join_all;
+use pki::identity::HostId;
 
 use crate::cluster::{
     planning::{
-        adoption::record, discovery::Discovery, inspected::InspectedHost, layout::Layout, plan::newest_crl,
-        ports, target::Target, tunnel,
+        layout::Layout,
+        plan::newest_crl,
+        ports,
+        step::{OverlaySettings, RuntimeSetup},
+        target::{Hosts, PerHost, Target},
     },
-    remote::{Operation, Remote},
+    probes,
+    remote::Remote,
+    session::Session,
 };
 
 /// How long requests to the store are retried while it may be electing a leader, in seconds.
@@ -32,17 +38,20 @@ const RETRY_TIMEOUT_S: u64 = 15;
 
 /// The state that the steps share.
 pub(crate) struct Cluster<'a, R> {
+    pub(crate) session: &'a Session<'a, R>,
+    /// The state from which the plan was made.
+    pub(crate) layout: &'a Layout,
     pub(crate) remote: &'a R,
     pub(crate) screen: &'a Screen,
     /// The list of all hosts of the cluster, including unreachable ones.
     pub(crate) roster: Roster,
-    /// The revision of the roster from which the plan was made.
-    revision: i64,
     /// The hosts that the command is still working on. [`Self::for_each_target`] drops a host when its step
     /// fails.
     pub(crate) targets: Vec<Target>,
     /// The departing hosts that still have their files.
     pub(crate) departures: Vec<Target>,
+    /// The store hosts whose members have not been added yet.
+    pub(crate) without_member: Hosts,
     /// The URL to use during a restore, while the store does not listen at its usual URLs.
     pub(crate) endpoint_override: Option<String>,
     /// The hosts on which a step has failed.
@@ -56,75 +65,17 @@ pub(crate) fn format_host_count(count: usize) -> String {
     cli_common::section::plural(count, "host")
 }
 
-impl Target {
-    pub(crate) async fn apply(&self, remote: &impl Remote, operation: Operation<'_>) -> Result<()> {
-        remote.apply(&self.host, &self.machine, operation).await
-    }
-
-    pub(crate) async fn restart_overlayd(&self, remote: &impl Remote) -> Result<()> {
-        self.apply(remote, Operation::Restart(Service::Overlayd)).await?;
-        self.apply(remote, Operation::VerifyTunnel).await
-    }
-
-    /// Inspects the host again, and returns its current state.
-    pub(crate) async fn inspect_again(&self, remote: &impl Remote) -> Result<InspectedHost> {
-        let inspected = remote.inspect(std::slice::from_ref(&self.machine.ssh)).await.pop();
-        inspected.context("it was not inspected")?
-    }
-
-    /// Stops the cluster's services on the host, moves its files aside, and verifies both.
-    pub(crate) async fn take_down(&self, remote: &impl Remote) -> Result<()> {
-        self.apply(remote, Operation::TearDown).await?;
-        let machine = self.inspect_again(remote).await?;
-        for service in ["store", "overlayd"] {
-            ensure!(!machine.runs(service), "{service} is still running");
-        }
-        ensure!(!machine.has_data() && machine.file(files::HOSTS).is_none(), "its files are still in place");
-        Ok(())
-    }
-
-    /// Closes the host's firewall ports and calls [`Self::take_down`], for a host that does not rejoin
-    /// immediately. The ports are closed first, because no command would find the host after its files have
-    /// been moved.
-    pub(crate) async fn leave(&self, remote: &impl Remote) -> Result<()> {
-        self.apply(remote, Operation::ClosePorts).await?;
-        self.take_down(remote).await
-    }
-
-    /// Calls [`Self::leave`] for a host that is removed, and so must not keep any secret of the cluster.
-    pub(crate) async fn leave_for_good(&self, remote: &impl Remote) -> Result<()> {
-        self.apply(remote, Operation::DeleteSecrets).await?;
-        if let Some(path) = &record::ca_key(&self.machine) {
-            self.apply(remote, Operation::Delete { path }).await?;
-        }
-        self.leave(remote).await
-    }
-
-    /// Writes a file on the host, unless it already has these contents.
-    pub(crate) async fn write(
-        &mut self,
-        remote: &impl Remote,
-        path: &str,
-        mode: u32,
-        contents: &str,
-    ) -> Result<()> {
-        if self.machine.file(path) != Some(contents) {
-            self.apply(remote, Operation::Write { path, mode, contents }).await?;
-            self.machine.facts.weft.files.insert(path.to_owned(), contents.to_owned());
-        }
-        Ok(())
-    }
-}
-
 impl<'a, R: Remote> Cluster<'a, R> {
-    pub(crate) fn new(remote: &'a R, screen: &'a Screen, layout: &Layout) -> Self {
+    pub(crate) fn new(session: &'a Session<'a, R>, layout: &'a Layout) -> Self {
         Self {
-            remote,
-            screen,
+            session,
+            layout,
+            remote: session.remote,
+            screen: session.screen,
             roster: layout.roster.clone(),
-            revision: layout.store.revision,
             targets: layout.targets.clone(),
             departures: layout.departures.clone(),
+            without_member: Hosts::new(),
             endpoint_override: None,
             unfinished: BTreeSet::new(),
             has_failed: false,
@@ -165,6 +116,41 @@ impl<'a, R: Remote> Cluster<'a, R> {
             "every host has failed. Run the same command again when this is fixed"
         );
         Ok(count)
+    }
+
+    /// Works like [`Self::for_each_target`] on the hosts in `work`, and passes each its part.
+    pub(crate) async fn on_hosts<T>(
+        &mut self,
+        work: &PerHost<T>,
+        step: impl AsyncFn(&mut Target, &T) -> Result<()>,
+    ) -> Result<usize> {
+        let run = async |target: &mut Target| {
+            let part = &work[&target.id];
+            step(target, part).await
+        };
+        self.for_each_target(|target| work.contains_key(&target.id), run).await
+    }
+
+    /// Runs a step that needs the store on one host. Returns whether it has succeeded. If not, the host is
+    /// reported and dropped from the targets.
+    pub(super) async fn on_host(
+        &mut self,
+        id: HostId,
+        step: impl AsyncFn(&Self, &mut Target) -> Result<()>,
+    ) -> Result<bool> {
+        let Some(index) = self.targets.iter().position(|target| target.id == id) else { return Ok(false) };
+        let mut target = self.targets[index].clone();
+        let failure = step(&*self, &mut target).await.err().map(|error| with_causes(&error));
+        self.targets[index] = target;
+
+        let Some(why) = failure else { return Ok(true) };
+        self.for_each_target(|target| target.id == id, async |_| Err(anyhow!("{why}"))).await?;
+        Ok(false)
+    }
+
+    /// Returns the ids of those of these hosts that are still targets, in the targets' order.
+    pub(super) fn remaining(&self, is_chosen: impl Fn(&HostId) -> bool) -> Vec<HostId> {
+        self.targets.iter().map(|target| target.id).filter(is_chosen).collect()
     }
 
     /// Prints a failure. The command continues, and ends with exit code 1.
@@ -222,19 +208,27 @@ impl<'a, R: Remote> Cluster<'a, R> {
         }
     }
 
+    /// Reads the store's state, which need not have a quorum.
+    pub(super) async fn query_store(&self, through: &Target, endpoints: &[String]) -> Result<StoreState> {
+        through.request(self.remote, requests::ReadStore { endpoints: endpoints.to_vec() }).await
+    }
+
     /// Reads the store's state with a quorum read.
     pub(crate) async fn read_store(&self) -> Result<StoreState> {
         self.with_store_retrying(async |through, endpoints| {
-            let store = self.remote.read_store(&through.machine, endpoints).await?;
+            let store = self.query_store(through, endpoints).await?;
             ensure!(store.has_quorum, "the store has no quorum");
             Ok(store)
         })
         .await
     }
 
+    /// Returns `false` if the change's precondition does not hold. After an error, the change may still have
+    /// been applied.
     pub(crate) async fn change_store(&self, change: StoreChange) -> Result<bool> {
         self.with_store_retrying(async |through, endpoints| {
-            self.remote.change_store(&through.machine, endpoints, &change).await
+            let request = requests::ChangeStore { endpoints: endpoints.to_vec(), change: change.clone() };
+            through.request(self.remote, request).await
         })
         .await
     }
@@ -243,7 +237,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
     pub(crate) async fn record_roster(&self) -> Result<()> {
         self.roster.check().map_err(|why| anyhow!("the list of hosts was not updated: {why}"))?;
         let json = self.roster.to_json();
-        let change = StoreChange::Roster { json: json.clone(), revision: self.revision };
+        let change = StoreChange::Roster { json: json.clone(), revision: self.layout.store.revision };
         // The comparison also fails if an earlier attempt succeeded and its response was lost.
         if !self.change_store(change).await? && self.read_store().await?.roster != Some(json) {
             bail!(
@@ -277,21 +271,19 @@ impl<'a, R: Remote> Cluster<'a, R> {
 
     /// Opens ports in the hosts' firewalls and tests them again. Returns the findings, and updates
     /// `path_mtu`.
-    pub(crate) async fn open_ports(&mut self, path_mtu: &mut Option<u16>) -> Result<Vec<Finding>> {
+    pub(super) async fn open_ports(
+        &mut self,
+        rules: &PerHost<Vec<AllowRule>>,
+        path_mtu: &mut Option<u16>,
+    ) -> Result<Vec<Finding>> {
         let remote = self.remote;
-        let open = async |target: &mut Target| match target.machine.facts.firewall {
-            Some(firewall) => {
-                target.apply(remote, Operation::OpenPorts(firewall, &target.work.firewall_rules)).await
-            }
-            None => Ok(()),
-        };
-        if self.for_each_target(|target| !target.work.firewall_rules.is_empty(), open).await? == 0 {
+        if self.on_hosts(rules, async |target, rules| target.open_ports(remote, rules).await).await? == 0 {
             return Ok(Vec::new());
         }
         let machines: Vec<_> = self.targets.iter().map(|target| (&target.host, &target.machine)).collect();
-        let probes = remote.test_ports(&machines).await?;
-        let is_open = |Target { host, work, .. }: &&Target| {
-            !work.firewall_rules.is_empty() && !probes.iter().any(|probes| probes.is_blocked_at(host))
+        let probes = probes::test_ports(remote, &machines).await?;
+        let is_open = |Target { id, host, .. }: &&Target| {
+            rules.contains_key(id) && !probes.iter().any(|probes| probes.is_blocked_at(host))
         };
         let count = self.targets.iter().filter(is_open).count();
         if count > 0 {
@@ -304,27 +296,25 @@ impl<'a, R: Remote> Cluster<'a, R> {
         Ok(findings)
     }
 
-    /// Removes the firewall rules that no host needs any more.
-    pub(crate) async fn remove_stale_rules(&mut self) -> Result<()> {
-        let remote = self.remote;
-        let remove = async |target: &mut Target| {
-            target.apply(remote, Operation::RemoveRules(&target.work.stale_rules)).await
+    pub(super) async fn remove_rules(&mut self, rules: &PerHost<Vec<AllowRule>>) -> Result<()> {
+        let session = self.session;
+        let remove = async |target: &mut Target, rules: &Vec<AllowRule>| {
+            let request = requests::RemoveRules { rules: rules.clone() };
+            target
+                .request(session.remote, request)
+                .await
+                .map(|failures| session.report(&target.host, &failures))
         };
-        self.for_each_target(|target| !target.work.stale_rules.is_empty(), remove).await.map(drop)
+        self.on_hosts(rules, remove).await.map(drop)
     }
 
-    /// Installs the binaries where they are missing.
-    pub(crate) async fn install(&mut self) -> Result<()> {
+    pub(super) async fn install(&mut self, hosts: &Hosts) -> Result<()> {
         let remote = self.remote;
-        if self.targets.iter().any(|target| target.work.install) {
+        if !hosts.is_empty() {
             self.screen.progress("copying the binaries");
         }
-        let count = self
-            .for_each_target(
-                |target| target.work.install,
-                async |target| target.apply(remote, Operation::Install).await,
-            )
-            .await?;
+        let install = async |target: &mut Target| target.install(remote).await;
+        let count = self.for_each_target(|target| hosts.contains(&target.id), install).await?;
         if count > 0 {
             self.screen.step(&format!("the binaries are installed on {}", format_host_count(count)));
         }
@@ -340,7 +330,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
                 let text = "# The unfinished `cli cluster up` has declined encryption.\n";
                 return target.write(remote, path, 0o644, text).await;
             }
-            target.apply(remote, Operation::Delete { path }).await?;
+            target.delete(remote, path).await?;
             target.machine.facts.weft.files.remove(path);
             Ok(())
         };
@@ -350,34 +340,27 @@ impl<'a, R: Remote> Cluster<'a, R> {
     }
 
     /// Writes the store's endpoints and the list of hosts to each host.
-    pub(crate) async fn write_settings(&mut self) -> Result<()> {
+    pub(super) async fn write_settings(&mut self, settings: &PerHost<OverlaySettings>) -> Result<()> {
         let remote = self.remote;
         let all = self.roster.list();
         let crl = newest_crl(self.targets.iter().map(|target| &target.machine)).map(str::to_owned);
-        let write = async |target: &mut Target| {
+        let write = async |target: &mut Target, settings: &OverlaySettings| {
             if let Some(crl) = &crl {
                 target.write(remote, files::CRL, 0o644, crl).await?;
             }
-            for (path, mode, contents) in settings(target, &all) {
-                target.write(remote, path, mode, &contents).await?;
-            }
-            Ok(())
+            target.write_settings(remote, &all, settings).await
         };
-        self.for_each_target(|target| target.work.settings || target.work.update_host_list, write)
-            .await
-            .map(drop)
+        self.on_hosts(settings, write).await.map(drop)
     }
 
-    /// Starts or restarts overlayd on the hosts where it is not running, or where its settings or key have
-    /// changed.
-    pub(crate) async fn start_overlay(&mut self) -> Result<()> {
+    /// Starts or restarts overlayd on these hosts.
+    pub(super) async fn start_overlay(&mut self, hosts: &Hosts) -> Result<()> {
         let remote = self.remote;
-        let needs_restart = |target: &Target| target.work.restarts_overlayd();
-        if self.targets.iter().any(needs_restart) {
+        if !hosts.is_empty() {
             self.screen.progress("waiting until every host has a subnet");
         }
-        let count =
-            self.for_each_target(needs_restart, async |target| target.restart_overlayd(remote).await).await?;
+        let restart = async |target: &mut Target| target.restart_overlayd(remote).await;
+        let count = self.for_each_target(|target| hosts.contains(&target.id), restart).await?;
         if count > 0 {
             self.screen.step(&format!("network: containers have a subnet on {}", format_host_count(count)));
         }
@@ -386,25 +369,19 @@ impl<'a, R: Remote> Cluster<'a, R> {
 
     /// Configures the container runtimes for the subnet and DNS, one host at a time. A host where that fails
     /// stays a target, because it can still reach the store.
-    pub(crate) async fn configure_runtimes(&mut self) {
-        for target @ Target { work, machine, .. } in &self.targets {
-            let configure = async {
-                target.apply(self.remote, Operation::Docker(&work.docker)).await?;
-                if work.dns.is_pending() || work.docker.restart && machine.network_settings().is_some() {
-                    target.apply(self.remote, Operation::StartDns(&work.dns)).await?;
-                }
-                anyhow::Ok(())
-            };
-            if let Err(error) = configure.await {
+    pub(super) async fn configure_runtimes(&mut self, runtimes: &PerHost<RuntimeSetup>) {
+        for target in &self.targets {
+            let Some(setup) = runtimes.get(&target.id) else { continue };
+            if let Err(error) = target.configure_runtimes(self.session, setup).await {
                 self.screen.step(&format!("{}: {}", target.host.name, with_causes(&error)));
                 self.unfinished.insert(target.host.name.clone());
             }
         }
     }
 
-    pub(super) async fn diagnose(&self, diagnosis: Diagnosis) -> Result<Output> {
+    pub(super) async fn diagnose(&self, what: Diagnosis) -> Result<Output> {
         self.with_store(async |through, endpoints| {
-            self.remote.diagnose(&through.machine, endpoints, diagnosis).await
+            through.request(self.remote, requests::Diagnose { endpoints: endpoints.to_vec(), what }).await
         })
         .await
     }
@@ -439,33 +416,4 @@ impl<'a, R: Remote> Cluster<'a, R> {
         let is_skipped = |entry: &&hosts::Entry| self.targets.iter().all(|target| target.id != entry.id);
         self.roster.hosts.iter().filter(is_skipped).map(|entry| entry.host.name.clone()).collect()
     }
-}
-
-/// Returns the path, mode and contents of a host's settings files for overlayd and `cli`, and of its copy of
-/// the host list. The operator's own settings in these files are preserved.
-pub(crate) fn settings(
-    Target { host, machine, work, .. }: &Target,
-    all_hosts: &[Host],
-) -> Vec<(&'static str, u32, String)> {
-    let overlayd =
-        machine.file(files::OVERLAYD_ENV).unwrap_or(include_str!("../../../../../packaging/overlayd.env"));
-    let mut variables = vec![(files::ENDPOINTS, files::endpoints(all_hosts))];
-    variables.extend(tunnel::settings(host, &machine.facts));
-    variables.extend(work.dns.variable(machine));
-    variables.extend(machine.cni_setting());
-    variables.extend(work.discovery.as_ref().map(Discovery::variable));
-    variables.extend(work.maintenance.overlayd.iter().cloned());
-    if files::variable(overlayd, files::RESERVE_SUBNET).is_none() {
-        variables.push((files::RESERVE_SUBNET, true.to_string()));
-    }
-
-    let mut all_files = vec![(files::OVERLAYD_ENV, 0o640, files::with_variables(overlayd, "", &variables))];
-    if host.is_store {
-        let cli =
-            machine.file(files::CLI_ENV).unwrap_or(include_str!("../../../../../packaging/weft-cli.sh"));
-        let cli = files::with_variables(cli, "export ", &files::cli_settings(files::endpoints(all_hosts)));
-        all_files.push((files::CLI_ENV, 0o644, cli));
-    }
-    all_files.push((files::HOSTS, 0o644, hosts::print(all_hosts)));
-    all_files
 }

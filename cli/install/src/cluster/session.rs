@@ -3,23 +3,47 @@
 
 use std::{
     cell::{Cell, RefCell},
-    fs, io,
+    fmt, fs, io,
 };
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, bail};
 use cli_common::{
     exit::Exit,
     hosts::{self, Fingerprints, Host, KnownClusters, locate::Inventory},
-    replace,
+    output, replace,
 };
-use cli_protocol::cluster::files;
+use cli_protocol::cluster::{files, wire::PartialFailures};
 use cli_ssh::{finding::Finding, screen::Screen};
 
-use crate::cluster::{
+use super::{
     args::{ConsentArgs, HostsArgs},
     authority::CaDirs,
     planning::{dns::Scope, plan::OptionalFeatures, target::Target},
 };
+
+/// The error with which a command stops before it applies a plan. [`Session::conclude`] prints it.
+#[derive(Debug)]
+pub(crate) enum Refusal {
+    /// The checks have found problems, which are printed already.
+    Problems,
+    /// The text continues "Nothing was changed".
+    Because(String),
+    /// The inventory is that of another cluster. The text continues "Nothing was changed".
+    OtherCluster(String),
+    /// It is unclear which hosts are meant.
+    Usage(String),
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Problems => " on any host. Run the same command again when this is fixed.",
+            Self::Because(text) | Self::OtherCluster(text) | Self::Usage(text) => text,
+        })
+    }
+}
+
+impl std::error::Error for Refusal {}
 
 /// One run of a command.
 pub(crate) struct Session<'a, R> {
@@ -31,7 +55,7 @@ pub(crate) struct Session<'a, R> {
     pub(crate) bypassed_inventory: Option<Inventory>,
     pub(crate) authorities: CaDirs,
     /// The hosts that the latest inspection has found, by which a plan names its cluster.
-    pub(super) hosts: RefCell<Vec<Host>>,
+    pub(crate) hosts: RefCell<Vec<Host>>,
     /// A random seed that makes the ids of new hosts differ from all earlier ones.
     pub(crate) seed: [u8; 16],
     /// Whether the operator has agreed to a plan.
@@ -61,7 +85,7 @@ impl<'a, R> Session<'a, R> {
 
     /// Returns the features that `cli cluster up` sets up without being asked, except those that `--ignore`
     /// declines.
-    pub(super) fn default_features(&self) -> OptionalFeatures<'static> {
+    pub(crate) fn default_features(&self) -> OptionalFeatures<'static> {
         OptionalFeatures {
             backups: !self.args.ignores("timer"),
             metrics: None,
@@ -136,51 +160,69 @@ impl<'a, R> Session<'a, R> {
         findings.iter().any(|finding| finding.is_problem)
     }
 
-    /// Ends the command before its plan is applied. Prints "Nothing was changed", followed by `suffix`.
-    pub(crate) fn abort(&self, suffix: &str) -> Exit {
-        let (nothing, exit) = if self.is_confirmed.get() {
-            ("Nothing else", Exit::Failure)
-        } else {
-            ("Nothing", Exit::Unchanged)
+    /// Prints the findings for this many hosts, and refuses if a problem among them is not ignored.
+    pub(crate) fn accept_findings(&self, host_count: usize, mut findings: Vec<Finding>) -> Result<()> {
+        let has_problems = self.has_problems(&mut findings);
+        self.screen.print_check_results(host_count, &findings);
+        if has_problems {
+            bail!(Refusal::Problems);
+        }
+        Ok(())
+    }
+
+    /// Prints what a request has left undone on a host. The command continues, and exits with 1.
+    pub(crate) fn report(&self, host: &Host, PartialFailures(lines): &PartialFailures) {
+        for line in lines {
+            self.screen.fail(&format!("{}: {line}", host.name));
+        }
+    }
+
+    /// Prints a [`Refusal`], and returns its exit code. Any other result is returned as it is.
+    pub(crate) fn conclude(&self, result: Result<Exit>) -> Result<Exit> {
+        let refusal = match result {
+            Ok(exit) => return Ok(exit),
+            Err(error) => error.downcast::<Refusal>()?,
         };
-        self.screen.print(&format!("{nothing} was changed{suffix}"));
-        exit
+
+        let is_confirmed = self.is_confirmed.get();
+        if let Refusal::Usage(text) = &refusal {
+            output::print_stderr(text);
+        } else {
+            let nothing = if is_confirmed { "Nothing else" } else { "Nothing" };
+            self.screen.print(&format!("{nothing} was changed{refusal}"));
+        }
+        Ok(match refusal {
+            _ if is_confirmed => Exit::Failure,
+            Refusal::Problems | Refusal::Because(_) => Exit::Unchanged,
+            Refusal::OtherCluster(_) | Refusal::Usage(_) => Exit::Usage,
+        })
     }
 
-    /// Ends the command because of problems that have already been printed.
-    pub(crate) fn abort_on_problems(&self) -> Exit {
-        self.abort(" on any host. Run the same command again when this is fixed.")
-    }
-
-    /// Shows a plan and asks for confirmation. Returns the exit code if the command must stop.
-    pub(crate) fn confirm(
-        &self,
-        consent: &ConsentArgs,
-        plan: &str,
-        stops_containers: bool,
-    ) -> Result<Option<Exit>> {
+    /// Shows a plan, and refuses unless the operator confirms it.
+    pub(crate) fn confirm(&self, consent: &ConsentArgs, plan: &str, stops_containers: bool) -> Result<()> {
         self.print_plan(plan);
         self.ask(consent, stops_containers)
     }
 
-    pub(super) fn print_plan(&self, plan: &str) {
+    pub(crate) fn print_plan(&self, plan: &str) {
         let known = KnownClusters::new(self.authorities.0.as_deref());
         self.screen.print_plan(&self.inventory.describe(&self.hosts.borrow(), &known), plan);
     }
 
     /// Asks for confirmation of the plan that has been printed.
-    pub(super) fn ask(&self, consent: &ConsentArgs, stops_containers: bool) -> Result<Option<Exit>> {
-        if consent.yes && stops_containers && !consent.restart_docker {
-            let why = ": with --yes, containers are stopped only if you also pass --restart-docker.";
-            return Ok(Some(self.abort(why)));
-        }
-        Ok(match if consent.yes { Some(true) } else { self.screen.confirm()? } {
+    pub(crate) fn ask(&self, consent: &ConsentArgs, stops_containers: bool) -> Result<()> {
+        let answer = if consent.yes { Some(true) } else { self.screen.confirm()? };
+        let why = match answer {
+            _ if consent.yes && stops_containers && !consent.restart_docker => {
+                ": with --yes, containers are stopped only if you also pass --restart-docker."
+            }
             Some(true) => {
                 self.is_confirmed.set(true);
-                None
+                return Ok(());
             }
-            Some(false) => Some(self.abort(".")),
-            None => Some(self.abort(": cannot prompt for confirmation. Add --yes to continue.")),
-        })
+            Some(false) => ".",
+            None => ": cannot prompt for confirmation. Add --yes to continue.",
+        };
+        bail!(Refusal::Because(why.to_owned()))
     }
 }

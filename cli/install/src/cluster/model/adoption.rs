@@ -1,0 +1,247 @@
+//! Simulates clusters that were installed by hand, and tests their adoption with interruptions and faults.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, bail, ensure};
+use cli_common::exit::Exit::{Success, Unchanged};
+use cli_protocol::cluster::{
+    adoption::{Daemon, ExistingStore, Installation, OwnUnit, Switch, flags, staged_key},
+    files,
+    wire::{Facts, Service},
+};
+use rand::RngExt as _;
+
+use super::{
+    Simulation,
+    regressions::interrupt_and_rerun,
+    seeded::{MACHINES, seeds},
+    world::World,
+};
+use crate::cluster::planning::releases::VERSION;
+
+/// The parts of a machine that `cli cluster` has not set up.
+#[derive(Debug, Clone, Default)]
+pub(super) struct ManualSetup {
+    /// The services that run under the operator's own units.
+    own_units: Vec<Service>,
+    /// The simulated files that stand for those of the operator's units, which have other paths.
+    pub(super) own_files: BTreeSet<String>,
+    /// Whether the machine has the scripts that undo its adoption.
+    pub(super) is_prepared: bool,
+    unfinished: Option<Switch>,
+}
+
+fn own_unit(service: Service) -> String {
+    if service == Service::Store { "etcd" } else { "flanneld" }.to_owned()
+}
+
+impl ManualSetup {
+    /// Removes from `facts` what an inspection does not see under the operator's own units.
+    pub(super) fn conceal(&self, facts: &mut Facts) {
+        let weft = &mut facts.weft;
+        weft.files.retain(|path, _| !self.own_files.contains(path));
+        for &service in &self.own_units {
+            weft.running.retain(|name| name != service.name());
+            weft.outdated.retain(|name| name != service.name());
+            weft.has_data &= service != Service::Store;
+            facts.conflicting_services.push(own_unit(service));
+        }
+    }
+}
+
+impl World {
+    pub(super) fn find_daemons(&self, at: usize) -> Installation {
+        let machine = &self.machines[at];
+        let disk = &machine.disk;
+        let daemon = |service: Service, certificate: &str, names: &[&str]| {
+            let settings = machine.file(files::env_file(service));
+            let flag = |name: &&str| {
+                let value = files::variable(settings, &flags::variable(service, name))?;
+                Some(((*name).to_owned(), value.to_owned()))
+            };
+            let is_own = disk.manual.own_units.contains(&service);
+            Daemon {
+                service,
+                own_unit: is_own.then(|| OwnUnit { name: own_unit(service), files: Vec::new() }),
+                version: VERSION.to_owned(),
+                flags: names.iter().filter_map(flag).collect(),
+                authorities: vec![machine.file(files::CA).to_owned()],
+                certificate: machine.certificate(certificate).to_owned(),
+                ca_key: None,
+                state_dir: None,
+                network_config: disk.files.get(files::CONFIG_IN_USE).cloned(),
+            }
+        };
+
+        let mut daemons = Vec::new();
+        if disk.store.is_some() {
+            daemons.push(daemon(
+                Service::Store,
+                "server",
+                &["name", "listen-client-urls", "listen-peer-urls"],
+            ));
+        }
+        if disk.overlayd.is_some() {
+            daemons.push(daemon(Service::Overlayd, "overlay", &["iface", "ip-masq"]));
+        }
+        Installation { daemons, unfinished: disk.manual.unfinished.clone(), ..Installation::default() }
+    }
+
+    pub(super) fn read_existing_store(&self) -> Result<ExistingStore> {
+        let mut store = ExistingStore { state: self.store_state()?, ..ExistingStore::default() };
+        for &address in &self.store.leases {
+            store.leases.push((
+                format!("172.17.{}.0/24", self.index_of(address) + 1).parse().unwrap(),
+                address.into(),
+            ));
+        }
+        Ok(store)
+    }
+
+    pub(super) fn switch_daemon(&mut self, at: usize, switch: &Switch) -> Result<()> {
+        let service = switch.daemon.service;
+        for (index, machine) in self.machines.iter().enumerate() {
+            let is_cut_short = machine.disk.manual.unfinished.is_some();
+            assert!(
+                index == at || !is_cut_short,
+                "a daemon is stopped while one on {} is down",
+                machine.name
+            );
+        }
+        let before = self.machines[at].disk.clone();
+        assert!(before.manual.is_prepared, "the switch could not be undone");
+        assert!(before.binaries.is_some(), "there is no packaged unit");
+
+        if self.has_faults && self.rng.random_bool(0.15) {
+            let machine = &mut self.machines[at];
+            machine.login = None;
+            machine.disk.manual.unfinished = Some(switch.clone());
+            match service {
+                Service::Store => machine.disk.store = None,
+                Service::Overlayd => machine.disk.overlayd = None,
+            }
+            bail!("the connection is lost");
+        }
+
+        self.write(at, files::CA, &switch.ca);
+        self.write(at, files::env_file(service), &switch.settings);
+        for (name, pem) in &switch.certificates {
+            let [certificate, key] = files::certificate(name);
+            self.write(at, &certificate, pem);
+            let keys = &mut self.machines[at].disk.keys;
+            let staged = keys.remove(&staged_key(name)).expect("the certificate must be for a staged key");
+            keys.insert(key, staged);
+        }
+        let manual = &mut self.machines[at].disk.manual;
+        manual.own_units.retain(|own| *own != service);
+        manual.unfinished = None;
+
+        let started = self.start_switched(at, service);
+        assert_eq!(self.machines[at].disk.data, before.data, "the member must keep its data");
+        if started.is_err() {
+            // The host undoes a failed switch.
+            self.machines[at].disk = before;
+        }
+        started
+    }
+
+    fn start_switched(&mut self, at: usize, service: Service) -> Result<()> {
+        if service == Service::Overlayd {
+            return self.start_overlayd(at);
+        }
+        self.start_store(at);
+        ensure!(self.machines[at].disk.store.is_some(), "store does not start");
+        Ok(())
+    }
+}
+
+impl Simulation {
+    /// Installs a cluster by hand on the first `count` machines, and returns the command that adopts it. With
+    /// `has_own_units`, it looks like the etcd and flannel tutorial's, whose first host has no overlayd.
+    fn create_manual_cluster(&mut self, count: usize, has_own_units: bool) -> String {
+        self.create_legacy_cluster(count);
+        self.admins.iter().for_each(|admin| admin.set_inventory(&[]));
+        let world = &mut *self.world();
+        // The certificates from before an adoption stay valid when their host is removed.
+        world.issued.clear();
+
+        for machine in &mut world.machines[..count] {
+            let disk = &mut machine.disk;
+            disk.files.retain(|path, _| path != files::HOSTS && path != files::CRL);
+            disk.files.get_mut(files::OVERLAYD_ENV).unwrap().push_str("FLANNELD_IP_MASQ=true\n");
+            if has_own_units {
+                disk.binaries = None;
+                disk.manual.own_units.extend(disk.store.map(|_| Service::Store));
+                disk.manual.own_units.push(Service::Overlayd);
+                let is_own = |path: &&String| path.starts_with("/etc/");
+                disk.manual.own_files = disk.files.keys().filter(is_own).cloned().collect();
+            }
+        }
+
+        if has_own_units {
+            let master = &mut world.machines[0];
+            world.store.leases.remove(&master.address);
+            master.disk.overlayd = None;
+            master.disk.manual.own_units.retain(|service| *service == Service::Store);
+            let of_overlayd = [files::SUBNET_ENV, files::CONFIG_IN_USE, files::OVERLAYD_ENV];
+            master.disk.files.retain(|path, _| !of_overlayd.contains(&path.as_str()));
+        }
+        (1..=count).fold("adopt".to_owned(), |command, number| format!("{command} @{number}"))
+    }
+
+    fn member_ids(&self) -> Vec<u64> {
+        self.world().store.members.iter().map(|member| member.id).collect()
+    }
+}
+
+#[test]
+fn adoption_can_be_interrupted_at_every_step() {
+    for has_own_units in [true, false] {
+        for steps in 0.. {
+            let mut sim = Simulation::new(0, 4);
+            sim.world().machines[1].has_docker = true;
+            let adopt = sim.create_manual_cluster(4, has_own_units);
+            let members = sim.member_ids();
+
+            let has_ended = interrupt_and_rerun(&mut sim, &adopt, steps);
+            assert_eq!(sim.member_ids(), members);
+            if has_ended {
+                sim.expect(0, &adopt, Success, "nothing to do");
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn adoption_without_all_members_changes_nothing() {
+    let mut sim = Simulation::new(0, 3);
+    let adopt = sim.create_manual_cluster(3, true);
+    sim.expect(0, "up @1 @2 @3", Unchanged, "`cli cluster adopt`");
+    sim.expect(0, "adopt @1 @2", Unchanged, "name its host too");
+    sim.world().machines[2].has_ssh = false;
+    sim.expect(0, &adopt, Unchanged, "Connection timed out");
+}
+
+#[test]
+fn adopted_cluster_survives_any_history() {
+    for seed in seeds() {
+        let mut sim = Simulation::new(seed, MACHINES);
+        let count = sim.random_below(5) + 1;
+        let adopt = sim.create_manual_cluster(count, seed % 2 == 0);
+        let members = sim.member_ids();
+
+        sim.world().has_faults = true;
+        for _ in 0..4 {
+            let admin = sim.random_below(2);
+            let mut command = sim.start(admin, &adopt);
+            (0..sim.random_below(40)).find_map(|_| sim.step(admin, &mut command));
+        }
+        sim.world().has_faults = false;
+        sim.expect(0, &adopt, Success, "");
+        sim.assert_works();
+        assert_eq!(sim.member_ids(), members);
+
+        sim.run_random_history();
+    }
+}
