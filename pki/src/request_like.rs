@@ -3,9 +3,35 @@
 
 use serde_json::{Map, Value, json};
 
+use crate::issue::{IssueError, first_certificate};
 use crate::key::KeyKind;
-use crate::request::CertRequest;
+use crate::profile::CaConstraint;
+use crate::request::{CaOptions, CertRequest};
 use crate::x509;
+
+impl CertRequest {
+    /// Returns a request with the subject, the hosts and the basic constraints of the first certificate in a
+    /// PEM file. `file` names the input in error messages.
+    ///
+    /// # Errors
+    /// Fails if there is no readable certificate, or if a request cannot express its names.
+    pub fn from_certificate(file: &str, pem: &[u8]) -> Result<Self, IssueError> {
+        let bad = |why: String| IssueError::BadCertificate { file: file.to_owned(), why };
+        let der = first_certificate(file, pem)?;
+        let cert = x509::certificate(&der).map_err(|error| bad(error.to_string()))?;
+        let request = request_like(&der).and_then(|json| Self::parse(file, json.as_bytes()).ok());
+        let mut request = request.ok_or_else(|| IssueError::NoRequest { file: file.to_owned() })?;
+
+        let constraints = cert.basic_constraints().map_err(|error| bad(error.to_string()))?;
+        if let Some(constraints) = constraints.filter(|constraints| constraints.value.ca) {
+            let limit = constraints.value.path_len_constraint.map(u8::try_from).transpose();
+            let max_path_len = limit.map_err(|_| bad("its path length is out of range".to_owned()))?;
+            request.ca =
+                Some(CaOptions { constraint: CaConstraint { max_path_len }, ..CaOptions::default() });
+        }
+        Ok(request)
+    }
+}
 
 /// Returns CSR JSON with the subject, subject alternative names and key type of a DER certificate. Returns
 /// `None` if the format cannot express them.
@@ -56,7 +82,7 @@ mod tests {
     use time::macros::datetime;
 
     use super::*;
-    use crate::issue::{first_certificate, self_signed_server};
+    use crate::issue::self_signed_server;
     use crate::key::PrivateKey;
     use crate::profile::Profile;
     use crate::serial::Serial;

@@ -8,6 +8,7 @@ use x509_parser::extensions::ParsedExtension;
 
 use crate::host::Host;
 use crate::key::to_pem;
+use crate::request::Subject;
 use crate::{name, x509};
 
 /// A signing request whose signature proves that the requester has the key.
@@ -59,6 +60,13 @@ pub enum SigningRequestError {
 }
 
 impl SigningRequest {
+    /// Replaces those attributes of the requested subject that `subject` has, and keeps the others.
+    pub fn override_subject(&mut self, subject: &Subject) {
+        for (kind, value) in subject.to_distinguished_name().iter() {
+            self.subject.push(kind.clone(), value.clone());
+        }
+    }
+
     /// Parses the first request of a PEM file. `file` names the input in error messages.
     ///
     /// Only the subject, the key, the hosts and the CA flag are read. Other requested extensions are ignored,

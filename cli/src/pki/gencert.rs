@@ -11,7 +11,6 @@ use pki::disk;
 use pki::host::Host;
 use pki::issue::self_signed;
 use pki::key::PrivateKey;
-use pki::profile::Profile;
 use pki::renew::renew;
 use pki::request::CertRequest;
 use pki::serial::Serial;
@@ -139,7 +138,7 @@ impl GencertArgs {
             ));
         }
         let now = OffsetDateTime::now_utc();
-        let profile = self.signer.profile.resolve(Profile::default(), &self.log)?;
+        let profile = self.signer.signing_profile(&self.log)?;
         let authority = self.signer.authority(now)?;
         let key = PrivateKey::generate(request.key)?;
         let serial = Serial::random()?;

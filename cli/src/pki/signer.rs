@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use pki::disk;
+use pki::host::Host;
 use pki::issue::Authority;
 use pki::profile::{Config, Profile};
 use time::OffsetDateTime;
@@ -30,6 +31,12 @@ pub(super) struct SignerArgs {
     /// Ignored, because it applies only to -remote
     #[arg(long, hide = true)]
     label: Option<String>,
+    /// Ignored, like the other options for the connection to -remote
+    #[arg(long, hide = true, aliases = ["mutual-tls-client-cert", "mutual-tls-client-key", "tls-remote-ca"])]
+    authkey: Vec<String>,
+    /// URL of the revocation list to name in the certificate, instead of the profile's
+    #[arg(long, value_name = "URL")]
+    crl: Option<String>,
     #[arg(long, hide = true)]
     db_config: Option<String>,
 }
@@ -79,6 +86,18 @@ impl SignerArgs {
 
     pub(super) fn ca_key(&self) -> Option<&Path> {
         non_empty(self.ca_key.as_ref())
+    }
+
+    /// Returns the profile of a certificate that the CA signs.
+    pub(super) fn signing_profile(&self, log: &LogArgs) -> anyhow::Result<Profile> {
+        let mut profile = self.profile.resolve(Profile::default(), log)?;
+        if let Some(url) = self.crl.as_ref().filter(|url| !url.is_empty()) {
+            if !matches!(Host::parse(url), Ok(Host::Uri(_))) {
+                bail!("-crl: {url:?} is not a URL, such as http://ca.example.org/crl.der");
+            }
+            profile.crl_url = Some(url.clone());
+        }
+        Ok(profile)
     }
 
     /// Loads and validates the CA.

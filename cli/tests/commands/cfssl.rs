@@ -101,12 +101,51 @@ fn a_request_is_made_on_one_machine_and_signed_on_another() {
             "node.json: no signing request in it",
         ),
         (
-            "cfssl sign -ca ca.pem -ca-key ca-key.pem again.csr subject.json".to_owned(),
-            "create the request with that subject",
+            "cfssl sign -ca ca.pem -ca-key ca-key.pem node.pem".to_owned(),
+            "gencsr -key KEY_FILE -cert node.pem",
         ),
+        ("cfssl sign -ca ca.pem -ca-key ca-key.pem -crl here again.csr".to_owned(), "is not a URL"),
+        ("cfssl gencsr -key node-key.pem -cert again.csr".to_owned(), "again.csr: no certificate in it"),
+        ("cfssl selfsign node.json".to_owned(), "give the host name once"),
     ] {
         let (success, _, err) = try_sh(dir, &command);
         assert!(!success && err.contains(expected), "{command}: {err}");
+    }
+}
+
+#[test]
+#[ignore = "needs openssl: tests/run"]
+fn a_certificate_is_renewed_with_its_key_and_can_get_other_names() {
+    let dir = cfssl_dir();
+    let dir = dir.path();
+    let request = r#"{"CN": "node1", "hosts": ["10.0.0.1", "node1"], "names": [{"O": "Ops"}]}"#;
+    fs::write(dir.join("node.json"), request).unwrap();
+    fs::write(dir.join("subject.json"), r#"{"CN": "node2"}"#).unwrap();
+    let signer = "-ca ca.pem -ca-key ca-key.pem";
+    let show = |file: &str| {
+        let script = format!("openssl x509 -in {file} -noout -subject -pubkey -ext subjectAltName");
+        sh(dir, &script).0
+    };
+
+    let gencsr = "cfssl gencsr -key node-key.pem -cert node.pem";
+    sh(dir, &format!("cfssl gencert {signer} node.json | cfssljson -bare node"));
+    sh(dir, &format!("{gencsr} | cfssljson -bare new; cfssl sign {signer} new.csr | cfssljson -bare new"));
+    assert_eq!(show("new.pem"), show("node.pem"));
+
+    sh(dir, &format!("{gencsr} -hostname 10.0.0.2,node2 | cfssljson -bare other"));
+    let options = "-crl http://ca.example.org/crl -tls-remote-ca unused.pem -csr other.csr subject.json";
+    sh(dir, &format!("cfssl sign {signer} {options} | cfssljson -bare other"));
+    assert_eq!(show("other.pem"), show("node.pem").replace("node1", "node2").replace("10.0.0.1", "10.0.0.2"));
+
+    sh(dir, "cfssl gencsr -key ca-key.pem -cert ca.pem | cfssljson -bare cross");
+    sh(dir, "cfssl selfsign -hostname test.example subject.json | cfssljson -bare test");
+    for (script, expected) in [
+        ("openssl x509 -in other.pem -noout -text", "URI:http://ca.example.org/crl"),
+        ("openssl req -in cross.csr -noout -text", "CA:TRUE"),
+        ("openssl x509 -in test.pem -noout -text", "DNS:test.example"),
+    ] {
+        let (printed, _) = sh(dir, script);
+        assert!(printed.contains(expected), "{printed}");
     }
 }
 

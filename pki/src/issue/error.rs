@@ -22,6 +22,15 @@ pub enum IssueError {
         /// The parser's message.
         why: String,
     },
+    /// A request cannot express the certificate's subject, hosts or type of key.
+    #[error(
+        "{file}: its subject, hosts or type of key cannot be copied into a request: write the request in \
+         cfssl's CSR JSON instead"
+    )]
+    NoRequest {
+        /// The file, as the caller named it.
+        file: String,
+    },
     /// The issuer's certificate is not a CA's.
     #[error("{file}: this is not a CA certificate (its basic constraints do not say CA)")]
     NotCa {
