@@ -8,8 +8,8 @@ use tonic::{Code, Response, Status, metadata::AsciiMetadataValue};
 
 /// A user's credentials and the cached token.
 pub(super) struct TokenLogin {
-    name: String,
-    password: String,
+    /// The request for a new token, or `None` if the caller has supplied the token.
+    credentials: Option<AuthenticateRequest>,
     token: Mutex<LoginToken>,
 }
 
@@ -23,7 +23,14 @@ enum LoginToken {
 
 impl TokenLogin {
     pub(super) fn new(name: String, password: String) -> Self {
-        Self { name, password, token: Mutex::new(LoginToken::Unknown) }
+        let credentials = Some(AuthenticateRequest { name, password });
+        Self { credentials, token: Mutex::new(LoginToken::Unknown) }
+    }
+
+    /// Uses a token that was issued elsewhere, and so cannot be renewed.
+    pub(super) fn with_token(mut token: HeaderValue) -> Self {
+        token.set_sensitive(true);
+        Self { credentials: None, token: Mutex::new(LoginToken::Known(token)) }
     }
 
     /// Returns the token, or `None` if the store requires none. Calls `authenticate` if nothing is cached.
@@ -35,9 +42,10 @@ impl TokenLogin {
         F: Future<Output = Result<Response<AuthenticateResponse>, Status>>,
     {
         let mut token = self.token.lock().await;
-        if matches!(*token, LoginToken::Unknown) {
-            let request = AuthenticateRequest { name: self.name.clone(), password: self.password.clone() };
-            *token = Self::parse_response(authenticate(request).await)?;
+        if matches!(*token, LoginToken::Unknown)
+            && let Some(credentials) = &self.credentials
+        {
+            *token = Self::parse_response(authenticate(credentials.clone()).await)?;
         }
         Ok(match &*token {
             LoginToken::Known(value) => Some(value.clone()),
@@ -69,7 +77,9 @@ impl TokenLogin {
 
     /// Discards the cached token, so that the next call authenticates again.
     pub(super) async fn invalidate(&self) {
-        *self.token.lock().await = LoginToken::Unknown;
+        if self.credentials.is_some() {
+            *self.token.lock().await = LoginToken::Unknown;
+        }
     }
 }
 

@@ -17,6 +17,7 @@
 //! | `channel` | manages HTTP/2 connections and sends gRPC requests |
 //! | `call` | implements failover and retries |
 //! | `unary` | sends all unary calls |
+//! | `range_stream` | reads a range in chunks |
 //! | `login` | obtains and caches the authentication token |
 //! | `members` | lists and changes the members |
 //! | `users` | lists and changes users and roles |
@@ -31,6 +32,7 @@ mod failover_tests;
 mod keep_alive;
 mod login;
 mod members;
+mod range_stream;
 mod unary;
 mod users;
 mod watch;
@@ -118,6 +120,18 @@ impl Client {
             request_limit_bytes: usize::MAX,
             response_limit_bytes: RESPONSE_LIMIT_BYTES,
         }
+    }
+
+    /// Authenticates v3 calls with a token, such as a JWT, instead of a user name and a password.
+    ///
+    /// # Errors
+    /// Returns [`ClientError::Config`] if the token cannot be sent in an HTTP header.
+    pub fn with_token(self, token: &str) -> Result<Self, ClientError> {
+        let token = token.parse().map_err(|_| ClientError::Config {
+            field: "token",
+            why: "the token contains a line break or another control character".to_owned(),
+        })?;
+        Ok(Self { login: Some(Arc::new(TokenLogin::with_token(token))), ..self })
     }
 
     /// Makes unary calls fail without being sent if their request is larger than `bytes`. By default, only

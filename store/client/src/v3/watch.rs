@@ -4,8 +4,8 @@ use std::{fmt, sync::atomic::Ordering, time::Duration};
 
 use etcd_proto::{
     etcdserverpb::{
-        RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse, watch_client::WatchClient,
-        watch_request::RequestUnion,
+        RangeRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+        watch_client::WatchClient, watch_request::RequestUnion,
     },
     mvccpb::Event,
 };
@@ -42,12 +42,13 @@ pub struct Watch {
     next_attempt: Instant,
     /// The number of member-local errors since the last delivered response, except for unavailable members.
     member_errors: usize,
+    cancellation: Option<WatchResponse>,
 }
 
 struct ResponseStream {
     responses: Streaming<WatchResponse>,
     /// Ends the server's side of the watch when it is dropped.
-    _requests: mpsc::Sender<WatchRequest>,
+    requests: mpsc::Sender<WatchRequest>,
     /// The index of the stream's endpoint.
     endpoint: usize,
 }
@@ -69,7 +70,33 @@ impl Watch {
             stream: None,
             next_attempt,
             member_errors: 0,
+            cancellation: None,
         }
+    }
+
+    /// Waits until a server has accepted the watch. Otherwise the first call of [`Watch::next`] does this.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Watch::next`].
+    pub async fn start(&mut self) -> Result<(), ClientError> {
+        if self.stream.is_none() {
+            self.open().await?;
+        }
+        Ok(())
+    }
+
+    /// Asks the server for a progress notification. There may be none: a server ignores the request while the
+    /// watch is catching up, and nothing is sent while the watch has no stream.
+    pub async fn request_progress(&mut self) {
+        let Some(stream) = &mut self.stream else { return };
+        let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
+        // If the stream is closed, the next call of `next` notices that.
+        let _ = stream.requests.send(WatchRequest { request_union: Some(request) }).await;
+    }
+
+    /// Returns the response with which the server has canceled the watch, if it has done so.
+    pub fn cancellation(&self) -> Option<&WatchResponse> {
+        self.cancellation.as_ref()
     }
 
     /// Waits for the next events, or for a progress notification if the request enables them. The method is
@@ -161,7 +188,7 @@ impl Watch {
                 }
             }
             let endpoint = self.client.http.pinned.load(Ordering::Relaxed) % self.client.http.endpoints.len();
-            self.stream = Some(ResponseStream { responses, _requests: requests, endpoint });
+            self.stream = Some(ResponseStream { responses, requests, endpoint });
             self.handle_response(created).map(|_| ())
         })
     }
@@ -172,6 +199,7 @@ impl Watch {
             let endpoint = self.stream.take().map(|stream| &self.client.http.endpoints[stream.endpoint]);
             let endpoint = endpoint.map_or_default(|endpoint| endpoint.url.clone());
             let (code, message) = cancellation_error(&response);
+            self.cancellation = Some(response);
             return Err(ClientError::Rpc { code, message, endpoint });
         }
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
