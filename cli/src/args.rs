@@ -7,6 +7,7 @@ use clap::{
 };
 use cli_agent::{cni_list, docker_opts, env_file, give_keys, host, network, watch_containers};
 use cli_common::{
+    complete::CompletionShell,
     connect::StoreArgs,
     output::{OutputFormat, TextOrJson},
 };
@@ -17,7 +18,7 @@ use cli_etcdctl::{
 };
 use cli_install::{cluster, kube};
 
-use crate::{complete::CompletionShell, demo, pki};
+use crate::{demo, pki};
 
 /// Set up a Weft cluster over SSH, and run Compose applications on it.
 #[derive(Debug, Parser)]

@@ -13,7 +13,6 @@
 
 mod acknowledge;
 mod args;
-mod complete;
 mod demo;
 mod etcdctl_api;
 mod help;
@@ -37,6 +36,7 @@ use cli_agent::{
 };
 use cli_common::{
     command_line::{self, command_name, program_name},
+    complete,
     connect::login::Api,
     exit::Exit,
     highlight, output,
@@ -211,6 +211,11 @@ fn hint(argv: &[OsString]) -> Option<String> {
             "{name} is a command of etcd's v3 API: run `cli kv {name}`, or set ETCDCTL_API=3 when using the \
              etcdctl symlink"
         )),
+        "exec-watch" => Some(
+            "exec-watch is not supported: pipe `cli watch KEY --forever` into your program, or, for a v3 \
+             key, run `cli kv watch KEY -- COMMAND`"
+                .to_owned(),
+        ),
         name if v2::is_users_command(name) => {
             if !v2::parses_as_users_command(argv) {
                 return None;

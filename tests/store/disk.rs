@@ -370,7 +370,9 @@ fn defrag_reports_a_stalled_member_and_finishes_when_its_disk_resumes() -> Resul
     succeeds("compact 9")?;
     let timed_out = command::run(cli("defrag")?.arg(format!("--command-timeout={SILENCE:?}")))?;
     ensure!(
-        timed_out.code == Some(1) && timed_out.stderr.contains(&format!("[{url}] (no answer within")),
+        timed_out.code == Some(1)
+            && timed_out.stderr.contains(&format!("[{url}]. took "))
+            && timed_out.stderr.contains("(no answer within"),
         "{timed_out}"
     );
     let mut waiting = Process::spawn("cli", cli("defrag")?, &dir.path().join("log"))?;

@@ -3,6 +3,7 @@
 //! | modules | job |
 //! |---|---|
 //! | [`command_line`], [`exit`], [`runtime`] | parse a command line, run a command, and return an exit code |
+//! | [`complete`] | generate shell completions |
 //! | [`output`], [`highlight`], [`section`], [`shortfall`] | print results, notes and errors |
 //! | [`replace`], [`run`], [`store_binary`] | replace files, and run other programs |
 //! | [`connect`], [`member`], [`kube`] | connect to the store or to the Kubernetes API |
@@ -17,6 +18,7 @@
 
 pub mod backup;
 pub mod command_line;
+pub mod complete;
 pub mod connect;
 pub mod exit;
 pub mod exposure;

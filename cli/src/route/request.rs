@@ -52,7 +52,9 @@ impl Request {
         let has_certificate = has_any(&["cert_file", "cert"]);
         Some(Self {
             scope,
-            has_credentials: has_ca || has_certificate || has_any(&["key_file", "username", "user"]),
+            has_credentials: has_ca
+                || has_certificate
+                || has_any(&["key_file", "username", "user", "auth_jwt_token"]),
             has_files: has_ca && has_certificate,
             needs_all_members: ["health", "cluster-health", "store"].contains(&command),
         })

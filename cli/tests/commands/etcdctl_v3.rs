@@ -2,11 +2,14 @@
 //! command lines against a fresh etcd, and `cli` also against a fresh `store`. Standard output and the exit
 //! code must match byte for byte. So must standard error, except where `cli` gives more detail.
 //!
+//! `cli` follows etcdctl 3.7. A command line whose output has changed since Debian's etcdctl is compared only
+//! if `WEFT_ETCDCTL` names a new enough one, and `etcdctl_3_7` has its expected output.
+//!
 //! Needs Debian's packages `etcd-server` and `etcd-client`; without them the tests fail.
 
 use crate::support::{
-    CommandResult, EtcdctlSymlink, RunningCommand, SingleEtcd, cli, run, run_program, run_with_stdin,
-    wait_for,
+    CommandResult, EtcdctlSymlink, RunningCommand, SingleEtcd, cli, etcdctl_release, real_etcdutl, run,
+    run_program, run_with_stdin, wait_for,
 };
 
 fn start() -> SingleEtcd {
@@ -61,9 +64,14 @@ impl Placeholders {
 
 /// Masks the response time or the remaining lease TTL in a line.
 fn without_time(line: &str) -> String {
-    for (begin, end) in
-        [("took = ", ""), ("\"took\":\"", "\""), ("\"Took\" : ", ""), ("remaining(", "s)"), ("\"ttl\":", ",")]
-    {
+    for (begin, end) in [
+        ("took = ", ""),
+        ("]. took ", ""),
+        ("\"took\":\"", "\""),
+        ("\"Took\" : ", ""),
+        ("remaining(", "s)"),
+        ("\"ttl\":", ","),
+    ] {
         if let Some((before, rest)) = line.split_once(begin) {
             let after = if end.is_empty() { "" } else { rest.split_once(end).unwrap().1 };
             return format!("{before}{begin}*{end}{after}");
@@ -94,6 +102,7 @@ const EQUAL: &[(&[&str], &str)] = &[
     (&["put", "odd \"\\\n\t\u{7}\u{fc}\u{2028}\u{a0}", "<&>'\u{1b}\u{7f}"], ""),
     (&["get", "foo"], ""),
     (&["get", "foo", "-w", "json"], ""),
+    (&["get", "foo", "--dial-timeout=0s", "--user="], ""),
     (&["get", "foo", "-w=fields"], ""),
     (&["--write-out", "table", "get", "foo"], ""),
     (&["get", "foo", "--hex"], ""),
@@ -120,7 +129,6 @@ const EQUAL: &[(&[&str], &str)] = &[
     (&["get"], ""),
     (&["get", ""], ""),
     (&["txn"], "mod(\"foo\") > \"0\"\n\nput a \"q w\"\nget foo\ndel number --prev-kv\n\n\n"),
-    (&["txn", "-w", "json"], "mod(\"foo\") > \"0\"\n\nput a \"q w\"\nget foo\ndel number --prev-kv\n\n\n"),
     (&["txn", "-w", "fields"], "mod(\"foo\") > \"0\"\n\nput a b --prev-kv\nget foo\ndel number\n\n\n"),
     (&["txn", "-w", "table"], "\n\n\n"),
     (&["txn", "-i"], "val(\"foo\") = \"y\"\nver(\"a\") != \"0\"\n\nput a b\n\nput a \"\\x01\\n\"\n\n"),
@@ -160,7 +168,6 @@ const EQUAL: &[(&[&str], &str)] = &[
     (&["move-leader", "1"], ""),
     (&["member", "list"], ""),
     (&["member", "list", "-w", "json"], ""),
-    (&["member", "list", "-w", "fields"], ""),
     (&["endpoint", "health", "-w", "json"], ""),
     (&["endpoint", "health", "-w", "fields", "--cluster"], ""),
     (&["compaction", "5"], ""),
@@ -169,8 +176,6 @@ const EQUAL: &[(&[&str], &str)] = &[
     (&["compaction", "9999"], ""),
     (&["compaction"], ""),
     (&["get", "foo", "--rev", "4"], ""),
-    (&["defrag"], ""),
-    (&["defrag", "--cluster"], ""),
     (&["watch", "foo", "--rev", "1"], ""),
     (&["watch", "foo", "g", "--prefix"], ""),
     (&["watch", "b", "a"], ""),
@@ -178,6 +183,22 @@ const EQUAL: &[(&[&str], &str)] = &[
     (&["elect"], ""),
     (&["elect", "name"], ""),
     (&["elect", "name", "me", "--listen"], ""),
+];
+
+/// Further command lines to compare, each with the first minor release of etcdctl that prints what 3.7 does.
+const EQUAL_SINCE: &[(u32, &[&str], &str)] = &[
+    (5, &["txn", "-w", "json"], "\nput a \"q w\"\nget a\ndel number --prev-kv\n\n\n"),
+    (5, &["get", "a", "--keys-only", "--count-only"], ""),
+    (5, &["get", "a", "--count-only", "-w", "fields"], ""),
+    (7, &["member", "list", "-w", "json", "--hex"], ""),
+    (6, &["member", "list", "-w", "fields"], ""),
+    (6, &["member", "list", "-w", "fields", "--hex"], ""),
+    (6, &["get", "a", "-w", "fields", "--hex"], ""),
+    (6, &["get", "a", "z", "--min-mod-rev=2", "--max-create-rev=100"], ""),
+    (6, &["del", "x", "z", "--range"], ""),
+    (6, &["defrag"], ""),
+    (6, &["defrag", "--cluster"], ""),
+    (7, &["watch", "foo", "--rev=1", "-w", "json"], ""),
 ];
 
 /// Command lines for which standard error is not compared, because `cli` gives more detail than etcdctl.
@@ -194,6 +215,12 @@ const EQUAL_BUT_FOR_STDERR: &[(&[&str], &str)] = &[
     (&["compaction", "x"], ""),
     (&["alarm", "list", "x"], ""),
     (&["watch"], ""),
+    (&["watch", "-i"], ""),
+    (&["watch", "-i"], "bogus\nwatch a --bogus\n"),
+    (&["make-mirror"], ""),
+    (&["snapshot", "save"], ""),
+    (&["snapshot", "save", "/nonexistent/snapshot.db"], ""),
+    (&["check", "datascale", "--load=xxl"], ""),
     (&["txn", "x"], ""),
     (&["txn"], "\nput a b\n"),
     (&["txn"], "val(\"foo\") = x\n\n\n\n"),
@@ -238,7 +265,17 @@ fn outcomes(program: &str, server: &SingleEtcd) -> Vec<(&'static [&'static str],
         }
         (args, outcome)
     };
-    EQUAL.iter().map(run).chain(EQUAL_BUT_FOR_STDERR.iter().map(run).map(without_stderr)).collect()
+    let newer: Vec<_> = EQUAL_SINCE
+        .iter()
+        .filter(|(release, ..)| *release <= etcdctl_release())
+        .map(|(_, args, stdin)| (*args, *stdin))
+        .collect();
+    EQUAL
+        .iter()
+        .chain(&newer)
+        .map(run)
+        .chain(EQUAL_BUT_FOR_STDERR.iter().map(run).map(without_stderr))
+        .collect()
 }
 
 /// The authentication commands to compare, in order. Once `auth enable` has succeeded, requests need
@@ -262,6 +299,11 @@ const USERS: &[&[&str]] = &[
     &["role", "grant-permission", "r", "read", "x", "--from-key"],
     &["role", "grant-permission", "r", "read"],
     &["role", "grant-permission", "none", "read", "a"],
+    &["role", "grant-permission", "r", "read", "a", "--prefix", "--from-key"],
+    &["role", "grant-permission", "r", "read", "a", "b", "--prefix"],
+    &["role", "revoke-permission", "r", "a", "b", "--from-key"],
+    &["role", "grant-permission", "r", "read", "", "--prefix"],
+    &["role", "revoke-permission", "r", "", "--from-key"],
     &["role", "get", "r"],
     &["role", "get", "r", "-w", "json"],
     &["role", "get", "r", "-w", "fields"],
@@ -285,6 +327,7 @@ const USERS: &[&[&str]] = &[
     &["get", "a", "--user", "none:up"],
     &["get", "a", "--user", "cert:"],
     &["put", "a", "1", "--user", "root:rp"],
+    &["get", "a", "--user", "root:rp", "--password="],
     &["put", "a", "2", "--user", "u:up"],
     &["put", "/p/a", "2", "--user", "u:up", "--prev-kv"],
     &["put", "w", "2", "--user=u:up"],
@@ -354,42 +397,87 @@ fn member_and_endpoint_status_match_etcdctl() {
     assert_eq!(run(&link.path(), &etcd, &["put", "a", "b"]).code, 0);
     // Flush etcd's database now. A later flush would change its size between two responses.
     assert_eq!(run("etcdctl", &etcd, &["defrag"]).code, 0);
-    let members = ["member", "list", "-w", "table"];
-    assert_eq!(run(&link.path(), &etcd, &members), run("etcdctl", &etcd, &members));
-    for command in ["status", "hashkv"] {
-        for format in ["simple", "fields", "json", "table", "protobuf"] {
-            let args = ["endpoint", command, "--write-out", format];
-            let cli = run(&link.path(), &etcd, &args);
-            let etcdctl = run("etcdctl", &etcd, &args);
-            assert_eq!(cli, etcdctl, "{args:?}");
+    for (command, format, release) in [
+        (["member", "list"], "table", 7),
+        (["endpoint", "status"], "json", 4),
+        (["endpoint", "status"], "protobuf", 4),
+        (["endpoint", "status"], "simple", 6),
+        (["endpoint", "status"], "fields", 7),
+        (["endpoint", "status"], "table", 7),
+        (["endpoint", "hashkv"], "json", 4),
+        (["endpoint", "hashkv"], "protobuf", 4),
+        (["endpoint", "hashkv"], "simple", 6),
+        (["endpoint", "hashkv"], "fields", 6),
+        (["endpoint", "hashkv"], "table", 7),
+    ] {
+        let args = [command.as_slice(), &["--write-out", format]].concat();
+        let ours = run(&link.path(), &etcd, &args);
+        if release <= etcdctl_release() {
+            assert_eq!(ours, run("etcdctl", &etcd, &args), "{args:?}");
+        }
+        if command[0] == "endpoint" {
             let args = [args.as_slice(), &["--cluster"]].concat();
-            assert_eq!(run(&link.path(), &etcd, &args), etcdctl, "{args:?}");
+            assert_eq!(run(&link.path(), &etcd, &args), ours, "{args:?}");
         }
     }
 }
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn snapshot_commands_match_etcdctl() {
+fn snapshot_commands_match_etcdutl() {
     let link = EtcdctlSymlink::new();
     let dir = tempfile::tempdir().unwrap();
+    let mut hashes = Vec::new();
     for (name, server) in [("theirs.db", start()), ("ours.db", start_store())] {
         let file = dir.path().join(name).display().to_string();
-        for args in [["put", "a", "b"], ["put", "a", "c"], ["snapshot", "save", file.as_str()]] {
-            assert_eq!(run(&link.path(), &server, &args).code, 0, "{args:?}");
+        for line in
+            ["put a b", "put b b", "put b c", "put c c", "del c", "compaction --physical 4", "put d d"]
+        {
+            assert_eq!(run(&link.path(), &server, &line.split(' ').collect::<Vec<_>>()).code, 0, "{line}");
         }
-        for format in ["simple", "fields", "json", "table"] {
-            let args = ["snapshot", "status", &file, "-w", format];
-            assert_eq!(run(&link.path(), &server, &args), run("etcdctl", &server, &args), "{args:?}");
+        assert_eq!(run(&link.path(), &server, &["snapshot", "save", &file]).code, 0);
+
+        let status = |program: &str| {
+            let printed = run(program, &server, &["snapshot", "status", &file, "-w", "json"]).stdout;
+            let status: serde_json::Value = serde_json::from_str(&printed).unwrap();
+            ["hash", "revision", "totalSize"].map(|field| status[field].as_u64().unwrap())
+        };
+        assert_eq!(status(&link.etcdutl()), status(&real_etcdutl()), "{name}");
+        if etcdctl_release() >= 7 {
+            for command in [["snapshot", "status"].as_slice(), &["hashkv"]] {
+                for format in ["simple", "fields", "json", "table", "protobuf"] {
+                    // The real `hashkv` opens the file for writing, so each run gets a copy.
+                    let copy = format!("{file}.copy");
+                    std::fs::copy(&file, &copy).unwrap();
+                    let args = [command, &[copy.as_str(), "-w", format]].concat();
+                    let [ours, theirs] =
+                        [link.etcdutl(), real_etcdutl()].map(|utl| run(&utl, &server, &args));
+                    assert_eq!((ours.stdout, ours.code), (theirs.stdout, theirs.code), "{args:?}");
+                }
+            }
         }
-        // etcd 3.5 has a separate binary, etcdutl, for the commands that work on files.
-        let etcdutl = dir.path().join("etcdutl");
+
+        // Both files have the same history, whose hashes must be those of the running etcd.
+        let revisions = ["--rev=0", "--rev=5", "--rev=6"];
+        let column = |program: &str, args: &[&str], index: usize| {
+            let printed = run(program, &server, args);
+            assert_eq!(printed.code, 0, "{printed:?}");
+            printed.stdout.trim().split(", ").nth(index).unwrap().to_owned()
+        };
+        if hashes.is_empty() {
+            hashes.extend(revisions.map(|rev| column("etcdctl", &["endpoint", "hashkv", rev], 1)));
+        }
+        assert_eq!(
+            hashes,
+            revisions.map(|rev| column(&link.etcdutl(), &["hashkv", &file, rev], 0)),
+            "{name}"
+        );
+
         let data = dir.path().join(format!("{name}.data"));
-        let _ = std::os::unix::fs::symlink(cli(), &etcdutl);
         let data_dir = ["--data-dir", data.to_str().unwrap()];
-        let bump = ["--bump-revision", "1000", "--mark-compacted", "-w", "json"];
+        let bump = ["--bump-revision", "1000", "--mark-compacted", "-w", "json", "--timeout", "5s"];
         let args = [&data_dir[..], &["snapshot", "restore", &file], &bump].concat();
-        assert_eq!(run(etcdutl.to_str().unwrap(), &server, &args).code, 0);
+        assert_eq!(run(&link.etcdutl(), &server, &args).code, 0);
         assert!(data.join("member").exists());
     }
 }
@@ -416,7 +504,11 @@ fn alarm_commands_match_etcdctl() {
             &["alarm", "list"],
         ] {
             let cli = our_placeholders.normalize(run(&link.path(), &ours, args));
-            assert_eq!(cli, their_placeholders.normalize(run("etcdctl", &theirs, args)), "{args:?}");
+            let mut etcdctl = their_placeholders.normalize(run("etcdctl", &theirs, args));
+            // Older releases end the line with a space. In newer ones, the build decides whether one or two
+            // spaces separate the fields.
+            etcdctl.stdout = etcdctl.stdout.replace(" \n", "\n").replace("  ", " ");
+            assert_eq!(cli, etcdctl, "{args:?}");
         }
     }
 }
@@ -448,6 +540,16 @@ fn a_watch_prints_what_etcdctl_prints() {
         run_ok(&["put", "w/b", "new"]);
         printed.extend(watch.lines(3));
         assert_eq!(watch.interrupt(), None, "the signal must terminate the watch");
+
+        let mut watches = RunningCommand::start_interactive(program, etcd, &["watch", "-i"]);
+        for (line, lines) in
+            [("watch \"w/b\" --rev 5", 3), ("progress", 1), ("watch w/a --rev=4 -- echo ran", 4)]
+        {
+            watches.send(line);
+            printed.extend(watches.lines(lines));
+        }
+        run_ok(&["put", "w/b", "newer"]);
+        printed.extend(watches.lines(3));
         printed
     };
     let placeholders = (Placeholders::for_server(&ours), Placeholders::for_server(&theirs));
@@ -458,7 +560,10 @@ fn a_watch_prints_what_etcdctl_prints() {
     };
     let cli = watched(&link.path(), &ours);
     let etcdctl = watched("etcdctl", &theirs);
-    assert_eq!(normal(&placeholders.0, cli), normal(&placeholders.1, etcdctl));
+    // etcdctl 3.4 does not have this field.
+    let [cli, etcdctl] = [normal(&placeholders.0, cli), normal(&placeholders.1, etcdctl)]
+        .map(|text| text.replace(r#","CancelReason":"""#, ""));
+    assert_eq!(cli, etcdctl);
 }
 
 #[test]
@@ -501,6 +606,7 @@ fn a_lock_is_held_while_a_command_runs() {
     let script = "echo $ETCD_LOCK_KEY; exit 3";
     let outcome = run(&link.path(), &etcd, &["lock", "l", "--ttl=1000", "--", "sh", "-c", script]);
     assert_eq!((outcome.code, outcome.stdout.starts_with("l/")), (3, true), "{outcome:?}");
+    assert_eq!(outcome.stderr, "Error: exit status 3\n");
     let outcome = run(&link.path(), &etcd, &["lock", "l", "--ttl=1000", "no-such-program"]);
     assert_eq!((outcome.code, outcome.stderr.contains("no-such-program")), (1, true), "{outcome:?}");
     assert_eq!(run("etcdctl", &etcd, &["get", "--prefix", "l/"]).stdout, "");
@@ -546,8 +652,8 @@ fn etcdctl_api_variable_selects_the_api() {
         run("etcdctl", &etcd, &["get", "/a", "-w=json"]).stdout
     );
     assert_eq!(
-        run(&cli(), &etcd, &["member", "list", "-w", "table"]),
-        run("etcdctl", &etcd, &["member", "list", "-w", "table"])
+        run(&cli(), &etcd, &["member", "list", "-w", "simple"]),
+        run("etcdctl", &etcd, &["member", "list", "-w", "simple"])
     );
     etcd.api = "4";
     let outcome = run(&link, &etcd, &["get", "/a"]);
@@ -560,15 +666,16 @@ fn unsupported_features_are_rejected_with_a_hint() {
     let mut no_server = SingleEtcd::unreachable();
     no_server.api = "3";
     for (args, expected) in [
-        (["make-mirror", "x"].as_slice(), "make-mirror is not supported: "),
-        (&["get", "a", "--discovery-srv", "example.com"], "--endpoints"),
-        (&["check", "datascale", "--load=s"], "use `check perf`"),
+        (["get", "a", "--discovery-srv", "example.com"].as_slice(), "--endpoints"),
         (&["downgrade", "enable", "3.5"], "cli help upgrading"),
-        (&["watch", "-i"], "--interactive"),
     ] {
         let outcome = run(&link.path(), &no_server, args);
         assert!(outcome.code == 4 && outcome.stderr.contains(expected), "{args:?}: {outcome:?}");
     }
+
+    no_server.api = "2";
+    let outcome = run(&link.path(), &no_server, &["exec-watch", "/a", "--", "true"]);
+    assert!(outcome.stderr.contains("exec-watch is not supported: pipe"), "{outcome:?}");
 }
 
 #[test]
@@ -645,8 +752,8 @@ fn check_perf_reports_and_deletes_its_keys() {
     let check = ["check", "perf", "--duration=1", "--auto-compact", "--auto-defrag"];
     let outcome = run(&cli(), &etcd, &check);
     let lines: Vec<_> = outcome.stdout.lines().collect();
-    assert!(lines[0].starts_with("Compacted") && lines[1].starts_with("Defragmented"), "{outcome:?}");
-    assert!(lines[2].contains("Throughput") && outcome.stdout.contains(" writes/s\n"), "{outcome:?}");
+    assert!(lines[1].starts_with("Compacted") && lines[3].starts_with("Defragmented"), "{outcome:?}");
+    assert!(lines[4].contains("Throughput") && outcome.stdout.contains(" writes/s\n"), "{outcome:?}");
     assert_eq!(outcome.code, i32::from(lines.last() != Some(&"PASS")), "{outcome:?}");
     assert_eq!(run("etcdctl", &etcd, &["get", "--prefix", ""]).stdout, "");
 

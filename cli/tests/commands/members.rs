@@ -37,7 +37,8 @@ fn normalize(outcome: &CommandResult) -> CommandResult {
             masked.push_str(if is_id_or_port { "*" } else { number });
             rest = after;
         }
-        let masked = masked + rest;
+        // etcdctl says "as learner" only since 3.6.
+        let masked = (masked + rest).replace("added as learner to", "added to");
         let mut lines: Vec<String> = masked
             .lines()
             .filter(|line| !line.starts_with("{\"level\":"))

@@ -5,8 +5,9 @@ use std::{
     io::{BufRead as _, BufReader, Read, Write as _},
     net::TcpStream,
     os::unix::fs::symlink,
+    path::Path,
     process::{Child, Command, Stdio},
-    sync::mpsc,
+    sync::{LazyLock, mpsc},
 };
 
 use weft_test_support::held_port::HeldPort;
@@ -17,18 +18,46 @@ pub(crate) fn cli() -> String {
     weft_test_support::programs::ours("cli").unwrap().to_str().unwrap().to_owned()
 }
 
-/// A temporary symlink named `etcdctl` that points to `cli`.
+/// The variable that names a newer etcdctl than Debian's, to run in its place for the v3 API.
+const NEWER_ETCDCTL: &str = "WEFT_ETCDCTL";
+
+/// Returns the minor version of the real etcdctl that runs v3 commands, such as 4 for 3.4.23.
+pub(crate) fn etcdctl_release() -> u32 {
+    static RELEASE: LazyLock<u32> = LazyLock::new(|| {
+        let mut no_server = SingleEtcd::unreachable();
+        no_server.api = "3";
+        let printed = run("etcdctl", &no_server, &["version"]).stdout;
+        printed.split('.').nth(1).unwrap().parse().unwrap()
+    });
+    *RELEASE
+}
+
+/// Returns the real program for snapshot files: the etcdutl beside a newer etcdctl, or Debian's etcdctl.
+pub(crate) fn real_etcdutl() -> String {
+    match std::env::var(NEWER_ETCDCTL) {
+        Ok(etcdctl) => Path::new(&etcdctl).with_file_name("etcdutl").to_str().unwrap().to_owned(),
+        Err(_) => "etcdctl".to_owned(),
+    }
+}
+
+/// Temporary symlinks named `etcdctl` and `etcdutl` that point to `cli`.
 pub(crate) struct EtcdctlSymlink(tempfile::TempDir);
 
 impl EtcdctlSymlink {
     pub(crate) fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        symlink(cli(), dir.path().join("etcdctl")).unwrap();
+        for name in ["etcdctl", "etcdutl"] {
+            symlink(cli(), dir.path().join(name)).unwrap();
+        }
         Self(dir)
     }
 
     pub(crate) fn path(&self) -> String {
         self.0.path().join("etcdctl").to_str().unwrap().to_owned()
+    }
+
+    pub(crate) fn etcdutl(&self) -> String {
+        self.0.path().join("etcdutl").to_str().unwrap().to_owned()
     }
 }
 
@@ -182,8 +211,14 @@ pub(crate) fn run_program(program: &str, args: &[&str], stdin: &str) -> CommandR
 }
 
 fn command(program: &str, etcd: &SingleEtcd, args: &[&str]) -> Command {
-    let mut command = Command::new(program);
-    command.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("ETCDCTL_API", etcd.api);
+    let newer =
+        if program == "etcdctl" && etcd.api == "3" { std::env::var(NEWER_ETCDCTL).ok() } else { None };
+    let mut command = Command::new(newer.as_deref().unwrap_or(program));
+    command.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
+    // etcdctl 3.6 and later warn of this variable.
+    if newer.is_none() {
+        command.env("ETCDCTL_API", etcd.api);
+    }
     // A running server may stall for longer than the real etcdctl's default timeouts.
     if program == "etcdctl" && etcd.process.is_some() {
         command.args(etcdctl_timeouts(etcd.api));
@@ -237,6 +272,19 @@ impl RunningCommand {
             command(program, etcd, args).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
         let out = child.stdout.take().unwrap();
         Self::reading(child, out)
+    }
+
+    /// Starts a command like [`RunningCommand::start`], with a standard input for [`RunningCommand::send`].
+    pub(crate) fn start_interactive(program: &str, etcd: &SingleEtcd, args: &[&str]) -> Self {
+        let mut child =
+            command(program, etcd, args).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let out = child.stdout.take().unwrap();
+        Self::reading(child, out)
+    }
+
+    /// Writes a line to the command's standard input.
+    pub(crate) fn send(&mut self, line: &str) {
+        writeln!(self.child.stdin.as_mut().unwrap(), "{line}").unwrap();
     }
 
     /// Starts a command like [`RunningCommand::start`], but reads its standard error instead.

@@ -20,6 +20,7 @@ use super::mark::Marker;
 use super::source::{self, RestoreSource};
 use crate::config::Config;
 use crate::data_dir;
+use crate::etcd_files::bolt::Bolt;
 use crate::etcd_files::etcd_dir::newest::LogSummary;
 use crate::etcd_files::etcd_dir::{self, RestoredMember};
 use crate::keyspace::v2::Tree;
@@ -29,9 +30,10 @@ use crate::keyspace::v3::records::ArchiveError;
 use crate::os::dirs;
 use crate::state_machine::membership::{Member, Membership};
 use crate::state_machine::{Machine, revocations};
-use crate::storage::backup::{self, Fingerprint, Restored};
+use crate::storage::backup::Restored;
 use crate::storage::checkpoint::sled::SledState;
 use crate::storage::checkpoint::{MemberIdentity, StateStore as _};
+use crate::storage::fingerprint::{self, Fingerprint, HistoryHash};
 use crate::storage::raft_log::engine::EngineLog;
 use crate::storage::segments::builder::ArchiveBuilder;
 use crate::storage::segments::files::KeyspaceDirs;
@@ -255,17 +257,30 @@ pub fn etcd_log(dir: &Path) -> anyhow::Result<LogSummary> {
     source::etcd_log(dir).with_context(|| dir.display().to_string())
 }
 
-/// Computes the figures that `etcdctl snapshot status` prints. Verifies the checksum if the file has one. A
-/// copy of a member's database has none.
+/// Computes the figures that `etcdutl snapshot status` prints.
 ///
 /// # Errors
 /// Fails if the file is unreadable or corrupt.
 pub fn fingerprint(file: &Path) -> anyhow::Result<Fingerprint> {
-    let inspect = || -> anyhow::Result<Fingerprint> {
+    inspect_database(file, |database| Ok(fingerprint::fingerprint(database)?))
+}
+
+/// Computes the figures that `etcdutl hashkv` prints.
+///
+/// # Errors
+/// Fails if the file is unreadable or corrupt, or does not have the revision.
+pub fn history_hash(file: &Path, revision: i64) -> anyhow::Result<HistoryHash> {
+    inspect_database(file, |database| Ok(fingerprint::history_hash(database, revision)?))
+}
+
+/// Opens a database file for `inspect`. Verifies the checksum if the file has one. A copy of a member's
+/// database has none.
+fn inspect_database<T>(file: &Path, inspect: impl FnOnce(&Bolt) -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let open = || -> anyhow::Result<Bolt> {
         let has_checksum = fs::metadata(file)?.len() % source::SECTOR != 0;
-        Ok(backup::fingerprint(&source::open(file, has_checksum)?)?)
+        source::open(file, has_checksum)
     };
-    inspect().with_context(|| file.display().to_string())
+    open().and_then(|database| inspect(&database)).with_context(|| file.display().to_string())
 }
 
 /// Writes the data from `source` into `member_dir`: the v3 keyspace, the checkpoint and the marker files.
@@ -380,7 +395,8 @@ mod tests {
         };
         if let Some(state) = state {
             let file = dir.path().join("backup.db");
-            backup::write(&state.freeze_whole(), |_, _| {}, fs::File::create(&file).unwrap()).unwrap();
+            crate::storage::backup::write(&state.freeze_whole(), |_, _| {}, fs::File::create(&file).unwrap())
+                .unwrap();
             restore(&config, &file, true, bump).unwrap();
         }
         let opened = data_dir::open(&config, None).unwrap();

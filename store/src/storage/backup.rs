@@ -166,7 +166,7 @@ fn revision_key(at: Revision, is_delete: bool) -> Vec<u8> {
 }
 
 /// Decodes a key of the `key` bucket. Returns the revision and whether it is a tombstone.
-fn read_revision(key: &[u8]) -> Option<(Revision, bool)> {
+pub(super) fn read_revision(key: &[u8]) -> Option<(Revision, bool)> {
     let (main, rest) = key.split_first_chunk()?;
     let (sub, rest) = rest.strip_prefix(b"_")?.split_first_chunk()?;
     let sub = u32::try_from(u64::from_be_bytes(*sub)).ok()?;
@@ -263,38 +263,18 @@ pub fn applied_index(database: &Bolt) -> Result<u64, BoltError> {
     Ok(applied)
 }
 
-/// The figures that `etcdctl snapshot status` prints.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Fingerprint {
-    /// The CRC-32C over all buckets: each bucket's name, followed by its keys and values.
-    pub hash: u32,
-    /// The highest revision in the `key` bucket.
-    pub revision: i64,
-    /// The number of elements in all buckets. Each revision of a key counts as one.
-    pub keys: u64,
-    /// The size of the database in bytes.
-    pub bytes: u64,
-}
-
-/// Computes the figures of `etcdctl snapshot status`. The hash depends only on the content, not on the layout
-/// of pages.
-///
-/// # Errors
-/// Returns [`BoltError`].
-pub fn fingerprint(database: &Bolt) -> Result<Fingerprint, BoltError> {
-    let mut result = Fingerprint { bytes: database.size(), ..Fingerprint::default() };
-    for bucket in database.buckets()? {
-        result.hash = crc32c::crc32c_append(result.hash, &bucket);
-        database.for_each(&bucket, &mut |key, value| {
-            result.hash = crc32c::crc32c_append(crc32c::crc32c_append(result.hash, key), value);
-            result.keys += 1;
-            if let Some((at, _)) = read_revision(key).filter(|_| bucket == b"key") {
-                result.revision = at.main;
-            }
-            Ok::<_, BoltError>(())
-        })?;
-    }
-    Ok(result)
+/// Returns the revision of the last compaction, or 0 if there was none.
+pub(super) fn compacted_revision(database: &Bolt) -> Result<i64, BackupError> {
+    let mut compacted = 0;
+    database.for_each("meta", &mut |key, value| {
+        // A compaction that had only begun may have removed revisions too.
+        if [FINISHED_COMPACTION_KEY.as_bytes(), SCHEDULED_COMPACTION_KEY.as_bytes()].contains(&key) {
+            let (at, _) = read_revision(value).ok_or(BackupError::V3("last compaction"))?;
+            compacted = at.main.max(compacted);
+        }
+        Ok::<_, BackupError>(())
+    })?;
+    Ok(compacted)
 }
 
 /// The contents of a backup or of an etcd snapshot.
@@ -346,15 +326,7 @@ pub fn read(database: &Bolt, sink: &mut RecordSink<'_>) -> Result<Restored, Back
         leases.insert(lease.id, times);
         Ok::<_, BackupError>(())
     })?;
-    let mut compacted = 0;
-    database.for_each("meta", &mut |key, value| {
-        // A compaction that had only begun may have removed revisions too.
-        if [FINISHED_COMPACTION_KEY.as_bytes(), SCHEDULED_COMPACTION_KEY.as_bytes()].contains(&key) {
-            let (at, _) = read_revision(value).ok_or(BackupError::V3("last compaction"))?;
-            compacted = at.main.max(compacted);
-        }
-        Ok::<_, BackupError>(())
-    })?;
+    let compacted = compacted_revision(database)?;
     let summary = KeyspaceSummary {
         index: 0,
         revision: 0,

@@ -12,6 +12,7 @@ use crate::keyspace::v3::records::RecentRecords;
 use crate::keyspace::v3::request::{GrantLease, V3Op, V3Request};
 use crate::state_machine::Position;
 use crate::state_machine::membership::{Member, Membership};
+use crate::storage::fingerprint::fingerprint;
 use crate::wire::command::{Command, CommandWithId, RequestId};
 
 fn machine(commands: impl IntoIterator<Item = Command>) -> Machine {
@@ -102,24 +103,23 @@ fn both_keyspaces_are_restored_with_their_history() {
 
 #[test]
 fn fingerprint_is_computed_from_the_bucket_contents() {
-    let machine = machine([put("a", "1", 0), put("b", "2", 0)]);
+    let machine = machine([put("a", "1", 0), put("b", "2", 0), put("b", "3", 0)]);
     let mut file = tempfile::tempfile().unwrap();
     let mut size = 0;
     write(&machine.freeze_whole(), |bytes, _| size = bytes, &mut file).unwrap();
     let database = Bolt::open(file).unwrap();
     let mut hashed_bytes = Vec::new();
-    let mut keys = 0;
     for (name, _) in BUCKETS {
         hashed_bytes.extend_from_slice(name.as_bytes());
         let bucket_exists = database.for_each(name, &mut |key, value| {
             hashed_bytes.extend([key, value].concat());
-            keys += 1;
             Ok::<_, BoltError>(())
         });
         assert!(bucket_exists.unwrap(), "{name}");
     }
     let found = fingerprint(&database).unwrap();
-    assert_eq!(found, Fingerprint { hash: crc32c::crc32c(&hashed_bytes), revision: 3, keys, bytes: size });
+    assert_eq!(found.hash, crc32c::crc32c(&hashed_bytes));
+    assert_eq!((found.revision, found.keys, found.bytes), (4, 2, size));
 }
 
 /// `etcdutl snapshot restore --bump-revision` writes a revision without a key and schedules a compaction at

@@ -11,6 +11,7 @@
 pub mod backup;
 pub mod checkpoint;
 pub(crate) mod damage;
+pub mod fingerprint;
 pub mod raft_log;
 pub mod segments;
 pub mod snapshot;

@@ -26,7 +26,7 @@ use crate::{
     etcd_files::etcd_dir::newest,
     net::peer_urls,
     os::clock,
-    storage::backup::Fingerprint,
+    storage::fingerprint::{Fingerprint, HistoryHash},
     tools::dump::{DumpError, KeyFormat},
 };
 
@@ -73,6 +73,7 @@ const RESTORE_FLAGS: &[Flag] = &[
     },
     Flag { name: "write-out", kind: Kind::Value, default: "", help: "No effect, as in etcdutl." },
     Flag { name: "w", kind: Kind::Value, default: "", help: "Short for --write-out." },
+    Flag { name: "timeout", kind: Kind::Value, default: "", help: "No effect: no file lock is waited for." },
 ];
 
 const STATUS_FLAGS: &[Flag] = &[
@@ -81,8 +82,14 @@ const STATUS_FLAGS: &[Flag] = &[
         name: "output",
         kind: Kind::Value,
         default: "text",
-        help: "Output format: 'text', 'summary' (the text fields as JSON), or 'json' (the fields of etcdctl \
-               snapshot status).",
+        help: "Output format: 'text', 'summary' (the text fields as JSON), 'json' (the fields of etcdutl \
+               snapshot status), or 'hashkv' (those of etcdutl hashkv, as JSON).",
+    },
+    Flag {
+        name: "rev",
+        kind: Kind::Value,
+        default: "0",
+        help: "With --output=hashkv, the last revision to hash, or 0 for the newest.",
     },
     Flag {
         name: "key",
@@ -408,12 +415,28 @@ fn status(args: &[String], out: &mut impl Write) -> anyhow::Result<()> {
     let file = args.file()?;
     let is_checked = args.requires_checksum();
     let output = args.own.value("output").unwrap_or("text");
-    if !["text", "summary", "json"].contains(&output) {
-        bail!("--output: {output:?} is not text, summary or json");
+    if !["text", "summary", "json", "hashkv"].contains(&output) {
+        bail!("--output: {output:?} is not text, summary, json or hashkv");
+    }
+    if output == "hashkv" {
+        let text = args.own.value("rev").unwrap_or("0");
+        let until = text.parse().with_context(|| format!("--rev: {text:?} is not a revision"))?;
+        let HistoryHash { hash, revision, compacted } = restore::history_hash(file, until)?;
+        let found = json!({ "hash": hash, "hashRevision": revision, "compactRevision": compacted });
+        return Ok(writeln!(out, "{found}")?);
+    }
+    if args.own.source("rev").is_some() {
+        bail!("--rev needs --output=hashkv");
     }
     if output == "json" {
-        let Fingerprint { hash, revision, keys, bytes } = restore::fingerprint(file)?;
-        let found = json!({ "hash": hash, "revision": revision, "totalKey": keys, "totalSize": bytes });
+        let Fingerprint { hash, revision, keys, bytes, version } = restore::fingerprint(file)?;
+        let found = json!({
+            "hash": hash,
+            "revision": revision,
+            "totalKey": keys,
+            "totalSize": bytes,
+            "version": version,
+        });
         return Ok(writeln!(out, "{found}")?);
     }
     let progress = Progress::start("reading the backup");
@@ -532,6 +555,6 @@ mod tests {
     #[test]
     fn status_rejects_an_unknown_output_format() {
         let error = status(&["--output=jsn", "e.db"].map(str::to_owned), &mut Vec::new()).unwrap_err();
-        assert_eq!(error.to_string(), "--output: \"jsn\" is not text, summary or json");
+        assert_eq!(error.to_string(), "--output: \"jsn\" is not text, summary, json or hashkv");
     }
 }

@@ -14,20 +14,28 @@ use crate::{connect, replace::create_private};
 /// The length of the checksum at the end of a backup.
 const SUM_BYTES: usize = 32;
 
-/// Saves a backup atomically, and returns its size in bytes. `v2` carries the credentials for the v2 API, if
-/// it requires any.
-pub async fn save(path: &Path, client: &Client, v2: &store_client::Client) -> Result<u64> {
+/// A backup that has been downloaded.
+#[derive(Debug)]
+pub struct SavedBackup {
+    /// The size without the checksum.
+    pub bytes: u64,
+    /// The storage version that the server has sent with it. It is empty for etcd before 3.6.
+    pub server_version: String,
+}
+
+/// Saves a backup atomically. `v2` carries the credentials for the v2 API, if it requires any.
+pub async fn save(path: &Path, client: &Client, v2: &store_client::Client) -> Result<SavedBackup> {
     let mut part = path.as_os_str().to_owned();
     part.push(".part");
     let part = PathBuf::from(part);
     let file = create_private(&part).with_context(|| format!("cannot write {}", part.display()))?;
-    let saved = receive(file, client, v2, |_| Ok(())).await.and_then(|bytes| {
+    let saved = receive(file, client, v2, |_| Ok(())).await.and_then(|backup| {
         fs::rename(&part, path).with_context(|| format!("cannot write {}", path.display()))?;
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
         File::open(dir)
             .and_then(|dir| dir.sync_all())
             .with_context(|| format!("cannot sync {}", dir.display()))?;
-        Ok(bytes)
+        Ok(backup)
     });
     if saved.is_err() {
         let _ = fs::remove_file(&part);
@@ -42,7 +50,7 @@ pub async fn receive(
     client: &Client,
     v2: &store_client::Client,
     ensure_space: impl FnOnce(u64) -> Result<()>,
-) -> Result<u64> {
+) -> Result<SavedBackup> {
     let mut ensure_space = Some(ensure_space);
     let progress = Progress::start("saving the backup");
     let client = connect::failover::prefer_responsive(client).await;
@@ -50,6 +58,7 @@ pub async fn receive(
     let mut out = BufWriter::new(file);
     let mut sum = Context::new(&SHA256);
     let mut bytes = 0;
+    let mut server_version = String::new();
     // The last bytes received: they may be the checksum, or a part of it.
     let mut tail: Vec<u8> = Vec::new();
     while let Some(chunk) = chunks.message().await.map_err(|status| failed(status.message()))? {
@@ -57,6 +66,7 @@ pub async fn receive(
             let size = chunk.remaining_bytes.saturating_add(chunk.blob.len() as u64);
             progress.set_total(size);
             ensure_space(size)?;
+            server_version.clone_from(&chunk.version);
         }
         progress.add(chunk.blob.len());
         tail.extend_from_slice(&chunk.blob);
@@ -71,7 +81,7 @@ pub async fn receive(
     }
     out.write_all(&tail).and_then(|()| out.flush()).context("cannot write the backup")?;
     out.get_ref().sync_all().context("cannot write the backup")?;
-    Ok(bytes)
+    Ok(SavedBackup { bytes, server_version })
 }
 
 /// Returns whether a backup file matches its trailing checksum.

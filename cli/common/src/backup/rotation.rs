@@ -207,7 +207,7 @@ async fn save(store: &Client, part: &Path, saved: &mut Vec<SavedBackup>) -> Resu
         })?;
         delete(&saved.drain(..count).collect::<Vec<_>>())
     };
-    let bytes = backup_file::receive(file, store, store.v2(), ensure_space).await?;
+    let bytes = backup_file::receive(file, store, store.v2(), ensure_space).await?.bytes;
     if bytes <= MAX_FULL_VERIFY_BYTES {
         let read = run_store(&["status".into(), "--".into(), part.into()], Stdio::piped())?;
         ensure!(

@@ -19,6 +19,10 @@ use weft_common::failure::FailureCause;
 
 /// The endpoint if neither an option nor a variable names one.
 const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:2379";
+/// The variables that name the endpoints, in order of precedence. They apply to both APIs, so that all
+/// commands reach the same store.
+pub const ENDPOINT_VARIABLES: [&str; 4] =
+    ["WEFT_ENDPOINTS", "ETCDCTL_ENDPOINTS", "ETCDCTL_ENDPOINT", "ETCDCTL_PEERS"];
 /// The connect timeout. It is short, so that a host that is down causes little delay; even a busy host's
 /// kernel accepts connections at once.
 pub const DEFAULT_DIAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -133,8 +137,7 @@ pub fn settings(args: &StoreArgs, env: &dyn Fn(&str) -> Option<String>) -> Resul
     };
     let mut endpoints = args.endpoints.clone();
     if endpoints.is_empty() {
-        let names = ["WEFT_ENDPOINTS", "ETCDCTL_ENDPOINTS", "ETCDCTL_ENDPOINT", "ETCDCTL_PEERS"];
-        let list = var(&names).unwrap_or_else(|| DEFAULT_ENDPOINT.to_owned());
+        let list = var(&ENDPOINT_VARIABLES).unwrap_or_else(|| DEFAULT_ENDPOINT.to_owned());
         endpoints = list.split(',').map(|url| url.trim().to_owned()).filter(|url| !url.is_empty()).collect();
     }
     let (username, password) = match GivenLogin::new(args.username.as_ref(), None, Api::V2, env) {

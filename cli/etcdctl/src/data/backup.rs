@@ -155,11 +155,11 @@ pub fn run(args: BackupArgs) -> Result<Exit> {
             let username = v2_username.or_else(|| store.username.clone());
             let mut for_v2 = StoreArgs { username, ..store.clone() };
             connect::ask_missing_password(&mut for_v2, "Password for the v2 API: ")?;
-            let bytes = runtime::with_runtime(store.debug, async {
+            let saved = runtime::with_runtime(store.debug, async {
                 let v2 = connect::store(&for_v2).context(flag)?;
                 backup_file::save(&file, &connect::store(&store)?, v2.v2()).await
             })??;
-            writeln!(io::stdout(), "Saved {bytes} bytes in {}", file.display())?;
+            writeln!(io::stdout(), "Saved {} bytes in {}", saved.bytes, file.display())?;
             return Ok(Exit::Success);
         }
         BackupCommand::Rotate { folder, keep, min_age, store } => {

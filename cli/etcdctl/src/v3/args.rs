@@ -4,12 +4,14 @@
 use std::{ffi::OsString, path::PathBuf};
 
 use clap::{Args, Parser, Subcommand};
+use cli_common::complete::CompletionShell;
 
 use super::{
     member_args::{IdArgs, MemberCommand},
+    mirror::MirrorArgs,
     options::ClientOptions,
     range_args::RangeArgs,
-    unsupported::{IgnoredArgs, UnsupportedCommand},
+    unsupported::UnsupportedCommand,
     user_args::{AuthCommand, RoleCommand, UserCommand},
 };
 
@@ -56,6 +58,22 @@ pub(super) enum EtcdutlCommand {
     /// Save, inspect and restore snapshots
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
+    /// Print a hash of the v3 keys and their history in a snapshot
+    #[command(after_help = "\
+The hash is etcd's, so you can compare it with that of another file, or with `endpoint hashkv` of an etcd \
+member. Weft's members use another algorithm for `endpoint hashkv`.")]
+    Hashkv {
+        /// The snapshot, or the database of a stopped etcd
+        file: OsString,
+        /// Hash the history up to this revision [default: the newest]
+        #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
+        rev: i64,
+    },
+    /// Print a shell completion script
+    Completion {
+        /// The shell
+        shell: CompletionShell,
+    },
     /// Print the version
     Version,
     /// Any other etcdutl command. These operate on etcd's own files and are not supported.
@@ -99,9 +117,18 @@ pub(super) enum EtcdctlCommand {
     /// Save, inspect and restore snapshots
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// Check the performance of the store
+    /// Check the performance or the memory use of the store
     #[command(subcommand)]
     Check(CheckCommand),
+    /// Copy keys to another cluster, and keep copying their changes until interrupted
+    MakeMirror(Box<MirrorArgs>),
+    /// Print a shell completion script
+    Completion {
+        /// The shell
+        shell: CompletionShell,
+    },
+    /// Print the options that all commands accept
+    Options,
     /// Print the version
     Version,
     #[command(flatten)]
@@ -181,7 +208,7 @@ Example:
 
 To manage authentication for the v2 API, set ETCDCTL_API=2.")]
     Auth(Group<AuthCommand>),
-    /// Check the performance of the store
+    /// Check the performance or the memory use of the store
     Check(Group<CheckCommand>),
     /// Discard the history of v3 keys before a revision
     #[command(visible_alias = "compaction")]
@@ -281,6 +308,7 @@ Examples:
 }
 
 #[derive(Debug, Default, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "one for each of the command's switches")]
 pub struct KvGetArgs {
     #[command(flatten)]
     pub(super) keys: RangeArgs,
@@ -322,6 +350,10 @@ pub struct KvGetArgs {
     /// Print only the values, with -w simple
     #[arg(long)]
     pub(super) print_value_only: bool,
+    /// Let the store send the keys in chunks, which takes less of its memory. Excludes sorting and the
+    /// filters by revision
+    #[arg(long)]
+    pub(super) stream: bool,
 }
 
 #[derive(Debug, Default, Args)]
@@ -351,8 +383,8 @@ pub struct KvDelArgs {
     /// Print the deleted keys and values
     #[arg(long)]
     pub(super) prev_kv: bool,
-    /// Confirm that `RANGE_END` is intended. Accepted for compatibility with etcdctl 3.6
-    #[arg(long, hide = true)]
+    /// Delete up to `RANGE_END` at once. Without this, the command warns on a terminal and waits for 2 s
+    #[arg(long)]
     pub(super) range: bool,
 }
 
@@ -386,7 +418,9 @@ pub struct KvWatchArgs {
     /// Print a line when nothing has changed for ten minutes
     #[arg(long)]
     pub(super) progress_notify: bool,
-    #[arg(long, short, hide = true)]
+    /// Read commands from standard input, one on each line: `watch` with this command's arguments, or
+    /// `progress`, which asks for the current revision
+    #[arg(long, short)]
     pub(super) interactive: bool,
 }
 
@@ -502,8 +536,8 @@ pub(crate) enum EndpointCommand {
 pub enum CheckCommand {
     /// Write at a fixed rate and report whether the store keeps up
     Perf(PerfArgs),
-    #[command(hide = true)]
-    Datascale(IgnoredArgs),
+    /// Write many keys and report how much memory the first endpoint needs for them
+    Datascale(DatascaleArgs),
 }
 
 #[derive(Debug, Args)]
@@ -518,6 +552,25 @@ pub struct PerfArgs {
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub(super) duration: u64,
+    #[command(flatten)]
+    pub(super) cleanup: CleanupArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct DatascaleArgs {
+    /// Workload size, in keys of 1 KiB: s (10,000), m (100,000), l (1,000,000) or xl (3,000,000)
+    #[arg(long, default_value = "s")]
+    pub(super) load: String,
+    /// Prefix of the test keys, which are deleted afterwards
+    #[arg(long, default_value = "/etcdctl-check-datascale/")]
+    pub(super) prefix: String,
+    #[command(flatten)]
+    pub(super) cleanup: CleanupArgs,
+}
+
+/// Selects what a check does after it has deleted its keys.
+#[derive(Debug, Clone, Copy, Args)]
+pub(super) struct CleanupArgs {
     /// Compact the history afterwards
     #[arg(long)]
     pub(super) auto_compact: bool,

@@ -1,10 +1,7 @@
 //! Implements the etcdctl 3 maintenance commands `endpoint health|status|hashkv`, `defrag` and `alarm`. They
 //! send their requests to individual members instead of to the cluster as a whole.
 
-use std::{
-    pin::pin,
-    time::{Duration, Instant},
-};
+use std::{pin::pin, time::Duration};
 
 use anyhow::{anyhow, bail, ensure};
 use cli_common::{
@@ -17,7 +14,8 @@ use etcd_proto::etcdserverpb::{
 };
 use futures_util::future::join_all;
 use store_client::{ClientError, v3::Client};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
+use weft_common::duration;
 
 use super::{
     V3Session,
@@ -150,10 +148,13 @@ impl V3Session<'_> {
     pub(super) async fn defragment(&mut self, targets: TargetMembersArgs) -> Result<(), V3CommandError> {
         let mut failed = None;
         for (endpoint, url) in self.endpoints(targets).await? {
-            match self.defragment_member(&endpoint, &url).await {
-                Ok(()) => writeln!(self.out, "Finished defragmenting etcd member[{endpoint}]")?,
+            let start = Instant::now();
+            let result = self.defragment_member(&endpoint, &url).await;
+            let outcome = format!("etcd member[{endpoint}]. took {}", duration::format(start.elapsed()));
+            match result {
+                Ok(()) => writeln!(self.out, "Finished defragmenting {outcome}")?,
                 Err(why) => {
-                    print_stderr(format_args!("Failed to defragment etcd member[{endpoint}] ({why})"));
+                    print_stderr(format_args!("Failed to defragment {outcome}. ({why})"));
                     failed = Some(V3CommandError::Reported);
                 }
             }
@@ -214,7 +215,6 @@ impl V3Session<'_> {
 }
 
 /// Checks one endpoint with a quorum read and an alarm query, and measures how long that takes.
-#[expect(clippy::disallowed_methods, reason = "it measures the response time")]
 async fn health(client: &Client, (endpoint, url): &NamedEndpoint) -> EndpointHealth {
     let start = Instant::now();
     let error = check_endpoint(client, url).await.err().map(|error| error.to_string());
@@ -232,7 +232,8 @@ async fn check_endpoint(client: &Client, url: &str) -> anyhow::Result<()> {
     let answer = client.alarm(url, AlarmRequest::default()).await;
     let alarms = answer.map_err(|_| anyhow!("Unable to fetch the alarm list"))?.alarms;
     let names: Vec<_> = alarms.iter().map(|alarm| alarm.alarm().as_str_name()).collect();
-    ensure!(names.is_empty(), "Active Alarm(s): {}", names.join(" "));
+    // etcdctl prints a space after each name.
+    ensure!(names.is_empty(), "Active Alarm(s): {} ", names.join(" "));
     Ok(())
 }
 

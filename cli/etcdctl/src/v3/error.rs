@@ -1,6 +1,6 @@
 //! The error type of the etcdctl 3 commands, and its mapping to etcdctl's exit codes.
 
-use std::io;
+use std::{io, os::unix::process::ExitStatusExt as _, process::ExitStatus};
 
 use store_client::ClientError;
 
@@ -42,9 +42,15 @@ pub(crate) enum V3CommandError {
     /// The cluster's state does not allow the membership change.
     #[error("{0}")]
     Members(String),
-    /// A snapshot cannot be saved or read.
+    /// A snapshot cannot be read.
     #[error("{0}")]
     Snapshot(String),
+    /// A snapshot cannot be saved.
+    #[error("{0}")]
+    Save(String),
+    /// The destination of `make-mirror` returned an error or did not respond.
+    #[error("the destination: {0}")]
+    Destination(ClientError),
     /// The server canceled a watch.
     #[error("watch is canceled by the server")]
     WatchCanceled,
@@ -52,7 +58,7 @@ pub(crate) enum V3CommandError {
     #[error("session expired: {0}")]
     Expired(String),
     /// A signal arrived before the command finished.
-    #[error("interrupted {0}")]
+    #[error("context canceled: interrupted {0}")]
     Interrupted(String),
     /// An endpoint is not healthy.
     #[error("unhealthy cluster")]
@@ -64,8 +70,8 @@ pub(crate) enum V3CommandError {
     #[error("{program}: {error}")]
     Start { program: String, error: io::Error },
     /// The child command exited unsuccessfully.
-    #[error("{status}")]
-    Command { status: std::process::ExitStatus },
+    #[error("{}", describe_exit(*status))]
+    Command { status: ExitStatus },
     /// Standard input or output failed.
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -75,12 +81,13 @@ impl V3CommandError {
     /// Returns etcdctl's exit code for this error.
     pub(super) fn code(&self) -> u8 {
         match self {
-            Self::Store(error) if error.is_wrong_password() => 2,
+            Self::Store(error) | Self::Destination(error) if error.is_wrong_password() => 2,
             Self::Value(_)
             | Self::Store(_)
             | Self::Lease { .. }
             | Self::Members(_)
             | Self::Snapshot(_)
+            | Self::Destination(_)
             | Self::Expired(_)
             | Self::Interrupted(_)
             | Self::Unhealthy
@@ -90,9 +97,17 @@ impl V3CommandError {
             Self::Connection(_) => 2,
             Self::Input(_) => 3,
             Self::Unsupported(_) => 4,
-            Self::WatchCanceled => 5,
-            Self::Command { status } => status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1),
+            Self::WatchCanceled | Self::Save(_) => 5,
+            Self::Command { status } => status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(255),
             Self::Arguments(_) | Self::ClientSettings(_) => BAD_ARGUMENTS,
         }
+    }
+}
+
+/// Describes how a child command has ended. An exit code is worded as in etcdctl.
+pub(super) fn describe_exit(status: ExitStatus) -> String {
+    match status.code() {
+        Some(code) => format!("exit status {code}"),
+        None => format!("signal: {}", status.signal().unwrap_or_default()),
     }
 }

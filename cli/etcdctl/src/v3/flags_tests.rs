@@ -1,4 +1,4 @@
-//! Tests that every command and flag of etcdctl 3.6 is recognized. An unsupported one must be recognized too,
+//! Tests that every command and flag of etcdctl 3.7 is recognized. An unsupported one must be recognized too,
 //! so that its error can name an alternative.
 
 use std::ffi::OsString;
@@ -7,14 +7,15 @@ use cli_common::command_line::parse;
 
 use super::Etcdctl;
 
-/// The flags that every command of etcdctl 3.6 accepts.
-const GLOBAL_FLAGS: &str = "--cacert=f --cert=f --command-timeout=1s --debug --dial-timeout=1s \
-    --discovery-srv=d -d=d --discovery-srv-name=n --endpoints=a:1 --hex --insecure-discovery \
-    --insecure-discovery=false --insecure-skip-tls-verify --insecure-skip-tls-verify=true \
-    --insecure-transport --insecure-transport=false --keepalive-time=1s --keepalive-timeout=1s --key=f \
-    --max-recv-bytes=1 --max-request-bytes=1 --password=p --user=u --write-out=json -w=json";
+/// The flags that every command of etcdctl 3.7 accepts.
+const GLOBAL_FLAGS: &str = "--auth-jwt-token=t --cacert=f --cert=f --command-timeout=1s --debug \
+    --dial-timeout=1s --discovery-srv=d -d=d --discovery-srv-name=n --endpoints=a:1 --hex \
+    --insecure-discovery --insecure-discovery=false --insecure-skip-tls-verify \
+    --insecure-skip-tls-verify=true --insecure-transport --insecure-transport=false --keepalive-time=1s \
+    --keepalive-timeout=1s --key=f --max-recv-bytes=1 --max-request-bytes=1 --password=p --user=u \
+    --write-out=json -w=json";
 
-/// The commands of etcdctl 3.6, each with its own flags.
+/// The commands of etcdctl 3.7, each with its own flags.
 const COMMANDS: &[(&str, &str)] = &[
     ("alarm disarm", ""),
     ("alarm list", ""),
@@ -37,7 +38,8 @@ const COMMANDS: &[(&str, &str)] = &[
     (
         "get key end",
         "--consistency=s --count-only --from-key --keys-only --limit=1 --max-create-rev=1 --max-mod-rev=1 \
-         --min-create-rev=1 --min-mod-rev=1 --order=ASCEND --prefix --print-value-only --rev=1 --sort-by=KEY",
+         --min-create-rev=1 --min-mod-rev=1 --order=ASCEND --prefix --print-value-only --rev=1 \
+         --sort-by=KEY --stream",
     ),
     ("lease grant 1", ""),
     ("lease keep-alive 1", "--once"),
@@ -56,6 +58,7 @@ const COMMANDS: &[(&str, &str)] = &[
     ("member remove 1", ""),
     ("member update 1", "--peer-urls=u"),
     ("move-leader 1", ""),
+    ("options", ""),
     ("put key value", "--ignore-lease --ignore-value --lease=1 --prev-kv"),
     ("role add name", ""),
     ("role delete name", ""),
@@ -77,7 +80,7 @@ const COMMANDS: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn every_command_and_flag_of_etcdctl_3_6_is_recognized() {
+fn every_command_and_flag_of_etcdctl_3_7_is_recognized() {
     for (command, flags) in COMMANDS {
         let line = format!("etcdctl {command} {flags} {GLOBAL_FLAGS}");
         let argv: Vec<OsString> = line.split_whitespace().map(OsString::from).collect();

@@ -1,8 +1,12 @@
 //! Implements the etcdctl 3 key commands `get`, `put`, `del`, `txn` and `compact`. Each builds a request from
 //! its arguments, sends it to the store and prints the response.
 
-use std::io::{self, BufReader, Read as _};
+use std::{
+    io::{self, BufReader, IsTerminal as _, Read as _},
+    time::Duration,
+};
 
+use cli_common::output::print_stderr;
 use etcd_proto::etcdserverpb::CompactionRequest;
 
 use super::{
@@ -10,23 +14,34 @@ use super::{
     args::{CompactArgs, KvDelArgs, KvGetArgs, KvPutArgs, TxnArgs},
     error::V3CommandError,
     print::WriteOutFormat,
+    quoted::quote,
     requests, txn,
 };
 
+/// The time that a user has to cancel the deletion of a range, whose end may have been meant as a second key.
+const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
+
 impl V3Session<'_> {
     pub(super) async fn get(&mut self, args: KvGetArgs) -> Result<(), V3CommandError> {
+        let (is_streamed, is_value_only) = (args.stream, args.print_value_only);
+        let request = requests::get(args)?;
         let style = &mut self.settings.style;
-        if args.print_value_only && style.format != WriteOutFormat::Simple {
+        if is_value_only && style.format != WriteOutFormat::Simple {
             return Err(V3CommandError::Arguments(
                 "print-value-only is only for `--write-out=simple`".to_owned(),
             ));
         }
-        if args.count_only && !matches!(style.format, WriteOutFormat::Fields | WriteOutFormat::Json) {
+        if request.count_only && !matches!(style.format, WriteOutFormat::Fields | WriteOutFormat::Json) {
             let formats = "--count-only is only for `--write-out=fields` and `--write-out=json`";
             return Err(V3CommandError::Arguments(formats.to_owned()));
         }
-        style.value_only = args.print_value_only;
-        let answer = self.client.range(requests::get(args)?).await?;
+        style.value_only = is_value_only;
+
+        let answer = if is_streamed {
+            self.client.range_stream(request).await?
+        } else {
+            self.client.range(request).await?
+        };
         self.print(&answer)
     }
 
@@ -42,7 +57,18 @@ impl V3Session<'_> {
     }
 
     pub(super) async fn del(&mut self, args: KvDelArgs) -> Result<(), V3CommandError> {
-        let answer = self.client.delete_range(requests::del(args)?).await?;
+        let is_unconfirmed_range = args.keys.range_end.is_some() && !args.range;
+        let request = requests::del(args)?;
+        if is_unconfirmed_range && io::stderr().is_terminal() {
+            print_stderr(format_args!(
+                "Warning: Keys between {} and {} will be deleted in {RANGE_DELETE_DELAY:?}. Press Ctrl-C to \
+                 cancel, or pass --range to skip this delay",
+                quote(&request.key),
+                quote(&request.range_end)
+            ));
+            tokio::time::sleep(RANGE_DELETE_DELAY).await;
+        }
+        let answer = self.client.delete_range(request).await?;
         self.print(&answer)
     }
 

@@ -12,7 +12,7 @@ use super::{
     V3Session,
     error::V3CommandError,
     member_args::{AddArgs, IdArgs, MemberCommand, UpdateArgs},
-    print::PrintedMemberChange,
+    print::{Changed, PrintedMemberChange},
     requests,
 };
 
@@ -59,9 +59,9 @@ impl V3Session<'_> {
             };
             if status.header.is_some_and(|header| header.member_id == status.leader) {
                 drop(statuses);
-                self.client.move_leader(url, MoveLeaderRequest { target_id }).await?;
-                let leader = status.leader;
-                return Ok(writeln!(self.out, "Leadership transferred from {leader:x} to {target_id:x}")?);
+                let answer = self.client.move_leader(url, MoveLeaderRequest { target_id }).await?;
+                let text = format!("Leadership transferred from {:x} to {target_id:x}", status.leader);
+                return self.print(&Changed::new(text, answer.header));
             }
         }
         if let Some(error) = failure {
@@ -93,7 +93,8 @@ impl V3Session<'_> {
             ("ETCD_INITIAL_ADVERTISE_PEER_URLS", urls_arg.join(",")),
             ("ETCD_INITIAL_CLUSTER_STATE", "existing".to_owned()),
         ];
-        let mut change = PrintedMemberChange::new("added to", member.id, answer.header, answer.members);
+        let action = if args.learner { "added as learner to" } else { "added to" };
+        let mut change = PrintedMemberChange::new(action, member.id, answer.header, answer.members);
         change.added = Some(member);
         change.settings = settings;
         Ok(change)

@@ -1,13 +1,13 @@
 //! The etcdctl 3 commands: `cli kv|lease|lock|elect|alarm|defrag|endpoint|user|role|auth|check|compact`, and
-//! the v3 commands of a symlink named `etcdctl`. Names and flags match etcdctl 3.6, and output and exit codes
-//! match 3.4 and 3.5. This file parses the command line, connects and dispatches.
+//! the v3 commands of a symlink named `etcdctl`. Names, flags, output and exit codes match etcdctl 3.7.
+//! This file parses the command line, connects and dispatches.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | [`args`], [`member_args`], [`user_args`], [`range_args`], [`options`], [`unsupported`] | the command line |
 //! | [`requests`], [`txn`], [`quoted`] | convert arguments to requests, without contacting the store |
 //! | [`mod@print`] | the output formats |
-//! | [`kv`], [`watch`], [`lease`], [`lock`], [`members`], [`users`], [`cluster`], [`check`] | execute the commands |
+//! | [`kv`], [`watch`], [`watch_interactive`], [`lease`], [`lock`], [`members`], [`users`], [`cluster`], [`snapshot`], [`mirror`], [`check`] | execute the commands |
 //! | [`replace`] | plans the replacement of a failed member |
 //! | [`queue`] | etcd's recipe for locks and elections |
 
@@ -22,6 +22,7 @@ mod lease;
 mod lock;
 mod member_args;
 mod members;
+mod mirror;
 mod options;
 mod print;
 mod queue;
@@ -29,26 +30,31 @@ mod quoted;
 mod range_args;
 mod replace;
 mod requests;
+mod snapshot;
 mod txn;
 mod unsupported;
 mod user_args;
 mod users;
 mod watch;
+mod watch_interactive;
 
 use std::{
-    ffi::{OsStr, OsString},
+    ffi::OsString,
     io::{self, BufWriter, Write},
     process::ExitCode,
 };
 
-use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{
+    Args as _, CommandFactory as _,
+    error::{ContextKind, ContextValue, ErrorKind},
+};
 use cli_common::{
-    backup::backup_file,
     command_line::parse,
+    complete,
     connect::{self, StoreArgs, own_cluster},
     exit::Exit,
     output::print_stderr,
-    runtime, store_binary,
+    runtime,
 };
 use store_client::{ClientError, v3::Client};
 
@@ -57,11 +63,15 @@ pub use args::{CliCommand, Etcdctl, Etcdutl};
 use error::V3CommandError;
 pub(crate) use member_args::MemberCommand;
 use options::{ClientOptions, ClientSettings};
+use print::PrintResponse;
 pub(crate) use print::cluster::format_size;
-use print::{PrintResponse, SnapshotStatus, Style};
 pub use txn::TxnLine;
 use unsupported::etcdutl_alternative;
 pub(crate) use users::ask_password;
+
+/// The release of etcdctl and etcdutl whose behaviour these commands have, and its API version.
+const ETCD_VERSION: &str = "3.7.5";
+const API_VERSION: &str = "3.7";
 
 /// Runs etcdctl's own command line: the program's name, then options and a command in any order.
 pub fn etcdctl(argv: &[OsString]) -> ExitCode {
@@ -71,14 +81,20 @@ pub fn etcdctl(argv: &[OsString]) -> ExitCode {
     }
 }
 
-/// Runs an etcdutl command line. Only its snapshot commands apply to Weft.
+/// Runs an etcdutl command line.
 pub fn etcdutl(argv: &[OsString]) -> ExitCode {
-    match parse::<Etcdutl>(argv) {
-        Ok(Etcdutl { command: EtcdutlCommand::Snapshot(command), options }) => {
-            run(EtcdctlCommand::Snapshot(command), &options)
+    let Etcdutl { command, options } = match parse(argv) {
+        Ok(line) => line,
+        Err(error) => return usage(&error),
+    };
+    match command {
+        EtcdutlCommand::Snapshot(command) => run(EtcdctlCommand::Snapshot(command), &options),
+        EtcdutlCommand::Hashkv { file, rev } => with_output(|out| snapshot::hash(&file, rev, &options, out)),
+        EtcdutlCommand::Completion { shell } => {
+            with_output(|out| Ok(complete::print(shell, "etcdutl", &Etcdutl::command(), out)?))
         }
-        Ok(Etcdutl { command: EtcdutlCommand::Version, options }) => run(EtcdctlCommand::Version, &options),
-        Ok(Etcdutl { command: EtcdutlCommand::Other(argv), .. }) => {
+        EtcdutlCommand::Version => with_output(|out| print_version("etcdutl", out)),
+        EtcdutlCommand::Other(argv) => {
             let name = argv.first().map_or_default(|name| name.to_string_lossy());
             print_stderr(format_args!(
                 "Error: etcdutl {name} is not supported: {}",
@@ -86,7 +102,6 @@ pub fn etcdutl(argv: &[OsString]) -> ExitCode {
             ));
             ExitCode::FAILURE
         }
-        Err(error) => usage(&error),
     }
 }
 
@@ -112,8 +127,8 @@ pub fn parses_as_etcdctl(argv: &[OsString]) -> bool {
     parse::<Etcdctl>(argv).is_ok()
 }
 
-/// Returns the exit code for a usage error. etcdctl uses a dedicated code for extra positional arguments, and
-/// the general failure code for everything else.
+/// Returns the exit code for a usage error. etcdctl uses a dedicated code for extra or missing positional
+/// arguments, and the general failure code for everything else.
 pub fn usage_exit(error: &clap::Error) -> ExitCode {
     let is_positional =
         |value: &ContextValue| matches!(value, ContextValue::String(word) if !word.starts_with('-'));
@@ -122,6 +137,7 @@ pub fn usage_exit(error: &clap::Error) -> ExitCode {
         ErrorKind::UnknownArgument if error.get(ContextKind::InvalidArg).is_some_and(is_positional) => {
             ExitCode::from(error::BAD_ARGUMENTS)
         }
+        ErrorKind::MissingRequiredArgument => ExitCode::from(error::BAD_ARGUMENTS),
         _ => Exit::Failure.into(),
     }
 }
@@ -132,11 +148,19 @@ fn usage(error: &clap::Error) -> ExitCode {
     usage_exit(error)
 }
 
-/// Runs a command to completion, prints any error to standard error, and returns the exit code.
+/// Returns the first line of a usage error, for a command line that was read from standard input.
+fn usage_summary(error: &clap::Error) -> String {
+    error.to_string().lines().next().unwrap_or_default().trim_start_matches("error: ").to_owned()
+}
+
 fn run(command: EtcdctlCommand, options: &ClientOptions) -> ExitCode {
+    with_output(|out| runtime::with_runtime(options.is_debug(), execute(command, options, out))?)
+}
+
+/// Runs a command to completion, prints any error to standard error, and returns the exit code.
+fn with_output(command: impl FnOnce(&mut (dyn Write + Send)) -> Result<(), V3CommandError>) -> ExitCode {
     let mut out = cli_common::output::key_output(BufWriter::new(io::stdout()));
-    let result = runtime::with_runtime(options.is_debug(), execute(command, options, &mut *out));
-    let result = result.unwrap_or_else(|error| Err(error.into()));
+    let result = command(&mut *out);
     match result.and_then(|()| Ok(out.flush()?)) {
         Ok(()) => Exit::Success.into(),
         Err(V3CommandError::Io(error)) if error.kind() == io::ErrorKind::BrokenPipe => Exit::Success.into(),
@@ -179,32 +203,32 @@ async fn execute(
     options: &ClientOptions,
     out: &mut (dyn Write + Send),
 ) -> Result<(), V3CommandError> {
-    let unsupported =
-        |(name, instead)| Err(V3CommandError::Unsupported(format!("{name} is not supported: {instead}")));
+    // These commands need no store.
     match &command {
-        EtcdctlCommand::Refused(command) => return unsupported(command.alternative()),
-        EtcdctlCommand::Check(CheckCommand::Datascale(_)) => return unsupported(unsupported::DATASCALE),
-        EtcdctlCommand::Version => {
-            let version = env!("CARGO_PKG_VERSION");
-            return Ok(writeln!(out, "etcdctl version: {version} (Weft's cli)\nAPI version: 3.5")?);
+        EtcdctlCommand::Refused(command) => {
+            let (name, instead) = command.alternative();
+            return Err(V3CommandError::Unsupported(format!("{name} is not supported: {instead}")));
         }
-        EtcdctlCommand::Snapshot(SnapshotCommand::Restore { words }) => {
-            return exec_store_command("restore", words);
+        EtcdctlCommand::Version => return print_version("etcdctl", out),
+        EtcdctlCommand::Options => return print_options(out),
+        EtcdctlCommand::Completion { shell } => {
+            return Ok(complete::print(*shell, "etcdctl", &Etcdctl::command(), out)?);
+        }
+        EtcdctlCommand::Snapshot(SnapshotCommand::Restore { words }) => return snapshot::restore(words),
+        EtcdctlCommand::Snapshot(SnapshotCommand::Status { file }) => {
+            return snapshot::status(file, options, out);
         }
         _ => {}
     }
-    let is_offline = matches!(&command, EtcdctlCommand::Snapshot(SnapshotCommand::Status { .. }));
+
     let has_files = options.cacert.is_some() && options.cert.is_some();
-    let env = own_cluster::environment(&options.endpoints, has_files || is_offline)
+    let env = own_cluster::environment(&options.endpoints, has_files)
         .map_err(|error| V3CommandError::Arguments(format!("{error:#}")))?;
     let mut options = options.clone();
-    if !is_offline && options.lacks_password(&env) {
+    if options.lacks_password(&env) {
         options.password = connect::ask_password(connect::PASSWORD_PROMPT)?;
     }
     let settings = options.settings(&env)?;
-    if let EtcdctlCommand::Snapshot(SnapshotCommand::Status { file }) = &command {
-        return snapshot_status(file, settings.style, out);
-    }
     let client = settings.connect(settings.client.clone()).map_err(|error| options::flag_at_fault(&error))?;
     let client = match command {
         // These commands choose their members themselves.
@@ -229,42 +253,32 @@ async fn execute(
         EtcdctlCommand::Defrag(args) => session.defragment(args).await,
         EtcdctlCommand::Endpoint(args) => session.endpoint(args).await,
         EtcdctlCommand::Check(CheckCommand::Perf(args)) => session.check_performance(args).await,
+        EtcdctlCommand::Check(CheckCommand::Datascale(args)) => session.check_memory(args).await,
+        EtcdctlCommand::MakeMirror(args) => session.make_mirror(&args).await,
         EtcdctlCommand::Member(command) => session.member(command).await,
         EtcdctlCommand::User(command) => session.user(command).await,
         EtcdctlCommand::Role(command) => session.role(command).await,
         EtcdctlCommand::Auth(command) => session.auth(command).await,
         EtcdctlCommand::MoveLeader(args) => session.move_leader(&args).await,
-        EtcdctlCommand::Snapshot(SnapshotCommand::Save { file }) => {
-            let saved = backup_file::save(&file, &session.client, session.client.v2()).await;
-            saved.map_err(|error| V3CommandError::Snapshot(format!("{error:#}")))?;
-            Ok(writeln!(session.out, "Snapshot saved at {}", file.display())?)
-        }
+        EtcdctlCommand::Snapshot(SnapshotCommand::Save { file }) => session.save_snapshot(&file).await,
         EtcdctlCommand::Snapshot(_)
-        | EtcdctlCommand::Check(CheckCommand::Datascale(_))
+        | EtcdctlCommand::Completion { .. }
+        | EtcdctlCommand::Options
         | EtcdctlCommand::Refused(_)
         | EtcdctlCommand::Version => Ok(()),
     }
 }
 
-/// Prints a snapshot's status, which it obtains by running the `store` binary on the file.
-fn snapshot_status(file: &OsStr, style: Style, out: &mut dyn Write) -> Result<(), V3CommandError> {
-    let store_args: [OsString; 3] = ["status".into(), file.to_owned(), "--output=json".into()];
-    let output = store_binary::store_stdout(&store_args)
-        .map_err(|error| V3CommandError::Snapshot(format!("{error:#}")))?;
-    let status: SnapshotStatus =
-        serde_json::from_slice(&output.ok_or(V3CommandError::Reported)?).map_err(|error| {
-            V3CommandError::Snapshot(format!(
-                "cannot parse the output of the `store` binary: {error}; install `store` and `cli` from \
-                 the same release"
-            ))
-        })?;
-    print::print(out, &status, style)
+/// Prints the version. Scripts choose their flags by the first two lines, so those name etcd's release.
+fn print_version(program: &str, out: &mut dyn Write) -> Result<(), V3CommandError> {
+    writeln!(out, "{program} version: {ETCD_VERSION}\nAPI version: {API_VERSION}")?;
+    Ok(writeln!(out, "Weft release: {}", env!("CARGO_PKG_VERSION"))?)
 }
 
-fn exec_store_command(command: &str, store_args: &[OsString]) -> Result<(), V3CommandError> {
-    let store_args: Vec<OsString> = [command.into()].into_iter().chain(store_args.iter().cloned()).collect();
-    match store_binary::exec_store(&store_args)
-        .map_err(|error| V3CommandError::Snapshot(format!("{error:#}")))? {}
+fn print_options(out: &mut dyn Write) -> Result<(), V3CommandError> {
+    let command = clap::Command::new("etcdctl").disable_help_flag(true).max_term_width(100);
+    let mut command = ClientOptions::augment_args(command).help_template("{options}");
+    Ok(write!(out, "The following options can be passed to any command:\n\n{}", command.render_help())?)
 }
 
 /// The state of one command. Each command is a method, defined in its group's module.

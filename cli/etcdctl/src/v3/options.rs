@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use cli_common::{
     connect::{
-        DEFAULT_DIAL_TIMEOUT, DEFAULT_RESPONSE_TIMEOUT, StoreArgs,
+        DEFAULT_DIAL_TIMEOUT, DEFAULT_RESPONSE_TIMEOUT, ENDPOINT_VARIABLES, StoreArgs,
         login::{Api, GivenLogin},
     },
     output,
@@ -21,6 +21,8 @@ use super::{
 
 /// The endpoint if neither an option nor a variable names one.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
+/// The connection timeout for `--dial-timeout=0s`, which leaves only the request timeout in effect.
+const UNLIMITED_DIAL_TIMEOUT: Duration = Duration::from_hours(24);
 /// The default of `--max-recv-bytes`, as in etcdctl.
 const DEFAULT_MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
 
@@ -53,7 +55,10 @@ pub(crate) struct ClientOptions {
     /// Password, if --user does not include one [env: WEFT_PASSWORD, ETCDCTL_PASSWORD]
     #[arg(long, global = true, value_name = "PASSWORD")]
     pub(super) password: Option<String>,
-    /// Connection timeout, such as 2s or 500ms [env: ETCDCTL_DIAL_TIMEOUT] [default: 2s]
+    /// Token to authenticate with, instead of a user and a password [env: ETCDCTL_AUTH_JWT_TOKEN]
+    #[arg(long, global = true, value_name = "TOKEN")]
+    auth_jwt_token: Option<String>,
+    /// Connection timeout, such as 500ms, or 0s for none [env: ETCDCTL_DIAL_TIMEOUT] [default: 2s]
     #[arg(long, alias = "timeout", global = true, value_name = "DURATION")]
     pub(super) dial_timeout: Option<String>,
     /// Request timeout, except for commands that wait for a change [env: ETCDCTL_COMMAND_TIMEOUT]
@@ -63,7 +68,8 @@ pub(crate) struct ClientOptions {
     /// Output format: simple, fields, json, table or protobuf [env: ETCDCTL_WRITE_OUT] [default: simple]
     #[arg(long, short = 'w', alias = "output", short_alias = 'o', global = true, value_name = "FORMAT")]
     pub(super) write_out: Option<String>,
-    /// Print keys and values in hexadecimal, with -w simple [env: ETCDCTL_HEX]
+    /// Use hexadecimal for keys and values with -w simple, for IDs with -w fields, and for member IDs with -w
+    /// json [env: ETCDCTL_HEX]
     #[arg(long, global = true)]
     pub(super) hex: bool,
     /// Accept any server certificate, so that anyone on the network can pose as the store [env:
@@ -112,6 +118,8 @@ pub(super) struct ClientSettings {
     pub(super) explicit_timeout: Option<Duration>,
     /// The output format.
     pub(super) style: Style,
+    /// The value of `--auth-jwt-token`.
+    token: Option<String>,
     /// Whether any server certificate is accepted.
     is_unverified: bool,
     max_request_bytes: Option<usize>,
@@ -123,10 +131,29 @@ impl ClientSettings {
     pub(super) fn connect(&self, config: Config) -> Result<Client, ClientError> {
         let mut client =
             if self.is_unverified { Client::new_unverified(config) } else { Client::new(config) }?;
+        if let Some(token) = &self.token {
+            client = client.with_token(token)?;
+        }
         if let Some(bytes) = self.max_request_bytes {
             client = client.with_request_limit(bytes);
         }
         Ok(client.with_response_limit(self.max_response_bytes.unwrap_or(DEFAULT_MAX_RESPONSE_BYTES)))
+    }
+
+    /// Returns the settings for another cluster. It shares the timeouts and limits, but no credentials.
+    pub(super) fn for_other_cluster(&self, endpoint: &str, is_tls: bool, access: Config) -> Self {
+        Self {
+            client: Config {
+                endpoints: vec![with_scheme(endpoint, is_tls)],
+                dial_timeout: self.client.dial_timeout,
+                request_timeout: self.client.request_timeout,
+                ..access
+            },
+            endpoints: vec![endpoint.to_owned()],
+            token: None,
+            is_unverified: false,
+            ..*self
+        }
     }
 }
 
@@ -166,7 +193,31 @@ impl ClientOptions {
     }
 
     fn login(&self, env: &dyn Fn(&str) -> Option<String>) -> GivenLogin {
-        GivenLogin::new(self.user.as_ref(), self.password.as_ref(), Api::V3, env)
+        if self.token(env).is_some() {
+            return GivenLogin::Anonymous;
+        }
+        given_login(self.user.as_ref(), self.password.as_ref(), env)
+    }
+
+    /// Returns the token that replaces the login. `--user` overrides the variable.
+    fn token(&self, env: &dyn Fn(&str) -> Option<String>) -> Option<String> {
+        let from_env = if self.user.is_none() { env("ETCDCTL_AUTH_JWT_TOKEN") } else { None };
+        self.auth_jwt_token.clone().or(from_env).filter(|token| !token.is_empty())
+    }
+
+    /// Resolves the output format alone, for the commands that need no connection.
+    ///
+    /// # Errors
+    /// Fails if the format is unknown.
+    pub(super) fn style(&self, env: &dyn Fn(&str) -> Option<String>) -> Result<Style, V3CommandError> {
+        let name =
+            self.write_out.clone().or_else(|| env("ETCDCTL_WRITE_OUT").filter(|name| !name.is_empty()));
+        let name = name.as_deref().unwrap_or("simple");
+        let format = WriteOutFormat::parse(name).ok_or_else(|| {
+            let known = "simple, fields, json, table or protobuf";
+            V3CommandError::Unsupported(format!("unsupported output format {name:?}: use {known}"))
+        })?;
+        Ok(Style { format, hex: self.hex || is_on(env("ETCDCTL_HEX")), value_only: false })
     }
 
     /// Resolves the settings from the flags, the environment and the defaults, in that order of precedence.
@@ -196,7 +247,7 @@ impl ClientOptions {
 
         let mut endpoints = self.endpoints.clone();
         if endpoints.is_empty() {
-            let list = var(&["WEFT_ENDPOINTS", "ETCDCTL_ENDPOINTS"]);
+            let list = var(&ENDPOINT_VARIABLES);
             endpoints = list.as_deref().unwrap_or(DEFAULT_ENDPOINT).split(',').map(str::to_owned).collect();
         }
         let endpoints: Vec<String> =
@@ -214,18 +265,20 @@ impl ClientOptions {
         };
 
         let limit = |flag: &Option<String>, name: &str| {
-            flag_or_var(flag, &[&variable(name)]).map(|text| positive_duration(name, &text)).transpose()
+            flag_or_var(flag, &[&variable(name)]).map(|text| timeout(name, &text)).transpose()
         };
         let size = |flag: &Option<String>, name: &str| {
             flag_or_var(flag, &[&variable(name)]).map_or(Ok(None), |text| size_limit(name, &text))
         };
         let explicit_timeout = limit(&self.command_timeout, "command-timeout")?;
-        let format =
-            flag_or_var(&self.write_out, &["ETCDCTL_WRITE_OUT"]).unwrap_or_else(|| "simple".to_owned());
-        let format = WriteOutFormat::parse(&format).ok_or_else(|| {
-            let known = "simple, fields, json, table or protobuf";
-            V3CommandError::Unsupported(format!("unsupported output format {format:?}: use {known}"))
-        })?;
+        if explicit_timeout == Some(Duration::ZERO) {
+            let message = "--command-timeout (ETCDCTL_COMMAND_TIMEOUT): must be longer than zero";
+            return Err(V3CommandError::Value(message.to_owned()));
+        }
+        let dial_timeout = match limit(&self.dial_timeout, "dial-timeout")? {
+            Some(Duration::ZERO) => UNLIMITED_DIAL_TIMEOUT,
+            given => given.unwrap_or(DEFAULT_DIAL_TIMEOUT),
+        };
         Ok(ClientSettings {
             client: Config {
                 endpoints: endpoints.iter().map(|url| with_scheme(url, is_tls)).collect(),
@@ -236,12 +289,13 @@ impl ClientOptions {
                 },
                 username,
                 password,
-                dial_timeout: limit(&self.dial_timeout, "dial-timeout")?.unwrap_or(DEFAULT_DIAL_TIMEOUT),
+                dial_timeout,
                 request_timeout: Some(explicit_timeout.unwrap_or(DEFAULT_RESPONSE_TIMEOUT)),
             },
             endpoints,
             explicit_timeout,
-            style: Style { format, hex: self.hex || is_on(var(&["ETCDCTL_HEX"])), value_only: false },
+            style: self.style(env)?,
+            token: self.token(env),
             is_unverified,
             max_request_bytes: size(&self.max_request_bytes, "max-request-bytes")?,
             max_response_bytes: size(&self.max_recv_bytes, "max-recv-bytes")?,
@@ -271,6 +325,20 @@ impl ClientOptions {
     }
 }
 
+/// Resolves the options for a user and a password. As in etcdctl, an empty user means no login, and an empty
+/// password does not override the one in `NAME:PASSWORD`.
+pub(super) fn given_login(
+    user: Option<&String>,
+    password: Option<&String>,
+    env: &dyn Fn(&str) -> Option<String>,
+) -> GivenLogin {
+    if user.is_some_and(String::is_empty) {
+        return GivenLogin::Anonymous;
+    }
+    let is_in_user = user.is_some_and(|user| user.contains(':')) && password.is_some_and(String::is_empty);
+    GivenLogin::new(user, if is_in_user { None } else { password }, Api::V3, env)
+}
+
 /// Converts a client configuration error into an error that names the responsible flag.
 pub(super) fn flag_at_fault(error: &ClientError) -> V3CommandError {
     let flag = match error {
@@ -278,6 +346,7 @@ pub(super) fn flag_at_fault(error: &ClientError) -> V3CommandError {
         ClientError::Config { field: "tls.cert", .. } => "--cert",
         ClientError::Config { field: "tls.key", .. } => "--key",
         ClientError::Config { field: "username", .. } => "--user",
+        ClientError::Config { field: "token", .. } => "--auth-jwt-token",
         _ => "--endpoints",
     };
     V3CommandError::ClientSettings(format!("{flag}: {error}"))
@@ -303,14 +372,9 @@ fn with_scheme(endpoint: &str, is_tls: bool) -> String {
     if endpoint.contains("://") { endpoint.to_owned() } else { format!("{scheme}://{endpoint}") }
 }
 
-/// Parses a timeout. Zero is rejected, because every request would time out.
-fn positive_duration(flag: &str, text: &str) -> Result<Duration, V3CommandError> {
-    let invalid = |why: String| V3CommandError::Value(format!("--{flag} ({}): {why}", variable(flag)));
-    match duration::parse(text) {
-        Ok(Duration::ZERO) => Err(invalid("must be longer than zero".to_owned())),
-        Ok(span) => Ok(span),
-        Err(error) => Err(invalid(error.to_string())),
-    }
+fn timeout(flag: &str, text: &str) -> Result<Duration, V3CommandError> {
+    duration::parse(text)
+        .map_err(|error| V3CommandError::Value(format!("--{flag} ({}): {error}", variable(flag))))
 }
 
 /// Parses a limit on the size of messages. As in etcdctl, 0 selects the default.

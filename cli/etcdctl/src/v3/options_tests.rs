@@ -46,6 +46,35 @@ fn flags_override_weft_variables_which_override_etcdctl_variables() {
 }
 
 #[test]
+fn the_endpoint_variables_of_the_v2_mode_are_a_fallback() {
+    for name in ["ETCDCTL_ENDPOINT", "ETCDCTL_PEERS"] {
+        let endpoints = |env: &[(&str, &str)]| resolve(&ClientOptions::default(), env).unwrap().endpoints;
+        assert_eq!(endpoints(&[(name, "a:1")]), ["a:1"], "{name}");
+        assert_eq!(endpoints(&[(name, "a:1"), ("ETCDCTL_ENDPOINTS", "b:2")]), ["b:2"], "{name}");
+    }
+}
+
+#[test]
+fn a_token_replaces_the_login_unless_only_the_user_is_an_option() {
+    let env = [("ETCDCTL_AUTH_JWT_TOKEN", "token"), ("ETCDCTL_USER", "root")];
+    let settings = resolve(&ClientOptions::default(), &env).unwrap();
+    assert_eq!((settings.token, settings.client.username), (Some("token".into()), None));
+
+    let options = ClientOptions { user: Some("me:secret".into()), ..ClientOptions::default() };
+    let settings = resolve(&options, &env).unwrap();
+    assert_eq!((settings.token, settings.client.username), (None, Some("me".into())));
+}
+
+#[test]
+fn another_cluster_gets_neither_the_token_nor_an_unverified_connection() {
+    let env = [("ETCDCTL_AUTH_JWT_TOKEN", "token"), ("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "true")];
+    let settings = resolve(&ClientOptions::default(), &env).unwrap();
+    let other = settings.for_other_cluster("b:2", true, Config::default());
+    assert_eq!((other.token, other.is_unverified), (None, false));
+    assert_eq!(other.client.endpoints, ["https://b:2"]);
+}
+
+#[test]
 fn skipping_verification_must_be_requested_and_implies_tls() {
     let resolve = |value| resolve(&ClientOptions::default(), &[("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", value)]);
     for value in ["", "false"] {
@@ -70,6 +99,7 @@ fn password_is_taken_from_the_user_or_password_flag() {
     };
     assert_eq!(user("root:a:b", None).unwrap(), ("root".into(), "a:b".into()));
     assert_eq!(user("root:x", Some("p")).unwrap(), ("root:x".into(), "p".into()));
+    assert_eq!(user("root:x", Some("")).unwrap(), ("root".into(), "x".into()));
     assert!(user("root", None).unwrap_err().to_string().contains("ETCDCTL_PASSWORD"));
 }
 

@@ -25,7 +25,14 @@ const NO_END: &[u8] = b"\0";
 pub(super) fn get(args: KvGetArgs) -> Result<RangeRequest, V3CommandError> {
     let missing = "get command needs one argument as key and an optional argument as range_end";
     let (key, range_end) = range(args.keys, missing)?;
+    if args.keys_only && args.count_only {
+        let message = "`--keys-only` and `--count-only` cannot be set at the same time, choose one";
+        return Err(V3CommandError::Arguments(message.to_owned()));
+    }
     let serializable = is_serializable(&args.consistency)?;
+    let (min_create_revision, max_create_revision) =
+        revision_filter("create", args.min_create_rev, args.max_create_rev)?;
+    let (min_mod_revision, max_mod_revision) = revision_filter("mod", args.min_mod_rev, args.max_mod_rev)?;
     let bad = |what, value: Option<String>| {
         V3CommandError::Unsupported(format!("bad sort {what} {}", value.unwrap_or_default()))
     };
@@ -54,16 +61,21 @@ pub(super) fn get(args: KvGetArgs) -> Result<RangeRequest, V3CommandError> {
         serializable,
         keys_only: args.keys_only,
         count_only: args.count_only,
-        min_mod_revision: revision_filter(args.min_mod_rev),
-        max_mod_revision: revision_filter(args.max_mod_rev),
-        min_create_revision: revision_filter(args.min_create_rev),
-        max_create_revision: revision_filter(args.max_create_rev),
+        min_mod_revision,
+        max_mod_revision,
+        min_create_revision,
+        max_create_revision,
     })
 }
 
-/// Converts a revision filter of `get`. As in etcdctl, a number below 1 turns the filter off.
-fn revision_filter(revision: Option<i64>) -> i64 {
-    revision.unwrap_or(0).max(0)
+/// Converts the bounds of a revision filter of `get`. As in etcdctl, a number below 1 turns a bound off.
+fn revision_filter(kind: &str, min: Option<i64>, max: Option<i64>) -> Result<(i64, i64), V3CommandError> {
+    let [min, max] = [min, max].map(|revision| revision.unwrap_or(0).max(0));
+    if max > 0 && min > max {
+        let message = format!("--min-{kind}-rev={min} is greater than --max-{kind}-rev={max}");
+        return Err(V3CommandError::Unsupported(message));
+    }
+    Ok((min, max))
 }
 
 /// Parses the value of `--consistency`.

@@ -136,10 +136,7 @@ fn comparison(line: &str) -> Result<Compare, V3CommandError> {
 fn request(line: &str) -> Result<RequestOp, V3CommandError> {
     let invalid = |why: String| V3CommandError::Input(format!("invalid txn request: {line} ({why})"));
     let words = quoted::split_args(line).map_err(|error| invalid(error.to_string()))?;
-    let parsed = TxnLine::try_parse_from(words).map_err(|error| {
-        let text = error.to_string();
-        invalid(text.lines().next().unwrap_or_default().trim_start_matches("error: ").to_owned())
-    })?;
+    let parsed = TxnLine::try_parse_from(words).map_err(|error| invalid(super::usage_summary(&error)))?;
     let request = match parsed.request {
         TxnOperation::Get(args) => Request::RequestRange(requests::get(args)?),
         TxnOperation::Put(args) => {

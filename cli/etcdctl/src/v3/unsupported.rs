@@ -9,11 +9,7 @@ use clap::{Args, Subcommand};
 #[derive(Debug, Subcommand)]
 pub(super) enum UnsupportedCommand {
     #[command(hide = true)]
-    Completion(IgnoredArgs),
-    #[command(hide = true)]
     Downgrade(IgnoredArgs),
-    #[command(hide = true)]
-    MakeMirror(IgnoredArgs),
     #[command(hide = true)]
     Migrate(IgnoredArgs),
 }
@@ -22,32 +18,22 @@ impl UnsupportedCommand {
     /// Returns the command's name and the suggested alternative.
     pub(super) fn alternative(&self) -> (&'static str, &'static str) {
         match self {
-            Self::Completion(_) => ("completion", "use `cli completions`"),
             Self::Downgrade(_) => (
                 "downgrade",
                 "to roll the store back, see `cli help upgrading`; for etcd, use its own etcdctl",
             ),
-            Self::MakeMirror(_) => ("make-mirror", "use etcd's own etcdctl"),
             Self::Migrate(_) => ("migrate", "use the etcdctl of etcd 3.4"),
         }
     }
 }
 
-/// The name of `check datascale`, and the suggested alternative.
-pub(super) const DATASCALE: (&str, &str) = ("check datascale", "use `check perf`, or etcd's own etcdctl");
-
 /// Returns the suggested alternative to an unsupported etcdutl command.
 pub(super) fn etcdutl_alternative(command: &str) -> &'static str {
     match command {
         "backup" | "migrate" => "`cli backup restore` accepts any etcd data directory directly",
-        "completion" => "use `cli completions`",
         "defrag" => "start the store, and run `cli defrag`",
-        "hashkv" => {
-            "`etcdutl snapshot status` prints a hash of a file, and `cli endpoint hashkv` prints the hashes \
-             of running members"
-        }
         _ => {
-            "use `etcdutl snapshot restore`, or `etcdutl snapshot status`; `cli store dump` prints the keys \
+            "use `etcdutl snapshot restore`, `snapshot status` or `hashkv`; `cli store dump` prints the keys \
              in a data directory"
         }
     }
@@ -56,7 +42,7 @@ pub(super) fn etcdutl_alternative(command: &str) -> &'static str {
 /// The remaining arguments, which are ignored.
 #[derive(Debug, Args)]
 #[command(disable_help_flag = true)]
-pub struct IgnoredArgs {
+pub(super) struct IgnoredArgs {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     _words: Vec<OsString>,
 }

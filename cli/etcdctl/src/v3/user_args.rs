@@ -95,7 +95,7 @@ pub struct Interactive {
 }
 
 /// Parses a boolean with the syntax of Go's flags.
-fn boolean(text: &str) -> Result<bool, &'static str> {
+pub(super) fn boolean(text: &str) -> Result<bool, &'static str> {
     flags::parse_bool(text).ok_or("expected true or false")
 }
 

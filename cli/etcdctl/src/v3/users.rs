@@ -3,7 +3,7 @@
 
 use std::io::{self, IsTerminal as _};
 
-use cli_common::connect::login::Api;
+use cli_common::{connect::login::Api, output::print_stderr};
 use etcd_proto::{
     authpb::{Permission, UserAddOptions, permission::Type},
     etcdserverpb::{
@@ -18,13 +18,14 @@ use super::{
     V3Session,
     error::V3CommandError,
     print::{Changed, NameList, RolePermissions, UserRoles, range_text},
+    range_args::RangeArgs,
     requests::range,
     user_args::{AuthCommand, NameArgs, RoleCommand, UserCommand},
 };
 use crate::unprotected_api;
 
 /// The name of the superuser and of its role.
-const ROOT: &str = "root";
+pub(super) const ROOT: &str = "root";
 
 impl V3Session<'_> {
     pub(super) async fn user(&mut self, command: UserCommand) -> Result<(), V3CommandError> {
@@ -54,6 +55,10 @@ impl V3Session<'_> {
             UserCommand::Passwd { name, how } => {
                 let [name] = exact_names(name, "user passwd command requires user name as its argument")?;
                 let password = ask_password(&name, how.interactive)?;
+                if name == ROOT && password.is_empty() {
+                    let message = "the password is empty, which would lock root out: give root a password";
+                    return Err(V3CommandError::Arguments(message.to_owned()));
+                }
                 let request = AuthUserChangePasswordRequest { name, password, ..Default::default() };
                 Changed::new(
                     "Password updated".to_owned(),
@@ -133,7 +138,7 @@ impl V3Session<'_> {
                         )));
                     }
                 } as i32;
-                let (key, range_end) = range(args.keys, usage)?;
+                let (key, range_end) = permission_range(args.keys, usage)?;
                 let text = format!("Role {role} updated");
                 let perm = Some(Permission { perm_type, key: key.into(), range_end: range_end.into() });
                 let request = AuthRoleGrantPermissionRequest { name: role, perm };
@@ -143,10 +148,12 @@ impl V3Session<'_> {
                 let usage =
                     "role revoke-permission command requires role name and key [endkey] as its argument";
                 let role = args.role.ok_or_else(|| V3CommandError::Arguments(usage.to_owned()))?;
-                let (key, range_end) = range(args.keys, usage)?;
+                // The request has `\0` in place of an empty key.
+                let given_key = args.keys.key.clone().unwrap_or_default();
+                let (key, range_end) = permission_range(args.keys, usage)?;
                 let what = match range_end.as_slice() {
-                    [] => format!("key {}", String::from_utf8_lossy(&key)),
-                    end => format!("range {}", range_text(&key, end)),
+                    [] => format!("key {}", given_key.display()),
+                    end => format!("range {}", range_text(given_key.as_encoded_bytes(), end)),
                 };
                 let text = format!("Permission of {what} is revoked from role {role}");
                 let key = key.into();
@@ -165,11 +172,11 @@ impl V3Session<'_> {
         let text = match command {
             AuthCommand::Status => {
                 let answer = client.auth_status(AuthStatusRequest {}).await?;
-                format!("Authentication Status: {}\nAuthRevision: {}", answer.enabled, answer.auth_revision)
+                return self.print(&answer);
             }
             AuthCommand::Disable => {
                 client.auth_disable(AuthDisableRequest {}).await?;
-                "Authentication Disabled".to_owned()
+                "Authentication Disabled"
             }
             AuthCommand::Enable => {
                 let enabled = client.auth_enable(AuthEnableRequest {}).await;
@@ -187,11 +194,22 @@ impl V3Session<'_> {
                     enabled?;
                 }
                 unprotected_api::warn_if_other_is_open(Api::V3, client).await;
-                "Authentication Enabled".to_owned()
+                "Authentication Enabled"
             }
         };
         Ok(writeln!(self.out, "{text}")?)
     }
+}
+
+/// Returns the range of a permission. etcdctl words the errors differently than for `get`.
+fn permission_range(keys: RangeArgs, usage: &str) -> Result<(Vec<u8>, Vec<u8>), V3CommandError> {
+    let problem = match (keys.range_end.is_some(), keys.prefix, keys.from_key) {
+        (false, true, true) => "--from-key and --prefix flags are mutually exclusive",
+        (true, true, _) => "unexpected endkey argument with --prefix flag",
+        (true, false, true) => "unexpected endkey argument with --from-key flag",
+        _ => return range(keys, usage),
+    };
+    Err(V3CommandError::Arguments(problem.to_owned()))
 }
 
 /// Returns exactly `N` names, or fails with the message `usage`.
@@ -224,18 +242,20 @@ fn new_user(
 }
 
 /// Prompts twice for a new password. Reads one line from standard input instead if `interactive` is false or
-/// the input is not a terminal.
+/// the input is not a terminal. As in etcdctl, that line may be empty only if `interactive` is false.
 pub(crate) fn ask_password(name: &str, interactive: bool) -> Result<String, V3CommandError> {
     let invalid = |text: &str| Err(V3CommandError::Arguments(text.to_owned()));
     if !interactive || !io::stdin().is_terminal() {
         let mut line = String::new();
         io::stdin().read_line(&mut line)?;
         let password = line.trim_end_matches(['\r', '\n']);
-        return if password.is_empty() {
-            invalid("no password on standard input")
-        } else {
-            Ok(password.to_owned())
-        };
+        if line.is_empty() || (password.is_empty() && interactive) {
+            return invalid("no password on standard input");
+        }
+        if password.is_empty() {
+            print_stderr(format_args!("warning: the password of {name} is empty"));
+        }
+        return Ok(password.to_owned());
     }
     let password = rpassword::prompt_password(format!("Password of {name}: "))?;
     if password.is_empty() {

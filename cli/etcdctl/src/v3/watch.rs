@@ -12,7 +12,11 @@ use store_client::{ClientError, v3::Watch};
 use tokio::process::Command;
 
 use super::{
-    OutageNotice, V3Session, args::KvWatchArgs, error::V3CommandError, print::event_type, quoted::quote,
+    OutageNotice, V3Session,
+    args::KvWatchArgs,
+    error::{V3CommandError, describe_exit},
+    print::event_type,
+    quoted::quote,
     requests,
 };
 
@@ -20,30 +24,49 @@ impl V3Session<'_> {
     /// Prints changes until interrupted, and runs a command for each.
     pub(super) async fn watch(&mut self, args: KvWatchArgs) -> Result<(), V3CommandError> {
         if args.interactive {
-            let instead = "--interactive is not supported: start a watch for each key";
-            return Err(V3CommandError::Unsupported(instead.to_owned()));
+            return self.watch_interactively().await;
         }
         let mut watch = self.client.watch(requests::watch(&args, |name| std::env::var_os(name))?);
         let mut outage = OutageNotice::default();
         loop {
-            let answer = match next(&mut watch, &mut outage).await {
-                Ok(answer) => answer,
+            match next(&mut watch, &mut outage).await {
+                Ok(answer) => self.show_changes(&answer, &args.command).await?,
                 Err(error) => {
-                    print_stderr(format_args!("watch was canceled ({error})"));
+                    self.show_cancellation(&error, watch.cancellation())?;
                     return Err(V3CommandError::WatchCanceled);
-                }
-            };
-            let revision = answer.header.map_or(0, |header| header.revision);
-            if answer.events.is_empty() {
-                writeln!(self.out, "progress notify: {revision}")?;
-            }
-            self.print(&answer)?;
-            if !args.command.is_empty() {
-                for event in &answer.events {
-                    run_for_event(event, revision, &args.command).await?;
                 }
             }
         }
+    }
+
+    /// Prints a response of a watch, and runs `command`, if there is one, for each change.
+    pub(super) async fn show_changes(
+        &mut self,
+        answer: &WatchResponse,
+        command: &[OsString],
+    ) -> Result<(), V3CommandError> {
+        let revision = answer.header.map_or(0, |header| header.revision);
+        if answer.events.is_empty() {
+            writeln!(self.out, "progress notify: {revision}")?;
+        }
+        self.print(answer)?;
+        if !command.is_empty() {
+            for event in &answer.events {
+                run_for_event(event, revision, command).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Prints why a watch has ended. With `-w json`, the server's last response tells a script at which
+    /// revision it can resume.
+    pub(super) fn show_cancellation(
+        &mut self,
+        error: &ClientError,
+        answer: Option<&WatchResponse>,
+    ) -> Result<(), V3CommandError> {
+        print_stderr(format_args!("watch was canceled ({error})"));
+        answer.map_or(Ok(()), |answer| self.print(answer))
     }
 }
 
@@ -72,7 +95,8 @@ async fn run_for_event(event: &Event, revision: i64, argv: &[OsString]) -> Resul
     if status.success() {
         return Ok(());
     }
-    print_stderr(format_args!("command {argv:?} error ({status})"));
+    let words: Vec<String> = argv.iter().map(|word| quote(word.as_encoded_bytes())).collect();
+    print_stderr(format_args!("command [{}] error ({})", words.join(" "), describe_exit(status)));
     Err(V3CommandError::Reported)
 }
 

@@ -23,7 +23,7 @@ pub use self::local::{LocalNetworks, prefer_overlayd};
 const SETTINGS: &str = "/etc/weft";
 /// The variables that get defaults: endpoints, CA, certificate and key. Each is followed by its aliases.
 const VARIABLES: [&[&str]; 4] = [
-    &["WEFT_ENDPOINTS", "ETCDCTL_ENDPOINTS", "ETCDCTL_ENDPOINT", "ETCDCTL_PEERS"],
+    &super::ENDPOINT_VARIABLES,
     &["WEFT_CA_FILE", "ETCDCTL_CA_FILE", "ETCDCTL_CACERT"],
     &["WEFT_CERT_FILE", "ETCDCTL_CERT_FILE", "ETCDCTL_CERT"],
     &["WEFT_KEY_FILE", "ETCDCTL_KEY_FILE", "ETCDCTL_KEY"],

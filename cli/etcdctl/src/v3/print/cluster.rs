@@ -1,5 +1,4 @@
-//! Prints the results of `alarm`, `endpoint health|status|hashkv` and `snapshot status` in the output formats
-//! of etcdctl 3.
+//! Prints the results of `alarm` and `endpoint health|status|hashkv` in the output formats of etcdctl 3.
 
 use std::{
     io::{self, Write},
@@ -8,7 +7,6 @@ use std::{
 
 use etcd_proto::etcdserverpb::{AlarmMember, AlarmResponse, AlarmType, HashKvResponse, StatusResponse};
 use prost::Message as _;
-use serde::Deserialize;
 use weft_common::duration;
 
 use super::{
@@ -24,13 +22,13 @@ impl PrintResponse for AlarmResponse {
         self.alarms.iter().try_for_each(|alarm| writeln!(out, "{}", alarm_text(alarm)))
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
-        header_fields(out, self.header.as_ref())?;
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
+        header_fields(out, self.header.as_ref(), style)?;
         self.alarms.iter().try_for_each(|alarm| {
             writeln!(
                 out,
                 "\"MemberID\" : {}\n\"AlarmType\" : {}\n",
-                alarm.member_id,
+                style.member_id(alarm.member_id),
                 alarm.alarm().as_str_name()
             )
         })
@@ -53,16 +51,16 @@ impl PrintResponse for AlarmResponse {
     }
 }
 
-/// Formats an alarm as Go's protobuf library does, with a space after each field.
+/// Formats an alarm as Go's protobuf library does, without the fields that are zero.
 fn alarm_text(alarm: &AlarmMember) -> String {
-    let mut text = String::new();
+    let mut fields = Vec::new();
     if alarm.member_id != 0 {
-        text = format!("memberID:{} ", alarm.member_id);
+        fields.push(format!("memberID:{}", alarm.member_id));
     }
     if alarm.alarm() != AlarmType::None {
-        text = format!("{text}alarm:{} ", alarm.alarm().as_str_name());
+        fields.push(format!("alarm:{}", alarm.alarm().as_str_name()));
     }
-    text
+    fields.join(" ")
 }
 
 /// The health of one endpoint.
@@ -89,7 +87,7 @@ impl PrintResponse for [EndpointHealth] {
         })
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
+    fn fields(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         self.iter().try_for_each(|health| {
             writeln!(
                 out,
@@ -103,7 +101,7 @@ impl PrintResponse for [EndpointHealth] {
     }
 
     fn json(&self, text: &mut String) {
-        json::list(text, self, |text, health| {
+        json::list_or_null(text, self, |text, health| {
             JsonObject::write(text, |object| {
                 store_client::json::write_string(object.name("endpoint"), &health.endpoint);
                 object.always("health", health.error.is_none());
@@ -141,17 +139,25 @@ impl EndpointStatus {
     fn cells(&self) -> Vec<String> {
         let status = &self.status;
         let member_id = status.header.map_or(0, |header| header.member_id);
+        let used_percent = status.db_size_in_use.saturating_mul(100).checked_div(status.db_size);
+        let downgrade = status.downgrade_info.clone().unwrap_or_default();
         vec![
             self.endpoint.clone(),
             format!("{member_id:x}"),
             status.version.clone(),
+            status.storage_version.clone(),
             format_size(status.db_size),
+            format_size(status.db_size_in_use),
+            format!("{}%", used_percent.map_or(0, |used| 100 - used)),
+            format_size(status.db_size_quota),
             (status.leader == member_id).to_string(),
             status.is_learner.to_string(),
             status.raft_term.to_string(),
             status.raft_index.to_string(),
             status.raft_applied_index.to_string(),
             status.errors.join(", "),
+            downgrade.target_version,
+            downgrade.enabled.to_string(),
         ]
     }
 }
@@ -181,23 +187,28 @@ impl PrintResponse for [EndpointStatus] {
         rows(out, &self.iter().map(EndpointStatus::cells).collect::<Vec<_>>())
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
         self.iter().try_for_each(|EndpointStatus { endpoint, status }| {
-            header_fields(out, status.header.as_ref())?;
+            header_fields(out, status.header.as_ref(), style)?;
             writeln!(out, "\"Version\" : {}", quote(status.version.as_bytes()))?;
+            writeln!(out, "\"StorageVersion\" : {}", quote(status.storage_version.as_bytes()))?;
             writeln!(out, "\"DBSize\" : {}", status.db_size)?;
+            writeln!(out, "\"DBSizeInUse\" : {}", status.db_size_in_use)?;
+            writeln!(out, "\"DBSizeQuota\" : {}", status.db_size_quota)?;
             writeln!(out, "\"Leader\" : {}", status.leader)?;
             writeln!(out, "\"IsLearner\" : {}", status.is_learner)?;
             writeln!(out, "\"RaftIndex\" : {}", status.raft_index)?;
-            writeln!(out, "\"RaftTerm\" : {}", status.raft_term)?;
             writeln!(out, "\"RaftAppliedIndex\" : {}", status.raft_applied_index)?;
             writeln!(out, "\"Errors\" : [{}]", status.errors.join(" "))?;
-            writeln!(out, "\"Endpoint\" : {}\n", quote(endpoint.as_bytes()))
+            writeln!(out, "\"Endpoint\" : {}", quote(endpoint.as_bytes()))?;
+            let downgrade = status.downgrade_info.clone().unwrap_or_default();
+            writeln!(out, "\"DowngradeTargetVersion\" : {}", quote(downgrade.target_version.as_bytes()))?;
+            writeln!(out, "\"DowngradeEnabled\" : {}\n", downgrade.enabled)
         })
     }
 
     fn json(&self, text: &mut String) {
-        json::list(text, self, |text, EndpointStatus { endpoint, status }| {
+        json::list_or_null(text, self, |text, EndpointStatus { endpoint, status }| {
             JsonObject::write(text, |object| {
                 store_client::json::write_string(object.name("Endpoint"), endpoint);
                 object.object("Status", |object| status_json(object, status));
@@ -210,13 +221,19 @@ impl PrintResponse for [EndpointStatus] {
             "ENDPOINT",
             "ID",
             "VERSION",
+            "STORAGE VERSION",
             "DB SIZE",
+            "IN USE",
+            "PERCENTAGE NOT IN USE",
+            "QUOTA",
             "IS LEADER",
             "IS LEARNER",
             "RAFT TERM",
             "RAFT INDEX",
             "RAFT APPLIED INDEX",
             "ERRORS",
+            "DOWNGRADE TARGET VERSION",
+            "DOWNGRADE ENABLED",
         ];
         Some(Table { header, rows: self.iter().map(EndpointStatus::cells).collect() })
     }
@@ -253,7 +270,7 @@ pub(in crate::v3) struct EndpointHash {
 
 impl EndpointHash {
     fn cells(&self) -> Vec<String> {
-        vec![self.endpoint.clone(), self.hash.hash.to_string()]
+        vec![self.endpoint.clone(), self.hash.hash.to_string(), self.hash.hash_revision.to_string()]
     }
 }
 
@@ -262,15 +279,16 @@ impl PrintResponse for [EndpointHash] {
         rows(out, &self.iter().map(EndpointHash::cells).collect::<Vec<_>>())
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
         self.iter().try_for_each(|EndpointHash { endpoint, hash }| {
-            header_fields(out, hash.header.as_ref())?;
-            writeln!(out, "\"Endpoint\" : {}\n\"Hash\" : {}\n", quote(endpoint.as_bytes()), hash.hash)
+            header_fields(out, hash.header.as_ref(), style)?;
+            writeln!(out, "\"Endpoint\" : {}", quote(endpoint.as_bytes()))?;
+            writeln!(out, "\"Hash\" : {}\n\"HashRevision\" : {}\n", hash.hash, hash.hash_revision)
         })
     }
 
     fn json(&self, text: &mut String) {
-        json::list(text, self, |text, EndpointHash { endpoint, hash }| {
+        json::list_or_null(text, self, |text, EndpointHash { endpoint, hash }| {
             JsonObject::write(text, |object| {
                 store_client::json::write_string(object.name("Endpoint"), endpoint);
                 object.object("HashKV", |object| {
@@ -284,62 +302,68 @@ impl PrintResponse for [EndpointHash] {
     }
 
     fn table(&self) -> Option<Table> {
-        Some(Table { header: &["ENDPOINT", "HASH"], rows: self.iter().map(EndpointHash::cells).collect() })
-    }
-}
-
-/// The summary of a snapshot, as reported by the `store` binary.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(in crate::v3) struct SnapshotStatus {
-    hash: u32,
-    revision: i64,
-    total_key: i64,
-    total_size: i64,
-}
-
-impl SnapshotStatus {
-    fn cells(&self) -> Vec<String> {
-        let hash = format!("{:x}", self.hash);
-        vec![hash, self.revision.to_string(), self.total_key.to_string(), format_size(self.total_size)]
-    }
-}
-
-impl PrintResponse for SnapshotStatus {
-    fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
-        rows(out, &[self.cells()])
-    }
-
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
-        writeln!(out, "\"Hash\" : {}\n\"Revision\" : {}", self.hash, self.revision)?;
-        writeln!(out, "\"Keys\" : {}\n\"Size\" : {}", self.total_key, self.total_size)
-    }
-
-    fn json(&self, text: &mut String) {
-        JsonObject::write(text, |object| {
-            object.always("hash", self.hash);
-            object.always("revision", self.revision);
-            object.always("totalKey", self.total_key);
-            object.always("totalSize", self.total_size);
-        });
-    }
-
-    fn table(&self) -> Option<Table> {
-        Some(Table { header: &["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE"], rows: vec![self.cells()] })
+        Some(Table {
+            header: &["ENDPOINT", "HASH", "HASH REVISION"],
+            rows: self.iter().map(EndpointHash::cells).collect(),
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+    use etcd_proto::etcdserverpb::ResponseHeader;
+
     use super::*;
 
     #[test]
-    fn snapshot_status_is_printed_like_etcdctl() {
-        let status = SnapshotStatus { hash: 0x0faa_7c40, revision: 0, total_key: 12, total_size: 20_480 };
-        let mut json = String::new();
-        status.json(&mut json);
-        assert_eq!(json, r#"{"hash":262831168,"revision":0,"totalKey":12,"totalSize":20480}"#);
-        assert_eq!(status.cells(), ["faa7c40", "0", "12", "20 kB"]);
+    fn endpoint_status_has_the_columns_and_fields_of_etcdctl_3_7() {
+        let header = Some(ResponseHeader { cluster_id: 255, member_id: 26, revision: 7, raft_term: 2 });
+        let status = StatusResponse {
+            header,
+            version: "3.7.5".to_owned(),
+            storage_version: "3.7.0".to_owned(),
+            db_size: 30_000,
+            db_size_in_use: 10_000,
+            db_size_quota: 1 << 31,
+            leader: 26,
+            raft_term: 2,
+            raft_index: 9,
+            raft_applied_index: 8,
+            ..StatusResponse::default()
+        };
+        let statuses = [EndpointStatus { endpoint: "a:1".to_owned(), status }];
+        let cells = statuses[0].cells();
+        assert_eq!(
+            cells.join(", "),
+            "a:1, 1a, 3.7.5, 3.7.0, 30 kB, 10 kB, 67%, 2.1 GB, true, false, 2, 9, 8, , , false"
+        );
+        assert_eq!(statuses.table().unwrap().header.len(), cells.len());
+
+        let mut fields = Vec::new();
+        statuses.fields(&mut fields, Style { hex: true, ..Style::default() }).unwrap();
+        assert_eq!(
+            String::from_utf8(fields).unwrap(),
+            r#""ClusterID" : ff
+"MemberID" : 1a
+"Revision" : 7
+"RaftTerm" : 2
+"Version" : "3.7.5"
+"StorageVersion" : "3.7.0"
+"DBSize" : 30000
+"DBSizeInUse" : 10000
+"DBSizeQuota" : 2147483648
+"Leader" : 26
+"IsLearner" : false
+"RaftIndex" : 9
+"RaftAppliedIndex" : 8
+"Errors" : []
+"Endpoint" : "a:1"
+"DowngradeTargetVersion" : ""
+"DowngradeEnabled" : false
+
+"#
+        );
     }
 
     #[test]

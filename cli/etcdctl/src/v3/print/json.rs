@@ -92,6 +92,15 @@ pub(super) fn list<T>(text: &mut String, items: &[T], write: impl Fn(&mut String
     text.push(']');
 }
 
+/// Appends an array or, as Go does for a slice to which nothing was appended, `null`.
+pub(super) fn list_or_null<T>(text: &mut String, items: &[T], write: impl Fn(&mut String, &T)) {
+    if items.is_empty() {
+        text.push_str("null");
+    } else {
+        list(text, items, write);
+    }
+}
+
 /// Appends bytes as a string in base64.
 pub(super) fn bytes(text: &mut String, value: &[u8]) {
     text.push('"');

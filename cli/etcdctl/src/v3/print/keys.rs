@@ -21,9 +21,9 @@ impl PrintResponse for RangeResponse {
         self.kvs.iter().try_for_each(|kv| pair(out, kv, style))
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
-        header_fields(out, self.header.as_ref())?;
-        self.kvs.iter().try_for_each(|kv| pair_fields(out, "", kv))?;
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
+        header_fields(out, self.header.as_ref(), style)?;
+        self.kvs.iter().try_for_each(|kv| pair_fields(out, "", kv, style))?;
         writeln!(out, "\"More\" : {}\n\"Count\" : {}", self.more, self.count)
     }
 
@@ -47,9 +47,9 @@ impl PrintResponse for PutResponse {
         self.prev_kv.iter().try_for_each(|kv| pair(out, kv, style))
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
-        header_fields(out, self.header.as_ref())?;
-        self.prev_kv.iter().try_for_each(|kv| pair_fields(out, "Prev", kv))
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
+        header_fields(out, self.header.as_ref(), style)?;
+        self.prev_kv.iter().try_for_each(|kv| pair_fields(out, "Prev", kv, style))
     }
 
     fn json(&self, text: &mut String) {
@@ -72,10 +72,10 @@ impl PrintResponse for DeleteRangeResponse {
         self.prev_kvs.iter().try_for_each(|kv| pair(out, kv, style))
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
-        header_fields(out, self.header.as_ref())?;
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
+        header_fields(out, self.header.as_ref(), style)?;
         writeln!(out, "\"Deleted\" : {}", self.deleted)?;
-        self.prev_kvs.iter().try_for_each(|kv| pair_fields(out, "Prev", kv))
+        self.prev_kvs.iter().try_for_each(|kv| pair_fields(out, "Prev", kv, style))
     }
 
     fn json(&self, text: &mut String) {
@@ -101,13 +101,13 @@ impl PrintResponse for TxnResponse {
         Ok(())
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
-        header_fields(out, self.header.as_ref())?;
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
+        header_fields(out, self.header.as_ref(), style)?;
         writeln!(out, "\"Succeeded\" : {}", self.succeeded)?;
         self.responses
             .iter()
             .filter_map(|op| op.response.as_ref())
-            .try_for_each(|response| as_printable(response).fields(out))
+            .try_for_each(|response| as_printable(response).fields(out, style))
     }
 
     fn json(&self, text: &mut String) {
@@ -117,9 +117,9 @@ impl PrintResponse for TxnResponse {
             object.list("responses", &self.responses, |text, op| {
                 JsonObject::write(text, |object| match &op.response {
                     Some(response) => object.object("Response", |object| {
-                        as_printable(response).json(object.name(go_name(response)));
+                        as_printable(response).json(object.name(json_name(response)));
                     }),
-                    None => object.always("Response", "null"),
+                    None => object.always("Response", "{}"),
                 });
             });
         });
@@ -140,13 +140,13 @@ fn as_printable(response: &Response) -> &dyn PrintResponse {
     }
 }
 
-/// Returns the name of the Go struct field that holds this kind of response.
-fn go_name(response: &Response) -> &'static str {
+/// Returns the name of the JSON field that holds this kind of response.
+fn json_name(response: &Response) -> &'static str {
     match response {
-        Response::ResponseRange(_) => "ResponseRange",
-        Response::ResponsePut(_) => "ResponsePut",
-        Response::ResponseDeleteRange(_) => "ResponseDeleteRange",
-        Response::ResponseTxn(_) => "ResponseTxn",
+        Response::ResponseRange(_) => "response_range",
+        Response::ResponsePut(_) => "response_put",
+        Response::ResponseDeleteRange(_) => "response_delete_range",
+        Response::ResponseTxn(_) => "response_txn",
     }
 }
 
@@ -159,12 +159,12 @@ impl PrintResponse for WatchResponse {
         Ok(())
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
-        header_fields(out, self.header.as_ref())?;
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
+        header_fields(out, self.header.as_ref(), style)?;
         for event in &self.events {
             writeln!(out, "\"Type\" : {}", event_type(event))?;
-            event.prev_kv.iter().try_for_each(|kv| pair_fields(out, "Prev", kv))?;
-            event.kv.iter().try_for_each(|kv| pair_fields(out, "", kv))?;
+            event.prev_kv.iter().try_for_each(|kv| pair_fields(out, "Prev", kv, style))?;
+            event.kv.iter().try_for_each(|kv| pair_fields(out, "", kv, style))?;
         }
         Ok(())
     }
@@ -176,10 +176,11 @@ impl PrintResponse for WatchResponse {
             object.object("Header", |object| {
                 object.header_fields(&self.header.unwrap_or_default());
             });
-            json::list(object.name("Events"), &self.events, event_json);
+            json::list_or_null(object.name("Events"), &self.events, event_json);
             object.always("CompactRevision", self.compact_revision);
             object.always("Canceled", self.canceled);
             object.always("Created", self.created);
+            store_client::json::write_string(object.name("CancelReason"), &self.cancel_reason);
         });
     }
 
@@ -223,13 +224,13 @@ fn pair(out: &mut dyn Write, kv: &KeyValue, style: Style) -> io::Result<()> {
     line(&kv.value)
 }
 
-fn pair_fields(out: &mut dyn Write, prefix: &str, kv: &KeyValue) -> io::Result<()> {
+fn pair_fields(out: &mut dyn Write, prefix: &str, kv: &KeyValue, style: Style) -> io::Result<()> {
     writeln!(out, "\"{prefix}Key\" : {}", quote(&kv.key))?;
     writeln!(out, "\"{prefix}CreateRevision\" : {}", kv.create_revision)?;
     writeln!(out, "\"{prefix}ModRevision\" : {}", kv.mod_revision)?;
     writeln!(out, "\"{prefix}Version\" : {}", kv.version)?;
     writeln!(out, "\"{prefix}Value\" : {}", quote(&kv.value))?;
-    writeln!(out, "\"{prefix}Lease\" : {}", kv.lease)
+    writeln!(out, "\"{prefix}Lease\" : {}", style.lease_id(kv.lease))
 }
 
 fn pair_json(text: &mut String, kv: &KeyValue) {

@@ -19,9 +19,9 @@ impl PrintResponse for LeaseGrantResponse {
         writeln!(out, "lease {:016x} granted with TTL({}s)", self.id, self.ttl)
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
-        header_fields(out, self.header.as_ref())?;
-        writeln!(out, "\"ID\" : {}\n\"TTL\" : {}", self.id, self.ttl)
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
+        header_fields(out, self.header.as_ref(), style)?;
+        writeln!(out, "\"ID\" : {}\n\"TTL\" : {}", style.lease_id(self.id), self.ttl)
     }
 
     fn json(&self, text: &mut String) {
@@ -49,8 +49,8 @@ impl PrintResponse for Revoked {
         writeln!(out, "lease {:016x} revoked", self.id)
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
-        header_fields(out, self.response.header.as_ref())
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
+        header_fields(out, self.response.header.as_ref(), style)
     }
 
     fn json(&self, text: &mut String) {
@@ -67,9 +67,9 @@ impl PrintResponse for LeaseKeepAliveResponse {
         writeln!(out, "lease {:016x} keepalived with TTL({})", self.id, self.ttl)
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
-        header_fields(out, self.header.as_ref())?;
-        writeln!(out, "\"ID\" : {}\n\"TTL\" : {}", self.id, self.ttl)
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
+        header_fields(out, self.header.as_ref(), style)?;
+        writeln!(out, "\"ID\" : {}\n\"TTL\" : {}", style.lease_id(self.id), self.ttl)
     }
 
     fn json(&self, text: &mut String) {
@@ -111,13 +111,15 @@ impl PrintResponse for TimeToLive {
         writeln!(out)
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
         let lease = &self.response;
-        header_fields(out, lease.header.as_ref())?;
+        header_fields(out, lease.header.as_ref(), style)?;
         writeln!(
             out,
             "\"ID\" : {}\n\"TTL\" : {}\n\"GrantedTTL\" : {}",
-            lease.id, lease.ttl, lease.granted_ttl
+            style.lease_id(lease.id),
+            lease.ttl,
+            lease.granted_ttl
         )?;
         lease.keys.iter().try_for_each(|key| writeln!(out, "\"Key\" : {}", quote(key)))
     }
@@ -129,11 +131,7 @@ impl PrintResponse for TimeToLive {
             object.always("id", lease.id);
             object.always("ttl", lease.ttl);
             object.always("granted-ttl", lease.granted_ttl);
-            if lease.keys.is_empty() {
-                object.always("keys", "null");
-            } else {
-                json::list(object.name("keys"), &lease.keys, |text, key| json::bytes(text, key));
-            }
+            json::list_or_null(object.name("keys"), &lease.keys, |text, key| json::bytes(text, key));
         });
     }
 
@@ -148,9 +146,9 @@ impl PrintResponse for LeaseLeasesResponse {
         self.leases.iter().try_for_each(|lease| writeln!(out, "{:016x}", lease.id))
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
-        header_fields(out, self.header.as_ref())?;
-        self.leases.iter().try_for_each(|lease| writeln!(out, "\"ID\" : {}", lease.id))
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
+        header_fields(out, self.header.as_ref(), style)?;
+        self.leases.iter().try_for_each(|lease| writeln!(out, "\"ID\" : {}", style.lease_id(lease.id)))
     }
 
     fn json(&self, text: &mut String) {

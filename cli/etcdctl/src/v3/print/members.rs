@@ -15,8 +15,8 @@ impl PrintResponse for MemberListResponse {
         rows(out, &self.members.iter().map(cells).collect::<Vec<_>>())
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
-        fields(out, self.header.as_ref(), &self.members)
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
+        fields(out, self.header.as_ref(), &self.members, style)
     }
 
     fn json(&self, text: &mut String) {
@@ -24,6 +24,10 @@ impl PrintResponse for MemberListResponse {
             object.header(self.header.as_ref());
             object.list("members", &self.members, member_json);
         });
+    }
+
+    fn hex_json(&self, text: &mut String) {
+        hex_json(text, self.header, None, &self.members);
     }
 
     fn table(&self) -> Option<Table> {
@@ -72,8 +76,8 @@ impl PrintResponse for PrintedMemberChange {
         print_settings(out, &self.settings)
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
-        fields(out, self.header.as_ref(), &self.members)
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
+        fields(out, self.header.as_ref(), &self.members, style)
     }
 
     fn json(&self, text: &mut String) {
@@ -84,6 +88,10 @@ impl PrintResponse for PrintedMemberChange {
             }
             object.list("members", &self.members, member_json);
         });
+    }
+
+    fn hex_json(&self, text: &mut String) {
+        hex_json(text, self.header, self.added.as_ref(), &self.members);
     }
 
     fn table(&self) -> Option<Table> {
@@ -117,7 +125,7 @@ impl PrintResponse for Replaced {
         print_settings(out, &self.settings)
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
+    fn fields(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         print_settings(out, &self.settings)
     }
 
@@ -139,10 +147,20 @@ fn print_settings(out: &mut dyn Write, settings: &[(&'static str, String)]) -> i
     settings.iter().try_for_each(|(name, value)| writeln!(out, "{name}={}", quote(value.as_bytes())))
 }
 
-fn fields(out: &mut dyn Write, header: Option<&ResponseHeader>, members: &[Member]) -> io::Result<()> {
-    header_fields(out, header)?;
+fn fields(
+    out: &mut dyn Write,
+    header: Option<&ResponseHeader>,
+    members: &[Member],
+    style: Style,
+) -> io::Result<()> {
+    header_fields(out, header, style)?;
     for member in members {
-        writeln!(out, "\"ID\" : {}\n\"Name\" : {}", member.id, quote(member.name.as_bytes()))?;
+        writeln!(
+            out,
+            "\"ID\" : {}\n\"Name\" : {}",
+            style.member_id(member.id),
+            quote(member.name.as_bytes())
+        )?;
         for (name, urls) in [("PeerURL", &member.peer_ur_ls), ("ClientURL", &member.client_ur_ls)] {
             urls.iter().try_for_each(|url| writeln!(out, "\"{name}\" : {}", quote(url.as_bytes())))?;
         }
@@ -152,13 +170,41 @@ fn fields(out: &mut dyn Write, header: Option<&ResponseHeader>, members: &[Membe
 }
 
 fn member_json(text: &mut String, member: &Member) {
-    let url = |text: &mut String, url: &String| store_client::json::write_string(text, url);
     JsonObject::write(text, |object| {
         object.value("ID", member.id);
-        object.text("name", &member.name);
-        object.list("peerURLs", &member.peer_ur_ls, url);
-        object.list("clientURLs", &member.client_ur_ls, url);
-        object.value("isLearner", member.is_learner);
+        member_details(object, member);
+    });
+}
+
+/// Writes the fields that follow a member's ID.
+fn member_details(object: &mut JsonObject<'_>, member: &Member) {
+    let url = |text: &mut String, url: &String| store_client::json::write_string(text, url);
+    object.text("name", &member.name);
+    object.list("peerURLs", &member.peer_ur_ls, url);
+    object.list("clientURLs", &member.client_ur_ls, url);
+    object.value("isLearner", member.is_learner);
+}
+
+/// Appends a response with its IDs as hexadecimal strings. Many JSON parsers round numbers of 64 bits.
+fn hex_json(text: &mut String, header: Option<ResponseHeader>, added: Option<&Member>, members: &[Member]) {
+    let header = header.unwrap_or_default();
+    let write_member = |text: &mut String, member: &Member| {
+        JsonObject::write(text, |object| {
+            object.text("ID", &format!("{:x}", member.id));
+            member_details(object, member);
+        });
+    };
+    JsonObject::write(text, |object| {
+        object.object("header", |object| {
+            object.text("cluster_id", &format!("{:x}", header.cluster_id));
+            object.text("member_id", &format!("{:x}", header.member_id));
+            object.value("revision", header.revision);
+            object.value("raft_term", header.raft_term);
+        });
+        if let Some(member) = added {
+            write_member(object.name("member"), member);
+        }
+        object.list("members", members, write_member);
     });
 }
 

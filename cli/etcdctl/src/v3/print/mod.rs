@@ -1,10 +1,11 @@
 //! Prints the store's responses in each of the `--write-out` formats of etcdctl 3.
 //!
 //! Each response type implements all of its formats in one place: [`keys`] covers reads, writes, transactions
-//! and watches, [`cluster`] covers alarms, endpoints and snapshots, and [`leases`], [`members`] and [`users`]
-//! cover the rest.
+//! and watches, [`cluster`] covers alarms and endpoints, [`files`] covers snapshot files, and [`leases`],
+//! [`members`] and [`users`] cover the rest.
 
 pub(super) mod cluster;
+mod files;
 mod json;
 mod keys;
 mod leases;
@@ -16,7 +17,8 @@ use std::io::{self, Write};
 
 use etcd_proto::etcdserverpb::ResponseHeader;
 
-pub(super) use cluster::{EndpointHash, EndpointHealth, EndpointStatus, SnapshotStatus};
+pub(super) use cluster::{EndpointHash, EndpointHealth, EndpointStatus};
+pub(super) use files::{FileHash, SnapshotStatus};
 pub(super) use keys::event_type;
 pub(super) use leases::{Revoked, TimeToLive};
 pub(super) use members::{PrintedMemberChange, Replaced};
@@ -34,7 +36,7 @@ pub(super) enum WriteOutFormat {
     Fields,
     /// One line of JSON, with keys and values in base64.
     Json,
-    /// An ASCII table, for members and endpoints.
+    /// A table, for members and endpoints.
     Table,
     /// The response as a binary protobuf message.
     Protobuf,
@@ -57,10 +59,22 @@ impl WriteOutFormat {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Style {
     pub(super) format: WriteOutFormat,
-    /// Keys and values in hexadecimal, in the simple format.
+    /// Hexadecimal keys and values in the simple format, IDs in the fields format, and members in JSON.
     pub(super) hex: bool,
     /// Values without their keys, in the simple format.
     pub(super) value_only: bool,
+}
+
+impl Style {
+    /// Formats the ID of a member or a cluster for the fields format.
+    fn member_id(self, id: u64) -> String {
+        if self.hex { format!("{id:x}") } else { id.to_string() }
+    }
+
+    /// Formats the ID of a lease for the fields format.
+    fn lease_id(self, id: i64) -> String {
+        if self.hex { format!("{id:016x}") } else { id.to_string() }
+    }
 }
 
 /// A response that can be printed in etcdctl's formats.
@@ -69,10 +83,15 @@ pub(super) trait PrintResponse {
     fn simple(&self, out: &mut dyn Write, style: Style) -> io::Result<()>;
 
     /// Writes one line per field.
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()>;
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()>;
 
     /// Appends the response as JSON.
     fn json(&self, text: &mut String);
+
+    /// Appends the response as JSON for `--hex`, which changes only the responses of `member`.
+    fn hex_json(&self, text: &mut String) {
+        self.json(text);
+    }
 
     /// Returns the response as a table, or `None` if it does not support that format.
     fn table(&self) -> Option<table::Table> {
@@ -97,10 +116,14 @@ pub(super) fn print(
     let unsupported = |name| V3CommandError::Unsupported(format!("{name} not supported as output format"));
     match style.format {
         WriteOutFormat::Simple => response.simple(out, style)?,
-        WriteOutFormat::Fields => response.fields(out)?,
+        WriteOutFormat::Fields => response.fields(out, style)?,
         WriteOutFormat::Json => {
             let mut text = String::new();
-            response.json(&mut text);
+            if style.hex {
+                response.hex_json(&mut text);
+            } else {
+                response.json(&mut text);
+            }
             text.push('\n');
             out.write_all(text.as_bytes())?;
         }
@@ -118,10 +141,12 @@ fn rows(out: &mut dyn Write, rows: &[Vec<String>]) -> io::Result<()> {
 }
 
 /// Writes the response header in the `fields` format. A missing header is printed as zeros.
-fn header_fields(out: &mut dyn Write, header: Option<&ResponseHeader>) -> io::Result<()> {
+fn header_fields(out: &mut dyn Write, header: Option<&ResponseHeader>, style: Style) -> io::Result<()> {
     let header = header.copied().unwrap_or_default();
-    writeln!(out, "\"ClusterID\" : {}", header.cluster_id)?;
-    writeln!(out, "\"MemberID\" : {}", header.member_id)?;
-    writeln!(out, "\"Revision\" : {}", header.revision)?;
+    writeln!(out, "\"ClusterID\" : {}", style.member_id(header.cluster_id))?;
+    writeln!(out, "\"MemberID\" : {}", style.member_id(header.member_id))?;
+    if header.revision > 0 {
+        writeln!(out, "\"Revision\" : {}", header.revision)?;
+    }
     writeln!(out, "\"RaftTerm\" : {}", header.raft_term)
 }

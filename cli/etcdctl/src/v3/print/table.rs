@@ -1,4 +1,4 @@
-//! Draws the ASCII tables of `--write-out=table` in the style of etcdctl.
+//! Draws the tables of `--write-out=table` in the style of etcdctl.
 
 use std::io::{self, Write};
 
@@ -14,9 +14,6 @@ pub(in crate::v3) struct Table {
 impl Table {
     /// Draws the table with centered headers and right-aligned cells.
     ///
-    /// etcdctl wraps cells longer than 30 characters at a space, whereas this function prints each row on one
-    /// line.
-    ///
     /// # Errors
     /// Returns any error from writing to `out`.
     pub(super) fn print(&self, out: &mut dyn Write) -> io::Result<()> {
@@ -27,19 +24,19 @@ impl Table {
             cells.chain([self.header[column].len()]).max().unwrap_or_default()
         };
         let widths: Vec<usize> = (0..self.header.len()).map(width).collect();
-        let line = |out: &mut dyn Write| {
-            widths.iter().try_for_each(|width| write!(out, "+{}", "-".repeat(width + 2)))?;
-            writeln!(out, "+")
-        };
-        line(out)?;
-        self.header.iter().zip(&widths).try_for_each(|(name, width)| write!(out, "| {name:^width$} "))?;
-        writeln!(out, "|")?;
-        line(out)?;
-        for row in &rows {
-            row.iter().zip(&widths).try_for_each(|(cell, width)| write!(out, "| {cell:>width$} "))?;
-            writeln!(out, "|")?;
+        let bars: Vec<String> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
+
+        writeln!(out, "┌{}┐", bars.join("┬"))?;
+        self.header.iter().zip(&widths).try_for_each(|(name, width)| write!(out, "│ {name:^width$} "))?;
+        writeln!(out, "│")?;
+        if !rows.is_empty() {
+            writeln!(out, "├{}┤", bars.join("┼"))?;
         }
-        if rows.is_empty() { Ok(()) } else { line(out) }
+        for row in &rows {
+            row.iter().zip(&widths).try_for_each(|(cell, width)| write!(out, "│ {cell:>width$} "))?;
+            writeln!(out, "│")?;
+        }
+        writeln!(out, "└{}┘", bars.join("┴"))
     }
 }
 
@@ -60,12 +57,12 @@ mod tests {
         assert_eq!(
             String::from_utf8(out).unwrap(),
             "\
-+------------------+---------+
-|        ID        |  NAME   |
-+------------------+---------+
-| 32215547b370f057 | default |
-|                1 |       é |
-+------------------+---------+
+┌──────────────────┬─────────┐
+│        ID        │  NAME   │
+├──────────────────┼─────────┤
+│ 32215547b370f057 │ default │
+│                1 │       é │
+└──────────────────┴─────────┘
 "
         );
     }

@@ -1,21 +1,21 @@
-//! Prints the responses of the `user` and `role` commands in the output formats of etcdctl 3.
+//! Prints the responses of the `user`, `role` and `auth` commands in the output formats of etcdctl 3.
 
 use std::io::{self, Write};
 
 use etcd_proto::{
     authpb::{Permission, permission::Type},
     etcdserverpb::{
-        AuthEnableResponse, AuthRoleGetResponse, AuthRoleListResponse, AuthUserGetResponse,
-        AuthUserListResponse, ResponseHeader,
+        AuthEnableResponse, AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse,
+        AuthUserGetResponse, AuthUserListResponse, ResponseHeader,
     },
 };
 use prost::Message as _;
 use store_client::{json::write_string, v3::end_of_prefix};
 
 use super::{PrintResponse, Style, header_fields, json::JsonObject};
-use crate::v3::quoted::quote;
+use crate::v3::{quoted::quote, users::ROOT};
 
-/// The confirmation of a change to a user or role. The store's response contains only a header.
+/// The confirmation of a change to a user, a role or the leader. The store's response contains only a header.
 pub(in crate::v3) struct Changed {
     text: String,
     header: Option<ResponseHeader>,
@@ -33,8 +33,8 @@ impl PrintResponse for Changed {
         writeln!(out, "{}", self.text)
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
-        header_fields(out, self.header.as_ref())
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
+        header_fields(out, self.header.as_ref(), style)
     }
 
     fn json(&self, text: &mut String) {
@@ -44,6 +44,29 @@ impl PrintResponse for Changed {
     fn protobuf(&self) -> Option<Vec<u8>> {
         // All of these responses have the header as their first field, so they encode identically.
         Some(AuthEnableResponse { header: self.header }.encode_to_vec())
+    }
+}
+
+impl PrintResponse for AuthStatusResponse {
+    fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
+        writeln!(out, "Authentication Status: {}\nAuthRevision: {}", self.enabled, self.auth_revision)
+    }
+
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
+        header_fields(out, self.header.as_ref(), style)?;
+        writeln!(out, "\"Enabled\" : {}\n\"AuthRevision\" : {}", self.enabled, self.auth_revision)
+    }
+
+    fn json(&self, text: &mut String) {
+        JsonObject::write(text, |object| {
+            object.header(self.header.as_ref());
+            object.value("enabled", self.enabled);
+            object.value("authRevision", self.auth_revision);
+        });
+    }
+
+    fn protobuf(&self) -> Option<Vec<u8>> {
+        Some(self.encode_to_vec())
     }
 }
 
@@ -70,8 +93,8 @@ impl PrintResponse for NameList {
         self.names.iter().try_for_each(|name| writeln!(out, "{name}"))
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
-        header_fields(out, self.header.as_ref())?;
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
+        header_fields(out, self.header.as_ref(), style)?;
         name_fields(out, self.field, &self.names)
     }
 
@@ -107,8 +130,8 @@ impl PrintResponse for UserRoles {
         writeln!(out, "User: {}\nRoles:{roles}", self.name)
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
-        header_fields(out, self.answer.header.as_ref())?;
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
+        header_fields(out, self.answer.header.as_ref(), style)?;
         name_fields(out, "roles", &self.answer.roles)
     }
 
@@ -136,6 +159,10 @@ impl PrintResponse for RolePermissions {
         // Each section omits the opposite permission type, so read-write permissions appear in both.
         for (title, excluded) in [("KV Read:", Type::Write), ("KV Write:", Type::Read)] {
             writeln!(out, "{title}")?;
+            // The root role has access to all keys without any permission.
+            if self.role == ROOT && self.answer.perm.is_empty() {
+                writeln!(out, "\t{}", range_text(b"", b"\0"))?;
+            }
             for permission in self.answer.perm.iter().filter(|one| one.perm_type() != excluded) {
                 writeln!(out, "\t{}", keys(permission))?;
             }
@@ -143,8 +170,8 @@ impl PrintResponse for RolePermissions {
         Ok(())
     }
 
-    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
-        header_fields(out, self.answer.header.as_ref())?;
+    fn fields(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
+        header_fields(out, self.answer.header.as_ref(), style)?;
         self.answer.perm.iter().try_for_each(|one| {
             // etcdctl prints two spaces here.
             writeln!(out, "\"PermType\" :  {}", one.perm_type().as_str_name())?;
@@ -177,7 +204,7 @@ fn keys(permission: &Permission) -> String {
     if range_end.is_empty() {
         return name.into_owned();
     }
-    let is_prefix = end_of_prefix(key) == **range_end;
+    let is_prefix = !key.is_empty() && end_of_prefix(key) == **range_end;
     let prefix = if is_prefix { format!(" (prefix {name})") } else { String::new() };
     range_text(key, range_end) + &prefix
 }

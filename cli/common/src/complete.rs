@@ -1,4 +1,5 @@
-//! `cli completions`: generates a completion script for bash, zsh or fish from the clap definition.
+//! Generates a shell completion script from a clap definition, for `cli completions` and for the `completion`
+//! command of etcdctl and etcdutl.
 
 use std::io::{self, Write};
 
@@ -6,20 +7,22 @@ use clap::{Command, ValueEnum};
 
 /// The shells for which there is a script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum CompletionShell {
+pub enum CompletionShell {
     /// GNU bash
     Bash,
     /// zsh
     Zsh,
     /// fish
     Fish,
+    /// Microsoft's shell
+    Powershell,
 }
 
 /// Writes the script that completes `command` under this `name`, without its hidden subcommands.
 ///
 /// # Errors
 /// Returns any error from writing to `out`.
-pub(crate) fn print(
+pub fn print(
     shell: CompletionShell,
     name: &'static str,
     command: &Command,
@@ -29,10 +32,14 @@ pub(crate) fn print(
         CompletionShell::Bash => clap_complete::Shell::Bash,
         CompletionShell::Zsh => clap_complete::Shell::Zsh,
         CompletionShell::Fish => clap_complete::Shell::Fish,
+        CompletionShell::Powershell => clap_complete::Shell::PowerShell,
     };
     // The generator would offer hidden subcommands too.
     let visible = command.get_subcommands().filter(|inner| !inner.is_hide_set()).cloned();
-    let mut offered = Command::new(name).version(env!("CARGO_PKG_VERSION")).subcommands(visible);
+    let mut offered = Command::new(name)
+        .version(env!("CARGO_PKG_VERSION"))
+        .args(command.get_arguments().cloned())
+        .subcommands(visible);
     // Generate into a buffer first. The generator panics if its writer fails, and a closed pipe must not
     // cause a panic message.
     let mut script = Vec::new();
