@@ -48,12 +48,10 @@ pub fn clock(message: &Message) -> Option<i64> {
 /// The number of the field that holds the sender's feature level, which determines the commands that it can
 /// apply and the rules that it follows. Each level includes the lower ones.
 const LEVEL_FIELD: u32 = 1001;
-/// The lowest level with which this member works. It is the level of release 0.7.0.
-pub const MIN_LEVEL: u64 = 4;
-/// The level of a member that also waits as a new leader before it restarts the TTLs of leases.
-pub const LEASE_RESTART_DELAY: u64 = 5;
+/// The lowest level with which this member works. It is the level of release 0.8.0.
+pub const MIN_LEVEL: u64 = 5;
 /// The level of this release.
-pub const OWN_LEVEL: u64 = LEASE_RESTART_DELAY;
+pub const OWN_LEVEL: u64 = MIN_LEVEL;
 
 /// Adds the sender's feature level to a message.
 pub fn set_level(message: &mut Message, level: u64) {

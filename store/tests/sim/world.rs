@@ -56,7 +56,7 @@ pub(crate) struct SimHost {
     pub(crate) running: Option<RunningMember>,
     /// Whether the host's member was removed from the cluster, and so never starts again.
     pub(crate) has_left: bool,
-    /// Whether the process reports the feature level of release 0.7.0. A restart may change it.
+    /// Whether the process reports the feature level of release 0.8.0. A restart may change it.
     is_old_release: bool,
     pub(crate) log: SimLog,
     pub(crate) checkpoint: SimCheckpoint,
@@ -106,7 +106,7 @@ pub(crate) struct Plan {
     /// Whether membership changes go through the member list, as those of users do. Otherwise raft's
     /// configuration is changed directly, in every way that raft allows.
     pub(crate) by_list: bool,
-    /// Whether some members report the feature level of release 0.7.0, as during a rolling upgrade.
+    /// Whether some members report the feature level of release 0.8.0, as during a rolling upgrade.
     pub(crate) mixes_releases: bool,
 }
 

@@ -247,9 +247,6 @@ impl<L: LogStore> RaftNode<L> {
 
         let is_append = message.get_msg_type() == MessageType::MsgAppend;
         let has_entries = !message.entries.is_empty();
-        if is_append && message.index < self.committed() {
-            self.skip_committed_entries(&mut message);
-        }
         let committed = self.committed();
         if let Err(error) = self.step_and_track(message) {
             tracing::debug!(%error, "raft message ignored");

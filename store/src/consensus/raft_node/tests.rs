@@ -880,7 +880,7 @@ fn appends_fit_into_a_frame_unless_they_have_a_single_entry() {
     assert_eq!(appends.map(|append| append.entries.len()).collect::<Vec<_>>(), [2, 1, 1, 1]);
 }
 
-/// A follower of release 0.7.0 drops entries for as long as its backlog is full.
+/// A follower drops entries while its backlog is far beyond the limit.
 #[test]
 fn a_follower_that_drops_entries_gets_one_at_a_time_until_it_accepts_one() {
     let (mut leader, last) = replicating_leader(InFlight { entries: 4, bytes: u64::MAX });
@@ -903,25 +903,4 @@ fn a_follower_that_drops_entries_gets_one_at_a_time_until_it_accepts_one() {
 
     let sent = respond(&mut leader, MessageType::MsgAppendResponse, |response| response.index = last + 1);
     assert_eq!(sent, [last + 2, last + 3, last + 4, last + 5]);
-}
-
-#[test]
-fn an_append_that_begins_with_committed_entries_still_adds_the_later_ones() {
-    let mut node = first_member(vec![1, 2, 3].into());
-    let append = |count: u64| {
-        let entries = (1..=count).map(|n| Entry { index: START.index + n, term: 2, ..Entry::default() });
-        Message {
-            index: START.index,
-            log_term: START.term,
-            commit: START.index + count,
-            entries: entries.collect::<Vec<_>>().into(),
-            ..message_from(2, MessageType::MsgAppend, 2)
-        }
-    };
-
-    for count in [2, 5] {
-        node.step(append(count)).unwrap();
-        let last = START.index + count;
-        assert_eq!(processed(&mut node), (vec![(MessageType::MsgAppendResponse, last)], Some(last)));
-    }
 }

@@ -7,7 +7,7 @@
 //! | source of entries | while the backlog is full |
 //! |---|---|
 //! | entries from the leader | not acknowledged, so the leader stops once it has [its limit](Unapplied::in_flight_limit) in flight. Heartbeats are answered, so there is no election |
-//! | entries far beyond the limit, as a leader of release 0.7.0 sends them | dropped before raft sees them. To raft they are lost messages, which the leader sends again |
+//! | entries far beyond the limit | dropped before raft sees them. To raft they are lost messages, which the leader sends again |
 //! | proposals | stay [queued](super::proposals); a leader proposes nothing on its own |
 //!
 //! A leader that has pending work but makes no progress transfers leadership: after [`STUCK_TICKS`] if the
@@ -58,10 +58,6 @@ pub(super) struct Backlog {
     /// Tasks that do not fit into the queue of the apply thread yet. The raft thread does not block on that
     /// queue, because heartbeats must go on.
     pub(super) tasks: VecDeque<ApplyTask>,
-    /// Whether entries from the leader are being dropped. This starts at [`Backlog::refusal_limit`], and ends
-    /// when the backlog falls below half of the limit. Without this hysteresis, the leader would often send
-    /// entries that are dropped.
-    refusing: bool,
     /// The highest acknowledgement that the leader has not been sent, because the backlog was full.
     withheld: Option<Message>,
     /// Entries received since the last round. They may be committed in the next one, so they count already.
@@ -76,7 +72,6 @@ impl Backlog {
         Backlog {
             max,
             tasks: VecDeque::new(),
-            refusing: false,
             withheld: None,
             arrived: Unapplied { entries: 0, bytes: 0 },
             last_progress: (0, now),
@@ -88,16 +83,11 @@ impl Backlog {
         self.reaches(self.max, unapplied)
     }
 
-    /// Whether the leader must not send more entries.
-    pub(super) fn is_blocking(&self, unapplied: Unapplied) -> bool {
-        self.is_full(unapplied) || (self.refusing && self.reaches(self.half_limit(), unapplied))
-    }
-
-    /// Removes the responses to appends from the outgoing `messages` while the leader must not send more
-    /// entries, and adds the highest acknowledgement afterwards. `term` is this member's current term.
+    /// Removes the responses to appends from the outgoing `messages` while the backlog is full,
+    /// and adds the highest acknowledgement afterwards. `term` is this member's current term.
     pub(super) fn pace_leader(&mut self, messages: &mut Vec<Message>, term: u64, unapplied: Unapplied) {
         self.withheld.take_if(|withheld| withheld.term != term);
-        if !self.is_blocking(unapplied) {
+        if !self.is_full(unapplied) {
             if let Some(withheld) = self.withheld.take() {
                 messages.insert(0, withheld);
             }
@@ -111,10 +101,9 @@ impl Backlog {
         self.withheld = acknowledgements.chain(self.withheld.take()).max_by_key(|response| response.index);
     }
 
-    /// Returns the backlog at which entries are dropped. A leader of release 0.7.0 sends its whole log at
-    /// once, and repeats all that follows a dropped entry. So many small entries are admitted.
+    /// Returns the backlog at which entries are dropped. It leaves room for the entries in flight.
     fn refusal_limit(&self) -> Unapplied {
-        Unapplied { entries: self.max.entries * 8, bytes: self.max.bytes * 3 / 2 }
+        Unapplied { entries: self.max.entries * 3 / 2, bytes: self.max.bytes * 3 / 2 }
     }
 
     fn half_limit(&self) -> Unapplied {
@@ -129,13 +118,13 @@ impl Backlog {
     /// Whether `entries` from the leader may go into the log, given the committed entries that are not
     /// applied.
     pub(super) fn admit(&mut self, entries: &[Entry], unapplied: Unapplied) -> bool {
-        let limit = if self.refusing { self.half_limit() } else { self.refusal_limit() };
-        self.refusing = self.reaches(limit, unapplied);
-        if !self.refusing {
-            self.arrived.entries += entries.len() as u64;
-            self.arrived.bytes += bytes(entries);
+        if self.reaches(self.refusal_limit(), unapplied) {
+            return false;
         }
-        !self.refusing
+
+        self.arrived.entries += entries.len() as u64;
+        self.arrived.bytes += bytes(entries);
+        true
     }
 
     /// Stops counting received entries separately: they are in the log now, and count as unapplied once

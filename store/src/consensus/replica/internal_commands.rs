@@ -9,7 +9,6 @@ use crate::keyspace::v3;
 use crate::state_machine::membership::ClusterApi;
 use crate::storage::raft_log::LogStore;
 use crate::wire::command::{Command, CommandWithId, RequestId};
-use crate::wire::raft_message;
 
 impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Proposes the maintenance commands that are due at this tick. Every member proposes its own alarms. The
@@ -49,11 +48,6 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         if !self.node.leadership().is_leader || self.is_backlog_full() || context.api() != ClusterApi::V3 {
             return;
         }
-        self.lease_answerer.successors_wait = self.levels.all_have(
-            raft_message::LEASE_RESTART_DELAY,
-            &self.node.voters(),
-            self.settings.member,
-        );
 
         let times = (context.next_lease_end(), context.lease_checkpoint());
         let ops = self.maintenance.leases(now, self.applied, times);

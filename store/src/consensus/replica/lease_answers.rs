@@ -53,8 +53,6 @@ pub(super) struct LeaseAnswerer {
     requested_ns: Option<i64>,
     /// When the last successful confirmation was requested.
     confirmed_ns: Option<i64>,
-    /// Whether every member is known to wait for [`RESTART_DELAY`] when it becomes the leader.
-    pub(super) successors_wait: bool,
     /// Whether the last attempt to answer has found the applied state locked.
     pub(super) is_state_busy: bool,
     pub(super) barriers: LeaseBarriers,
@@ -72,14 +70,10 @@ impl LeaseAnswerer {
         self.queue.front().is_some_and(|(arrival, ..)| arrival.committed > applied)
     }
 
-    fn trust_period_ns(&self) -> i64 {
-        if self.successors_wait { TRUST_PERIOD_NS } else { 0 }
-    }
-
     /// Returns the context of a ReadIndex request that confirms this leader, if one is due. That is the case
     /// after half of the trust period, so that a steady stream of queries never waits.
     pub(super) fn request_confirmation(&mut self, now_ns: i64) -> Option<Vec<u8>> {
-        let is_recent = self.arrived_ns <= self.confirmed_ns.map(|at_ns| at_ns + self.trust_period_ns() / 2);
+        let is_recent = self.arrived_ns <= self.confirmed_ns.map(|at_ns| at_ns + TRUST_PERIOD_NS / 2);
         let is_in_flight = self.requested_ns > self.confirmed_ns.max(Some(now_ns - RETRY_NS));
         if is_recent || is_in_flight {
             return None;
@@ -104,7 +98,7 @@ impl LeaseAnswerer {
         now_ns: i64,
         context: &impl ReplicaContext,
     ) -> Vec<(u64, LeaseAnswers)> {
-        let trusted_until_ns = self.confirmed_ns.map(|at_ns| at_ns + self.trust_period_ns());
+        let trusted_until_ns = self.confirmed_ns.map(|at_ns| at_ns + TRUST_PERIOD_NS);
         let mut batches: Vec<(u64, LeaseAnswers)> = Vec::new();
         self.is_state_busy = false;
 

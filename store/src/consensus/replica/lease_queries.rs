@@ -6,8 +6,7 @@
 //! within [`TIMEOUT_TICKS`]. A renewal is also asked again until its entry is applied, because disks may
 //! stall.
 //!
-//! Queries and answers are carried in the context of a ReadIndex request. A leader of release 0.7.0
-//! returns that context unchanged, which declines them all.
+//! Queries and answers are carried in the context of a ReadIndex request.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -191,7 +190,7 @@ pub(super) fn decode_queries(context: &[u8]) -> Option<Queries> {
 
 /// Returns the answers in the context of a ReadIndex response, or `None` if it is not about leases.
 pub(super) fn decode_answers(context: &[u8]) -> Option<LeaseAnswers> {
-    decode(ANSWERS_PREFIX, context).or_else(|| decode_queries(context).as_ref().map(decline))
+    decode(ANSWERS_PREFIX, context)
 }
 
 pub(super) fn encode(prefix: &[u8], value: &impl Serialize) -> Vec<u8> {

@@ -87,9 +87,7 @@ struct TestCluster {
     cut_off: Option<u64>,
     /// The member that applies nothing.
     not_applying: Option<u64>,
-    /// Whether the leader runs release 0.7.0, which does not support lease queries.
-    has_earlier_leader: bool,
-    /// The member that reports the feature level of release 0.7.0.
+    /// The member that reports the feature level of release 0.8.0.
     with_min_level: Option<u64>,
 }
 
@@ -133,7 +131,6 @@ impl TestCluster {
             lookups: BTreeMap::new(),
             cut_off: None,
             not_applying: None,
-            has_earlier_leader: false,
             with_min_level: None,
         };
         cluster.advance(20);
@@ -247,11 +244,7 @@ impl TestCluster {
                 raft_message::set_level(&mut message, raft_message::MIN_LEVEL);
             }
             let to = &mut self.members[usize::try_from(message.to).unwrap() - 1].0;
-            if self.has_earlier_leader && message.get_msg_type() == MessageType::MsgReadIndex {
-                to.node.step(message).unwrap();
-            } else {
-                to.step(message, now);
-            }
+            to.step(message, now);
         }
         has_sent
     }
@@ -300,15 +293,14 @@ fn a_lookup_without_an_answer_is_declined() {
 }
 
 #[test]
-fn a_confirmation_lasts_only_briefly_and_only_if_every_successor_waits() {
-    for (earlier_release, ticks, expected) in [(None, 2, Some(TTL_S)), (None, 3, None), (Some(3), 1, None)] {
+fn a_confirmation_lasts_only_briefly() {
+    for (ticks, expected) in [(2, Some(TTL_S)), (3, None)] {
         let mut cluster = TestCluster::new();
-        cluster.with_min_level = earlier_release;
         cluster.advance(2);
         assert_eq!(cluster.renew_at_once(0, 1), Some(TTL_S));
         cluster.cut_off = Some(1);
         cluster.advance(ticks);
-        assert_eq!(cluster.renew_at_once(0, 2), expected, "{earlier_release:?}, {ticks} ticks");
+        assert_eq!(cluster.renew_at_once(0, 2), expected, "{ticks} ticks");
     }
 }
 
@@ -447,17 +439,6 @@ fn a_leader_that_is_cut_off_promises_nothing() {
     let mut cluster = TestCluster::new();
     cluster.cut_off = Some(1);
     assert_eq!(cluster.renew(0, 1), None);
-}
-
-#[test]
-fn a_leader_of_an_earlier_release_renews_through_the_log_alone() {
-    let mut cluster = TestCluster::new();
-    cluster.has_earlier_leader = true;
-    cluster.stall(&ALL, true);
-    assert_eq!(cluster.renew(1, 1), None);
-    cluster.stall(&ALL, false);
-    cluster.advance(1);
-    assert_eq!(cluster.responses.get(&cluster.requests), Some(&TTL_S));
 }
 
 #[test]

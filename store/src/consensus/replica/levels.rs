@@ -9,12 +9,11 @@ use std::collections::BTreeMap;
 
 use raft::eraftpb::{Message, MessageType};
 
-use crate::state_machine::voters::Voters;
 use crate::wire::raft_message::{self, MIN_LEVEL};
 
 /// The log message about a refused member.
-pub(super) const TOO_OLD: &str = "this peer runs a release before Weft 0.7.0, so it gets no entries and does \
-    not count towards the quorum; upgrade it to 0.7.0 (commit c978b70d) first, and then to this release";
+pub(super) const TOO_OLD: &str = "this peer runs a release before Weft 0.8.0, so it gets no entries and does \
+    not count towards the quorum; upgrade it to 0.8.0 (commit 2fdbb71b) first, and then to this release";
 
 /// The level that each member has sent last.
 #[derive(Debug, Default)]
@@ -39,11 +38,5 @@ impl Levels {
                 | MessageType::MsgRequestVoteResponse
         );
         !is_election && self.0.get(&message.from).is_some_and(|level| *level < MIN_LEVEL)
-    }
-
-    /// Returns whether all members except `me` are known to have at least this level.
-    pub(super) fn all_have(&self, level: u64, voters: &Voters, me: u64) -> bool {
-        let mut others = voters.voters.union(&voters.learners).filter(|id| **id != me);
-        others.all(|id| self.0.get(id).is_some_and(|known| *known >= level))
     }
 }

@@ -479,9 +479,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     }
 
     fn track_stall(&mut self) {
-        let is_blocked = self.node.is_holding_messages()
-            || self.backlog.is_blocking(self.unapplied())
-            || self.may_have_paused_leader();
+        let is_blocked =
+            self.node.is_holding_messages() || self.is_backlog_full() || self.may_have_paused_leader();
         if !is_blocked {
             self.blocked = None;
             return;

@@ -1,28 +1,11 @@
-//! Changes how a follower handles the leader's appends: it trims them before the raft crate gets them, and
-//! drops the responses that say nothing new.
+//! Drops a follower's responses to appends if they say nothing new.
 
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::MessageType;
 
 use crate::consensus::raft_node::RaftNode;
 use crate::storage::raft_log::LogStore;
 
 impl<L: LogStore> RaftNode<L> {
-    /// Removes the committed entries from a valid append that also has later ones. The crate would ignore all
-    /// of it, and then reject every append behind it. A leader of release 0.7.0 sends such appends whenever
-    /// it has repeated a probe, and would resend its whole backlog each time.
-    pub(in crate::consensus::raft_node) fn skip_committed_entries(&self, append: &mut Message) {
-        let committed = self.committed();
-        let Some(at) = append.entries.iter().position(|entry| entry.index == committed) else { return };
-        let term = append.entries[at].term;
-        if !self.raw.raft.raft_log.match_term(committed, term) {
-            return;
-        }
-
-        append.entries = append.take_entries().into_vec().split_off(at + 1).into();
-        append.index = committed;
-        append.log_term = term;
-    }
-
     /// Drops the response to an append that has only announced a commit, if it repeats the previous response.
     /// These responses would be up to a quarter of all messages.
     ///

@@ -6,7 +6,7 @@
 //!
 //! | Module | Deviation | What it assumes about the crate |
 //! |---|---|---|
-//! | [`appends`] | A follower trims appends, and drops repeated responses. | The response to an append is the last message in the queue. |
+//! | [`appends`] | A follower drops repeated responses. | The response to an append is the last message in the queue. |
 //! | [`reads`] | A ReadIndex request has its sender's term as `log_term`, and a unique context. | The crate neither sets nor reads `log_term` in such a request. |
 //! | [`replication`] | The leader builds the appends for a follower in the `Replicate` state. | Without in-flight capacity, the crate sends that follower no appends. |
 //! | [`failover`] | A follower resets its leader and holds its election timer. A leader announces that it has stepped down. | A member without a leader grants pre-votes, and a leader sends no heartbeat response. |
