@@ -36,7 +36,7 @@ use crate::shared::SharedState;
 use crate::shared::inputs::Input;
 use crate::tls::{self, Guarded, ServerTls};
 use crate::wire::peer::{HELLO_BYTES, Hello, HelloReply, LinkPurpose, PeerError, PeerFrameKind};
-use crate::wire::raft_message;
+use crate::wire::peer_message::PeerMessage;
 
 /// How long a connection stays open after a failed TLS handshake, so that the peer can read the alert.
 const LINGER: Duration = Duration::from_millis(200);
@@ -244,7 +244,10 @@ async fn serve(
             let _ = send_frame(&mut stream, PeerFrameKind::KeepAlive, &[]).await;
         }
         match kind {
-            PeerFrameKind::Raft => {}
+            PeerFrameKind::Raft
+            | PeerFrameKind::Proposal
+            | PeerFrameKind::LeaseQueries
+            | PeerFrameKind::LeaseAnswers => {}
             PeerFrameKind::KeepAlive => continue,
             PeerFrameKind::Offer
             | PeerFrameKind::Chunk
@@ -252,30 +255,18 @@ async fn serve(
             | PeerFrameKind::Done
             | PeerFrameKind::Refused
             | PeerFrameKind::Members => {
-                return Err(LinkError::Refused("the peer sent a frame that is not a raft message"));
+                return Err(LinkError::Refused("the peer sent a frame that is not a message"));
             }
         }
         peer.stats.count_received(body.len());
-        let decoded = read_message(&body, hello.from, acceptor.shared.member_id);
+        let decoded = read_message(kind, &body, hello.from, acceptor.shared.member_id);
         let mut message = decoded.inspect_err(|_| peer.stats.count_refused())?;
         // The connection is closed, so that the peer redials and learns of its removal.
         if peer.has_left() {
             return Err(LinkError::Refused("the peer has been removed from this cluster"));
         }
-        match message.get_msg_type() {
-            MessageType::MsgAppend => peer.stats.count_append_received(),
-            MessageType::MsgAppendResponse => peer.stats.count_append_answered(),
-            MessageType::MsgHeartbeatResponse => {
-                // The context echoes the time at which the heartbeat was sent, which gives the round-trip
-                // time.
-                if let Ok(sent) = <[u8; 8]>::try_from(&message.context[..]) {
-                    message.context.clear();
-                    let round_trip = steady_ns().saturating_sub(i64::from_be_bytes(sent));
-                    let round_trip = Duration::from_nanos(u64::try_from(round_trip).unwrap_or(0));
-                    acceptor.shared.metrics.count_round_trip(hello.from, round_trip);
-                }
-            }
-            _ => {}
+        if let PeerMessage::Raft(message) = &mut message {
+            count_received(message, &peer, &acceptor.shared);
         }
 
         // Messages that have arrived together share a round of the raft thread.
@@ -290,13 +281,31 @@ async fn serve(
     }
 }
 
-/// Decodes a raft message, and checks that it goes from member `from` to member `to` and is not a snapshot.
-fn read_message(body: &[u8], from: u64, to: u64) -> Result<Message, LinkError> {
-    let message = raft_message::decode(body).map_err(|error| LinkError::Io(error.to_string()))?;
-    if message.from != from || message.to != to {
+/// Updates the statistics of a peer, and removes the timestamp that its response to a heartbeat echoes.
+fn count_received(message: &mut Message, peer: &PeerConnections, shared: &SharedState) {
+    match message.get_msg_type() {
+        MessageType::MsgAppend => peer.stats.count_append_received(),
+        MessageType::MsgAppendResponse => peer.stats.count_append_answered(),
+        MessageType::MsgHeartbeatResponse => {
+            if let Ok(sent) = <[u8; 8]>::try_from(&message.context[..]) {
+                message.context.clear();
+                let round_trip = steady_ns().saturating_sub(i64::from_be_bytes(sent));
+                let round_trip = Duration::from_nanos(u64::try_from(round_trip).unwrap_or(0));
+                shared.metrics.count_round_trip(message.from, round_trip);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Decodes a message, and checks that it goes from member `from` to member `to` and is not a snapshot.
+fn read_message(kind: PeerFrameKind, body: &[u8], from: u64, to: u64) -> Result<PeerMessage, LinkError> {
+    let message =
+        PeerMessage::decode(kind, body, from, to).map_err(|error| LinkError::Io(error.to_string()))?;
+    if message.sender() != from || message.recipient() != to {
         return Err(LinkError::Refused("the peer sent a message with the wrong sender or recipient"));
     }
-    if message.get_msg_type() == MessageType::MsgSnapshot {
+    if message.is_raft(MessageType::MsgSnapshot) {
         return Err(LinkError::Refused("the peer sent a snapshot on the connection for raft messages"));
     }
     Ok(message)

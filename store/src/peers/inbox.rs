@@ -11,17 +11,17 @@
 //! They do wait behind a large message on their own connection. They would wait as long in the queue, because
 //! the raft thread drains the whole queue before it processes any message.
 
-use std::mem::size_of;
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, TrySendError};
 use std::time::Duration;
 
-use raft::eraftpb::{Entry, Message, MessageType};
+use raft::eraftpb::MessageType;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use crate::shared::SharedState;
-use crate::shared::inputs::{Input, PeerMessage};
+use crate::shared::inputs::{Delivery, Input};
+use crate::wire::peer_message::PeerMessage;
 
 /// The memory budget for all large messages that the raft thread has queued or is processing.
 pub(super) const MAX_BYTES: usize = 256 << 20;
@@ -62,14 +62,14 @@ impl Inbox {
 
     /// Handles a message on this thread, if it needs no log write and overtakes no other message.
     /// Returns the message if it must be queued.
-    pub(super) fn try_run_inline(&self, message: Message, shared: &SharedState) -> Option<Message> {
-        let has_entries = matches!(message.get_msg_type(), MessageType::MsgAppend | MessageType::MsgPropose)
-            && !message.entries.is_empty();
+    pub(super) fn try_run_inline(&self, message: PeerMessage, shared: &SharedState) -> Option<PeerMessage> {
+        let has_entries = (message.is_raft(MessageType::MsgAppend) || message.is_proposal())
+            && !message.entries().is_empty();
         if has_entries || Arc::strong_count(&self.queued) > 1 {
             return Some(message);
         }
 
-        let input = Input::Peer(Box::new(PeerMessage { message, permit: None, queued: None }));
+        let input = Input::Peer(Box::new(Delivery { message, permit: None, queued: None }));
         match shared.try_run_inline(input) {
             Err(Input::Peer(refused)) => Some(refused.message),
             _ => None,
@@ -77,12 +77,12 @@ impl Inbox {
     }
 
     /// Passes on a message of `bytes` bytes when there is memory for it; `false` if it was dropped.
-    pub(super) async fn put(&self, message: Message, bytes: usize) -> bool {
+    pub(super) async fn put(&self, message: PeerMessage, bytes: usize) -> bool {
         // An empty entry takes two bytes in a frame, but much more in memory.
-        let bytes = bytes + message.entries.len() * size_of::<Entry>();
+        let bytes = bytes + size_of_val(message.entries());
         let Ok(permit) = self.reserve(bytes).await else { return false };
         let queued = Some(Arc::clone(&self.queued));
-        match self.inputs.try_send(Input::Peer(Box::new(PeerMessage { message, permit, queued }))) {
+        match self.inputs.try_send(Input::Peer(Box::new(Delivery { message, permit, queued }))) {
             Err(TrySendError::Full(_)) => {
                 tokio::task::yield_now().await;
                 false
@@ -112,6 +112,8 @@ struct BudgetExhausted;
 mod tests {
     use std::sync::mpsc::{Receiver, sync_channel};
 
+    use raft::eraftpb::{Entry, Message};
+
     use super::*;
 
     const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -123,11 +125,11 @@ mod tests {
         (Inbox { timeout, ..Inbox::new(inputs, 128 << 10) }, received)
     }
 
-    fn message(term: u64) -> Message {
-        Message { term, ..Message::default() }
+    fn message(term: u64) -> PeerMessage {
+        Message { term, ..Message::default() }.into()
     }
 
-    fn next(received: &Receiver<Input>) -> PeerMessage {
+    fn next(received: &Receiver<Input>) -> Delivery {
         match received.try_recv().unwrap() {
             Input::Peer(delivery) => *delivery,
             _ => panic!("the input is not a peer message"),
@@ -154,7 +156,7 @@ mod tests {
         }
         drop(first);
         assert!(third.await);
-        let terms: Vec<u64> = (0..3).map(|_| next(&received).message.term).collect();
+        let terms: Vec<u64> = (0..3).map(|_| next(&received).message.as_raft().unwrap().term).collect();
         assert_eq!(terms, [2, 4, 3]);
     }
 
@@ -167,7 +169,7 @@ mod tests {
         );
         assert!(!inbox.put(message(2), 64 << 10).await);
         assert!(inbox.put(message(3), SMALL_BYTES).await, "the next small message must be delivered");
-        assert_eq!(next(&received).message.term, 1);
+        assert_eq!(next(&received).message.as_raft().unwrap().term, 1);
         assert!(inbox.put(message(4), 64 << 10).await);
     }
 
@@ -185,8 +187,8 @@ mod tests {
     #[tokio::test]
     async fn empty_entries_count_with_their_size_in_memory() {
         let (inbox, _received) = inbox(16, SHORT_TIMEOUT);
-        let mut many = message(1);
-        many.set_entries(vec![Entry::default(); 2000].into());
+        let entries = vec![Entry::default(); 2000].into();
+        let many = PeerMessage::Raft(Message { entries, ..Message::default() });
         assert!(inbox.put(many.clone(), 4000).await);
         assert!(
             !inbox.put(many, 4000).await,

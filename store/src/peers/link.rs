@@ -22,6 +22,7 @@ use crate::os::clock::{now, steady_ns};
 use crate::shared::inputs::Input;
 use crate::storage::snapshot::Snapshot;
 use crate::wire::peer::LinkPurpose;
+use crate::wire::peer_message::PeerMessage;
 
 /// After this time a link counts as stable, and its log messages are no longer throttled. It is longer than
 /// it takes to detect an unresponsive peer.
@@ -108,7 +109,7 @@ impl Peers {
     }
 
     /// Sends messages without blocking. Drops a message if its peer's queue is full.
-    pub fn send(&self, messages: Vec<Message>) {
+    pub fn send(&self, messages: Vec<PeerMessage>) {
         for message in messages {
             self.enqueue(message);
         }
@@ -122,19 +123,25 @@ impl Peers {
         self.links.get(&member).is_some_and(|link| link.queue.is_open())
     }
 
-    fn enqueue(&self, mut message: Message) {
-        let Some(link) = self.links.get(&message.to) else { return };
-        match message.get_msg_type() {
-            MessageType::MsgSnapshot => return self.send_snapshot(link, message),
-            MessageType::MsgAppend => link.peer.stats.count_append_sent(!message.entries.is_empty()),
-            // The response echoes this timestamp, which gives the round-trip time. A heartbeat that confirms
-            // a read already has a context.
-            MessageType::MsgHeartbeat if message.context.is_empty() => {
-                message.context = steady_ns().to_be_bytes().to_vec().into();
+    fn enqueue(&self, message: PeerMessage) {
+        let to = message.recipient();
+        let Some(link) = self.links.get(&to) else { return };
+        let message = match message {
+            PeerMessage::Raft(mut message) => {
+                match message.get_msg_type() {
+                    MessageType::MsgSnapshot => return self.send_snapshot(link, message),
+                    MessageType::MsgAppend => link.peer.stats.count_append_sent(!message.entries.is_empty()),
+                    // The response echoes this timestamp, which gives the round-trip time. A heartbeat that
+                    // confirms a read already has a context.
+                    MessageType::MsgHeartbeat if message.context.is_empty() => {
+                        message.context = steady_ns().to_be_bytes().to_vec().into();
+                    }
+                    _ => {}
+                }
+                PeerMessage::Raft(message)
             }
-            _ => {}
-        }
-        let to = message.to;
+            PeerMessage::Store(_) => message,
+        };
         if !link.queue.enqueue(message) {
             link.peer.stats.count_dropped();
             let _ = self.inputs.try_send(Input::Unreachable(to));

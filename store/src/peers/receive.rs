@@ -176,12 +176,7 @@ impl SnapshotReceiver {
                     arriving = blocking(move || arriving.write_chunk(&body).map(|()| arriving)).await?;
                     received_bytes.send_replace(Some(arriving.incoming().have()));
                 }
-                PeerFrameKind::Raft
-                | PeerFrameKind::Offer
-                | PeerFrameKind::Have
-                | PeerFrameKind::Done
-                | PeerFrameKind::Refused
-                | PeerFrameKind::Members => {
+                _ => {
                     return Err(interrupted(LinkError::Refused(
                         "the peer sent an unexpected frame during a snapshot",
                     )));

@@ -315,8 +315,6 @@ async fn read_reply(reader: &mut (impl AsyncRead + Unpin)) -> Result<SnapshotRep
         PeerFrameKind::Done => Ok(SnapshotReply::Done),
         PeerFrameKind::KeepAlive => Ok(SnapshotReply::Wait),
         PeerFrameKind::Refused => Err(LinkError::Declined(SnapshotRefusal::decode(&body)?)),
-        PeerFrameKind::Raft | PeerFrameKind::Offer | PeerFrameKind::Chunk | PeerFrameKind::Members => {
-            Err(LinkError::Refused("the peer sent an unexpected response to a snapshot"))
-        }
+        _ => Err(LinkError::Refused("the peer sent an unexpected response to a snapshot")),
     }
 }

@@ -13,8 +13,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use protobuf::Message as _;
-use raft::eraftpb::{Entry, Message, MessageType};
+use raft::eraftpb::Entry;
 use tokio::io::{AsyncRead as _, AsyncWrite as _, AsyncWriteExt as _, ReadBuf};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -22,6 +21,7 @@ use tokio::time::timeout;
 use super::dial::{LinkError, PeerStream};
 use super::{IO_TIMEOUT, KEEP_ALIVE, WRITE_BUFFER};
 use crate::wire::peer::{FRAME_HEADER_BYTES, PeerFrameKind, frame_header};
+use crate::wire::peer_message::PeerMessage;
 
 /// The maximum number of queued messages for one peer.
 pub(super) const MAX_QUEUED_MESSAGES: usize = 4096;
@@ -51,7 +51,7 @@ pub(super) struct SendQueue {
 struct SendQueueState {
     /// The connection, while there is one.
     stream: Option<Box<dyn PeerStream>>,
-    queue: VecDeque<Message>,
+    queue: VecDeque<PeerMessage>,
     /// The size of the entries in the queue.
     queued_bytes: usize,
     /// The encoded frames. The bytes before `write_offset` have been written to the connection.
@@ -81,7 +81,7 @@ impl SendQueue {
 
     /// Queues a message; `false` if the queue is full. Without a connection the message is dropped: it would
     /// be stale when there is one again, and a long outage would fill the memory.
-    pub(super) fn enqueue(&self, message: Message) -> bool {
+    pub(super) fn enqueue(&self, message: PeerMessage) -> bool {
         let mut inner = self.inner.lock();
         if !inner.is_open() {
             return true;
@@ -278,26 +278,26 @@ impl SendQueueState {
 
             // The replica has just checked the proposals that have not had to wait.
             if self.blocked
-                && message.get_msg_type() == MessageType::MsgPropose
+                && message.is_proposal()
                 && let Some(is_cancelled) = &self.is_cancelled
             {
-                message.entries.retain(|entry| !is_cancelled(entry));
-                if message.entries.is_empty() {
+                message.retain_entries(|entry| !is_cancelled(entry));
+                if message.entries().is_empty() {
                     continue;
                 }
             }
 
             let start = self.frames.len();
             self.frames.extend([0; FRAME_HEADER_BYTES]);
-            message.write_to_vec(&mut self.frames).map_err(|error| LinkError::Io(error.to_string()))?;
+            let kind = message.encode(&mut self.frames);
             let body_start = start + FRAME_HEADER_BYTES;
             let length = self.frames.len() - body_start;
-            self.frames[start..body_start].copy_from_slice(&frame_header(PeerFrameKind::Raft, length)?);
+            self.frames[start..body_start].copy_from_slice(&frame_header(kind, length)?);
         }
         Ok(())
     }
 }
 
-fn entry_bytes(message: &Message) -> usize {
-    message.entries.iter().map(|entry| entry.data.len()).sum()
+fn entry_bytes(message: &PeerMessage) -> usize {
+    message.entries().iter().map(|entry| entry.data.len()).sum()
 }

@@ -39,7 +39,7 @@ async fn setup(pipe: usize) -> TestQueue {
 impl TestQueue {
     /// Queues and flushes a message, as the raft thread does.
     fn send(&self, message: Message) -> bool {
-        let fits = self.queue.enqueue(message);
+        let fits = self.queue.enqueue(message.into());
         self.queue.try_flush();
         fits
     }
@@ -67,7 +67,7 @@ fn message(term: u64, bytes: usize) -> Message {
 async fn messages_are_written_at_once_if_the_connection_has_capacity() {
     let mut fixture = setup(1 << 10).await;
     // Flush two messages together, without letting the task run.
-    assert!(fixture.queue.enqueue(message(1, 10)) && fixture.send(message(2, 10)));
+    assert!(fixture.queue.enqueue(message(1, 10).into()) && fixture.send(message(2, 10)));
     fixture.task.abort();
     let mut arrived = Vec::new();
     fixture.remote.read_buf(&mut arrived).await.unwrap();
@@ -119,19 +119,19 @@ async fn queue_is_limited_by_messages_and_by_bytes() {
 async fn nothing_is_kept_without_a_connection() {
     let queue = Arc::<SendQueue>::default();
     for _ in 0..2 * MAX_QUEUED_MESSAGES {
-        assert!(queue.enqueue(message(1, 1000)));
+        assert!(queue.enqueue(message(1, 1000).into()));
     }
     queue.try_flush();
     let (local, mut remote) = duplex(1 << 20);
     let served = Arc::clone(&queue);
     let task = tokio::spawn(async move { served.serve(Box::new(local)).await });
     tokio::task::yield_now().await;
-    queue.enqueue(message(2, 0));
+    queue.enqueue(message(2, 0).into());
     queue.try_flush();
     // Messages are dropped both before the connection opens and after it closes.
     task.abort();
     let _ = task.await;
-    assert!(queue.enqueue(message(3, 0)));
+    assert!(queue.enqueue(message(3, 0).into()));
     queue.try_flush();
     let mut arrived = Vec::new();
     remote.read_to_end(&mut arrived).await.unwrap();
@@ -190,11 +190,11 @@ async fn serve_returns_when_the_connection_breaks() {
     let TestQueue { queue, task, remote } = setup(64).await;
     drop(remote);
     // The sender detects the error and passes it to the task, unless the task detects it first.
-    assert!(queue.enqueue(message(1, 1)));
+    assert!(queue.enqueue(message(1, 1).into()));
     queue.try_flush();
     let error = timeout(TIMEOUT, task).await.unwrap().unwrap();
     assert!(matches!(error, LinkError::Io(_) | LinkError::Closed), "{error}");
-    assert!(queue.enqueue(message(2, 1)), "the message must be silently dropped");
+    assert!(queue.enqueue(message(2, 1).into()), "the message must be silently dropped");
 }
 
 #[tokio::test(start_paused = true)]

@@ -172,7 +172,7 @@ impl SnapshotTransfer {
 
     fn send(&self, term: u64) {
         self.peers.keep_snapshot(self.machine.freeze());
-        self.peers.send(vec![self.message(term)]);
+        self.peers.send(vec![self.message(term).into()]);
     }
 
     async fn arrived(&self) -> ReceivedSnapshot {
@@ -297,6 +297,6 @@ async fn a_snapshot_that_was_dropped_is_reported() {
     let fixture = setup(&[RelayFault::Passes]).await;
     fixture.peers.keep_snapshot(fixture.machine.freeze());
     fixture.peers.forget_snapshot_except(Some(499));
-    fixture.peers.send(vec![fixture.message(3)]);
+    fixture.peers.send(vec![fixture.message(3).into()]);
     assert!(!fixture.reported().await);
 }

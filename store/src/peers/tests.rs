@@ -285,7 +285,7 @@ async fn connections_per_member_are_limited() {
     message.set_msg_type(MessageType::MsgHeartbeat);
     let mut healthy = fixture.dial(2, false).await.unwrap();
     send_frame(&mut healthy, PeerFrameKind::Raft, &[&message.write_to_bytes().unwrap()]).await.unwrap();
-    assert!(matches!(fixture.next_input().await, Input::Peer(got) if got.message.from == message.from));
+    assert!(matches!(fixture.next_input().await, Input::Peer(got) if got.message.sender() == message.from));
     links.pop();
     timeout(TIMEOUT, waiting.read_exact(&mut reply)).await.unwrap().unwrap();
     assert_eq!(HelloReply::decode(&reply), Ok(HelloReply::Welcome));
@@ -311,7 +311,11 @@ async fn messages_are_delivered_except_on_a_may_start_connection() {
     link.write_all(&frame(&message)).await.unwrap();
     link.flush().await.unwrap();
     let Input::Peer(got) = fixture.next_input().await else { panic!("the input is not a peer message") };
-    assert_eq!(got.message.term, 8, "the message on the MayStart connection must be ignored");
+    assert_eq!(
+        got.message.as_raft().unwrap().term,
+        8,
+        "the message on the MayStart connection must be ignored"
+    );
 }
 
 /// While the raft thread is stuck, the memory of queued messages is bounded, and heartbeats are still
@@ -341,7 +345,7 @@ async fn large_messages_that_wait_are_bounded() {
         let Input::Peer(delivery) = fixture.next_input().await else {
             panic!("the input is not a peer message")
         };
-        held.push(delivery.message.term);
+        held.push(delivery.message.as_raft().unwrap().term);
         // Keep the reservation, as if the raft thread were still processing the message.
         std::mem::forget(delivery.permit);
     }
@@ -383,7 +387,7 @@ async fn logs_of_a_flapping_link_are_rate_limited() {
         // Sending makes the link notice that the peer has disconnected.
         let accepted = async {
             loop {
-                peers.send(vec![Message { from, to, ..Message::default() }]);
+                peers.send(vec![Message { from, to, ..Message::default() }.into()]);
                 if let Ok(accepted) = timeout(TICK, listener.accept()).await {
                     return accepted.unwrap().0;
                 }
@@ -474,7 +478,7 @@ async fn messages_to_an_unreachable_peer_are_not_queued() {
     };
     next(&inputs, |input| matches!(input, Input::Unreachable(_))).await;
     // Send more messages than the queue holds. The dialling task does not run meanwhile.
-    (0..2 * send_queue::MAX_QUEUED_MESSAGES).for_each(|_| peers.send(vec![message(1)]));
+    (0..2 * send_queue::MAX_QUEUED_MESSAGES).for_each(|_| peers.send(vec![message(1).into()]));
     assert_eq!(inputs.try_iter().count(), 0, "only failed dials may be reported, not a full queue");
 
     let listener = TcpListener::bind(address).await.unwrap();
@@ -489,7 +493,7 @@ async fn messages_to_an_unreachable_peer_are_not_queued() {
         }
     };
     timeout(TIMEOUT, linked).await.unwrap();
-    peers.send(vec![message(2)]);
+    peers.send(vec![message(2).into()]);
     let (kind, body) = read_frame(&mut link).await.unwrap().unwrap();
     let first = <Message as protobuf::Message>::parse_from_bytes(&body).unwrap();
     assert!(

@@ -10,6 +10,7 @@ use crate::consensus::replica::{LeaseTtl, Proposal};
 use crate::state_machine::Machine;
 use crate::state_machine::membership::Member;
 use crate::storage::segments::DiskArchive;
+use crate::wire::peer_message::PeerMessage;
 
 /// The capacity of the Raft thread's input queue.
 pub const INPUT_QUEUE: usize = 16 * 1024;
@@ -27,7 +28,7 @@ pub enum Input {
         sender: oneshot::Sender<LeaseTtl>,
     },
     /// A message from another member.
-    Peer(Box<PeerMessage>),
+    Peer(Box<Delivery>),
     /// A snapshot from the leader.
     Snapshot(Box<ReceivedSnapshot>),
     /// A member cannot be reached.
@@ -78,8 +79,8 @@ pub struct NewerMembers {
 }
 
 /// A message from another member, and the memory that it has reserved.
-pub struct PeerMessage {
-    pub message: Message,
+pub struct Delivery {
+    pub message: PeerMessage,
     /// The memory reservation, which is released on drop.
     pub permit: Option<OwnedSemaphorePermit>,
     /// Counts the message as queued until it is dropped.

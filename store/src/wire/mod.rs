@@ -3,7 +3,9 @@
 pub use store_client::json;
 
 pub mod command;
+pub mod embedded;
 pub mod peer;
+pub mod peer_message;
 pub mod raft_message;
 pub mod transfer;
 pub mod v2;

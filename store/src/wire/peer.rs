@@ -20,6 +20,7 @@
 //! kind 1  a raft message (eraftpb.Message, protobuf), at most 16 MiB; purpose 0
 //! kind 2 to 6  the parts of a snapshot: see crate::wire::transfer; purpose 2
 //! kind 7  the cluster and its members, in JSON; the response to purpose 3
+//! kind 8 to 10  a proposal, lease queries and lease answers: see crate::wire::peer_message; purpose 0
 //! ```
 //!
 //! Integers are in network order.
@@ -138,10 +139,13 @@ pub enum PeerFrameKind {
     Refused,
     /// The cluster and its members.
     Members,
+    Proposal,
+    LeaseQueries,
+    LeaseAnswers,
 }
 
 impl PeerFrameKind {
-    const ALL: [PeerFrameKind; 8] = [
+    const ALL: [PeerFrameKind; 11] = [
         PeerFrameKind::KeepAlive,
         PeerFrameKind::Raft,
         PeerFrameKind::Offer,
@@ -150,6 +154,9 @@ impl PeerFrameKind {
         PeerFrameKind::Done,
         PeerFrameKind::Refused,
         PeerFrameKind::Members,
+        PeerFrameKind::Proposal,
+        PeerFrameKind::LeaseQueries,
+        PeerFrameKind::LeaseAnswers,
     ];
 
     const fn code(self) -> u8 {
@@ -162,13 +169,19 @@ impl PeerFrameKind {
             PeerFrameKind::Done => 5,
             PeerFrameKind::Refused => 6,
             PeerFrameKind::Members => 7,
+            PeerFrameKind::Proposal => 8,
+            PeerFrameKind::LeaseQueries => 9,
+            PeerFrameKind::LeaseAnswers => 10,
         }
     }
 
     /// The largest body of this kind. It limits the memory that a peer can make this member allocate.
     const fn max_body_bytes(self) -> usize {
         match self {
-            PeerFrameKind::Raft => MAX_FRAME_BYTES as usize - 1,
+            PeerFrameKind::Raft
+            | PeerFrameKind::Proposal
+            | PeerFrameKind::LeaseQueries
+            | PeerFrameKind::LeaseAnswers => MAX_FRAME_BYTES as usize - 1,
             PeerFrameKind::Chunk => transfer::CHUNK_HEADER_BYTES + transfer::CHUNK_BYTES,
             PeerFrameKind::Offer => transfer::MAX_OFFER_BYTES,
             PeerFrameKind::Members => MAX_MEMBERS_BYTES,
@@ -359,7 +372,7 @@ mod tests {
         assert_eq!(HelloReply::Removed.encode(), *b"WEFT\x02\x07");
         assert_eq!(frame_header(PeerFrameKind::Raft, 3).unwrap(), [0, 0, 0, 4, 1]);
         let codes = PeerFrameKind::ALL.map(|kind| frame_header(kind, 0).unwrap()[4]);
-        assert_eq!(codes, [0, 1, 2, 3, 4, 5, 6, 7]);
+        assert_eq!(codes, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
     }
 
     #[test]
@@ -375,7 +388,7 @@ mod tests {
         assert_eq!(parse_frame_header([1, 0, 0, 0, 1]), Ok((PeerFrameKind::Raft, (16 << 20) - 1)));
         assert_eq!(parse_frame_header([0, 2, 0, 14, 3]), Err(PeerError::TooLarge((128 << 10) + 14)));
         assert_eq!(parse_frame_header([0, 0, 0, 10, 5]), Err(PeerError::TooLarge(10)));
-        assert_eq!(parse_frame_header([0, 0, 0, 1, 8]), Err(PeerError::Kind(8)));
+        assert_eq!(parse_frame_header([0, 0, 0, 1, 11]), Err(PeerError::Kind(11)));
         assert!(frame_header(PeerFrameKind::Raft, 16 << 20).is_err());
     }
 

@@ -8,13 +8,13 @@
 //! These fields are not in `eraftpb.proto`.
 
 use protobuf::Message as _;
-use raft::eraftpb::{Entry, Message, MessageType};
+use raft::eraftpb::Message;
 
-/// Why bytes cannot be decoded as a raft message.
+/// Why bytes cannot be decoded as a peer's message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
-    /// The bytes are not valid protobuf, or contain a group.
-    #[error("a raft message is damaged")]
+    /// The bytes are malformed, or contain a protobuf group.
+    #[error("a message from the peer is damaged")]
     Malformed,
     /// A field does not have the type that it has in a raft message.
     #[error("a raft message is damaged: {0}")]
@@ -50,8 +50,10 @@ pub fn clock(message: &Message) -> Option<i64> {
 const LEVEL_FIELD: u32 = 1001;
 /// The lowest level with which this member works. It is the level of release 0.8.0.
 pub const MIN_LEVEL: u64 = 5;
+/// The level of a member that accepts the frames of the [store's own messages](super::peer_message).
+pub const TYPED_MESSAGES: u64 = 6;
 /// The level of this release.
-pub const OWN_LEVEL: u64 = MIN_LEVEL;
+pub const OWN_LEVEL: u64 = TYPED_MESSAGES;
 
 /// Adds the sender's feature level to a message.
 pub fn set_level(message: &mut Message, level: u64) {
@@ -62,44 +64,6 @@ pub fn set_level(message: &mut Message, level: u64) {
 pub fn level(message: &Message) -> u64 {
     let values = message.get_unknown_fields().get(LEVEL_FIELD);
     values.and_then(|values| values.varint.first().copied()).unwrap_or(0)
-}
-
-/// Binds a forwarded proposal to one term, and lets the leader of that term recognize copies of its entries.
-/// Each entry has a sequence number as its index.
-///
-/// The header uses fields that Raft leaves empty in a proposal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ProposalHeader {
-    /// The only term in which the entries may be appended.
-    pub term: u64,
-    /// Distinguishes the sender's sequence numbers from those before its last restart.
-    pub incarnation: u64,
-    /// The sender no longer waits for entries with lower sequence numbers.
-    pub lowest_sequence: u64,
-}
-
-impl ProposalHeader {
-    /// Creates a proposal with this header for member `to`.
-    pub fn message(self, to: u64, entries: Vec<Entry>) -> Message {
-        Message {
-            msg_type: MessageType::MsgPropose,
-            to,
-            term: self.term,
-            log_term: self.incarnation,
-            index: self.lowest_sequence,
-            entries: entries.into(),
-            ..Message::default()
-        }
-    }
-
-    /// Removes the header from a proposal, if it has one.
-    pub fn take(proposal: &mut Message) -> Option<ProposalHeader> {
-        (proposal.term != 0).then(|| ProposalHeader {
-            term: std::mem::take(&mut proposal.term),
-            incarnation: std::mem::take(&mut proposal.log_term),
-            lowest_sequence: std::mem::take(&mut proposal.index),
-        })
-    }
 }
 
 /// The fields of a message type that hold messages themselves (raft-proto 0.7, `eraftpb.proto`).
@@ -157,6 +121,7 @@ fn varint(rest: &mut &[u8]) -> Option<u64> {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use proptest::prelude::*;
+    use raft::eraftpb::{Entry, MessageType};
 
     use super::*;
 

@@ -47,7 +47,7 @@ const EXTRA_SEEDS: std::ops::RangeInclusive<u64> = 16..=60;
 const MUTANT_SEEDS: u64 = 10;
 
 /// The coverage counters that the fixed and extra seeds must hit.
-const MUST_OCCUR: [&str; 82] = [
+const MUST_OCCUR: [&str; 83] = [
     "bulk writes",
     "checkpoint sync",
     "clients: cancelled a write",
@@ -80,7 +80,8 @@ const MUST_OCCUR: [&str; 82] = [
     "fault: stalled disk",
     "fault: unsynced log writes lost",
     "heartbeat answered while a snapshot was written",
-    "heartbeat of an old release",
+    "proposal of an old release",
+    "typed messages",
     "checkpoint waited for the log",
     "leader deposed",
     "leader elected",

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raft::eraftpb::{EntryType, Message, MessageType};
+use raft::eraftpb::{EntryType, MessageType};
 use store::auth::token::{SECRET_BYTES, TokenSecret};
 use store::consensus::raft_node::{Leadership, RaftNode, RaftNodeConfig};
 use store::consensus::replica::apply::{Due, EntryApplier};
@@ -28,6 +28,7 @@ use store::state_machine::{CommandEffect, CommandResponse, Machine, Position};
 use store::storage::checkpoint::Delta;
 use store::storage::raft_log::LogStore as _;
 use store::wire::command::{Command, CommandWithId, RequestId};
+use store::wire::peer_message::PeerMessage;
 
 use crate::checks::{Checks, Violation, hash};
 use crate::disk::{SimCheckpoint, SimLog};
@@ -66,7 +67,7 @@ impl ReadWaiter for SimReader {
 pub(crate) enum SimInput {
     Propose(Proposal),
     Read(SimReader),
-    Peer(Message),
+    Peer(PeerMessage),
     Unreachable(u64),
     PeerConnected(u64),
     PeerStopped(u64),
@@ -80,7 +81,7 @@ pub(crate) enum SimInput {
 #[derive(Default)]
 pub(crate) struct Results {
     /// The outgoing messages, each with its send time.
-    pub(crate) outgoing: Vec<(Nanos, Message)>,
+    pub(crate) outgoing: Vec<(Nanos, PeerMessage)>,
     /// The responses to clients, each with the index of its operation.
     pub(crate) responses: Vec<(usize, CommandResponse)>,
     /// Operations that were refused.
@@ -310,8 +311,8 @@ impl RunningMember {
         let round = self.replica.round(now, &self.state);
         let outcome = round.map_err(|error| format!("member {}: {error}", self.state.id))?;
         for message in &outcome.messages {
-            if message.get_msg_type() == MessageType::MsgPropose {
-                message.entries.iter().for_each(|entry| context.checks.on_proposed(self.state.id, entry));
+            if message.is_proposal() {
+                message.entries().iter().for_each(|entry| context.checks.on_proposed(self.state.id, entry));
             }
         }
         let send_at = context.log.clock();
@@ -325,8 +326,7 @@ impl RunningMember {
                 context.checks.on_leader_append(self.state.id, entry, now.wall_ns);
             }
         }
-        let is_transfer =
-            |(_, message): &(Nanos, Message)| message.get_msg_type() == MessageType::MsgTimeoutNow;
+        let is_transfer = |(_, message): &(Nanos, PeerMessage)| message.is_raft(MessageType::MsgTimeoutNow);
         results.transferred_leadership =
             !transfer_requested && self.replica.is_backlog_full() && results.outgoing.iter().any(is_transfer);
         for (number, ttl_s) in outcome.leases.promises {
@@ -365,9 +365,8 @@ impl RunningMember {
     fn count_backpressure(&self, input: &SimInput, results: &mut Results) {
         let SimInput::Peer(message) = input else { return };
         if self.replica.is_backlog_full() {
-            let kind = message.get_msg_type();
-            let appends = kind == MessageType::MsgAppend && !message.entries.is_empty();
-            let is_forwarded = kind == MessageType::MsgPropose && self.replica.leadership().is_leader;
+            let appends = message.is_raft(MessageType::MsgAppend) && !message.entries().is_empty();
+            let is_forwarded = message.is_proposal() && self.replica.leadership().is_leader;
             results.excess_appends += u64::from(appends);
             results.deferred_proposals += u64::from(is_forwarded);
         }

@@ -4,7 +4,7 @@
 use raft::eraftpb::{Message, MessageType};
 use store::keyspace::v2::Tree;
 use store::state_machine::Machine;
-use store::wire::raft_message::ProposalHeader;
+use store::wire::peer_message::PeerMessage;
 
 use crate::checks::Violation;
 
@@ -62,11 +62,17 @@ impl Mutant {
     ];
 
     /// Implements the bugs that apply a write twice, by altering a message before its recipient gets it.
-    pub(crate) fn alter(self, message: &mut Message, is_for_leader: bool) {
+    pub(crate) fn alter(self, message: &mut PeerMessage, is_for_leader: bool) {
         let ignores_header =
             self == if is_for_leader { Mutant::CopiesAppended } else { Mutant::ProposalOutlivesTerm };
-        if ignores_header && message.get_msg_type() == MessageType::MsgPropose {
-            ProposalHeader::take(message);
+        if ignores_header && message.is_proposal() {
+            *message = PeerMessage::Raft(Message {
+                msg_type: MessageType::MsgPropose,
+                from: message.sender(),
+                to: message.recipient(),
+                entries: message.entries().to_vec().into(),
+                ..Message::default()
+            });
         }
     }
 }

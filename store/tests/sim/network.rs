@@ -7,7 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use protobuf::Message as _;
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::MessageType;
+use store::wire::peer_message::PeerMessage;
 
 use crate::report::SimReport;
 use crate::rng::SimRng;
@@ -50,20 +51,22 @@ pub(crate) struct Traffic {
 
 impl SlowLink {
     /// Returns the delay of a message that is sent at `now`.
-    fn carry(&mut self, message: &Message, now: Nanos) -> Nanos {
-        let bytes = u64::from(message.compute_size());
+    fn carry(&mut self, message: &PeerMessage, now: Nanos) -> Nanos {
+        let mut encoded = Vec::new();
+        message.encode(&mut encoded);
+        let bytes = encoded.len() as u64;
         let duration = bytes * SECOND / self.bytes_per_second;
         self.traffic.bytes += bytes;
 
         // A snapshot has its own connection, so other messages do not wait for it.
-        if message.get_msg_type() == MessageType::MsgSnapshot {
+        if message.is_raft(MessageType::MsgSnapshot) {
             self.traffic.snapshots += 1;
             self.traffic.payload_bytes += bytes;
             return duration;
         }
 
-        if message.get_msg_type() == MessageType::MsgAppend {
-            for entry in &message.entries {
+        if message.is_raft(MessageType::MsgAppend) {
+            for entry in message.entries() {
                 self.traffic.entries.push(entry.index);
                 self.traffic.payload_bytes += u64::from(entry.compute_size());
             }
@@ -118,12 +121,12 @@ impl SimNetwork {
 
     pub(crate) fn plan_deliveries(
         &mut self,
-        message: &Message,
+        message: &PeerMessage,
         now: Nanos,
         rng: &mut SimRng,
         report: &mut SimReport,
     ) -> Deliveries {
-        if self.is_cut(message.from, message.to) {
+        if self.is_cut(message.sender(), message.recipient()) {
             report.hit("fault: message cut off");
             return Deliveries::default();
         }
@@ -131,11 +134,12 @@ impl SimNetwork {
             report.hit("fault: message lost");
             return Deliveries::default();
         }
-        if let Some(link) = self.slow_links.get_mut(&(message.from, message.to)) {
+        if let Some(link) = self.slow_links.get_mut(&(message.sender(), message.recipient())) {
             return Deliveries { delays: vec![link.carry(message, now)] };
         }
         let mut delays = vec![self.delay(rng, report)];
-        let is_sent_once = message.get_msg_type() == MessageType::MsgPropose && message.term == 0;
+        let is_sent_once =
+            message.is_proposal() && message.as_raft().is_some_and(|message| message.term == 0);
         if !is_sent_once && rng.per_mille(self.duplicate) {
             report.hit("fault: message doubled");
             delays.push(self.delay(rng, report));

@@ -13,7 +13,8 @@ use store::state_machine::voters::Voters;
 use store::state_machine::{Alarms, Machine, Position};
 use store::storage::raft_log::LogStore as _;
 use store::wire::command::Command;
-use store::wire::raft_message;
+use store::wire::peer_message::PeerMessage;
+use store::wire::{embedded, raft_message};
 
 use crate::checks::{Checks, Violation};
 use crate::clients::{self, Clients};
@@ -36,8 +37,8 @@ pub(crate) enum SimEvent {
     WriteCheckpoint { id: u64, incarnation: u64, sync: bool },
     CheckpointWriteStarts { id: u64, incarnation: u64, index: u64 },
     Durable { id: u64, incarnation: u64, index: u64 },
-    Send { incarnation: u64, message: Message },
-    Deliver { message: Message },
+    Send { incarnation: u64, message: PeerMessage },
+    Deliver { message: PeerMessage },
     Report { id: u64, input: SimInput },
     StartOperation { client: usize },
     Bulk,
@@ -56,8 +57,9 @@ pub(crate) struct SimHost {
     pub(crate) running: Option<RunningMember>,
     /// Whether the host's member was removed from the cluster, and so never starts again.
     pub(crate) has_left: bool,
-    /// Whether the process reports the feature level of release 0.8.0. A restart may change it.
+    /// Whether the process speaks the peer protocol of release 0.8.0. A restart may change it.
     is_old_release: bool,
+    has_run_this_release: bool,
     pub(crate) log: SimLog,
     pub(crate) checkpoint: SimCheckpoint,
     pub(crate) clock_offset_ns: i64,
@@ -79,6 +81,7 @@ impl SimHost {
             running: None,
             has_left: false,
             is_old_release: false,
+            has_run_this_release: false,
             log: SimLog::new(machine.applied, mutant, rng),
             checkpoint: SimCheckpoint::new(machine),
             clock_offset_ns: 0,
@@ -106,7 +109,7 @@ pub(crate) struct Plan {
     /// Whether membership changes go through the member list, as those of users do. Otherwise raft's
     /// configuration is changed directly, in every way that raft allows.
     pub(crate) by_list: bool,
-    /// Whether some members report the feature level of release 0.8.0, as during a rolling upgrade.
+    /// Whether some members speak the peer protocol of release 0.8.0, as during an upgrade or a rollback.
     pub(crate) mixes_releases: bool,
 }
 
@@ -287,6 +290,7 @@ impl World {
         }
         host.incarnation += 1;
         host.is_old_release = self.plan.mixes_releases && self.rng.per_mille(400);
+        host.has_run_this_release |= !host.is_old_release;
         host.is_apply_scheduled = false;
         host.log.open(self.now);
         host.checkpoint.open(self.now);
@@ -570,32 +574,33 @@ impl World {
         }
     }
 
-    fn send(&mut self, incarnation: u64, mut message: Message) -> Result<(), Violation> {
-        let from = message.from;
-        let to = message.to;
+    fn send(&mut self, incarnation: u64, mut message: PeerMessage) -> Result<(), Violation> {
+        let from = message.sender();
+        let to = message.recipient();
         let now = self.now;
         let Some(host) = self.host(from, incarnation) else { return Ok(()) };
         let log = host.log.clone();
         let is_installing = host.installs_until > now;
-        if host.is_old_release && raft_message::level(&message) > 0 {
-            let clock = raft_message::clock(&message);
-            *message.mut_unknown_fields() = protobuf::UnknownFields::default();
-            raft_message::set_level(&mut message, raft_message::MIN_LEVEL);
-            if let Some(clock) = clock {
-                raft_message::set_clock(&mut message, clock);
-            }
-            self.report.hit("heartbeat of an old release");
+        if host.is_old_release {
+            message = as_from_old_release(message).into();
+            self.report.add("proposal of an old release", message.is_proposal().into());
         }
         let message = &message;
-        self.check_sent(message)?;
-        self.checks.on_send(message, incarnation, |index| log.term(index).ok().flatten());
+        if let Some(message) = message.as_raft() {
+            self.check_sent(message)?;
+            self.checks.on_send(message, incarnation, |index| log.term(index).ok().flatten());
+        } else if self.hosts.get(&to).is_some_and(|host| !host.has_run_this_release) {
+            return Err(format!("member {from:x} sends a frame that member {to:x} cannot decode"));
+        } else {
+            self.report.hit("typed messages");
+        }
         self.report.hit("messages");
-        let is_heartbeat_response = message.get_msg_type() == MessageType::MsgHeartbeatResponse;
+        let is_heartbeat_response = message.is_raft(MessageType::MsgHeartbeatResponse);
         self.report.add(
             "heartbeat answered while a snapshot was written",
             (is_heartbeat_response && is_installing).into(),
         );
-        let is_snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
+        let is_snapshot = message.is_raft(MessageType::MsgSnapshot);
         let deliveries = self.network.plan_deliveries(message, now, &mut self.rng, &mut self.report);
         if is_snapshot {
             // The sender of a snapshot always learns whether it has arrived.
@@ -607,7 +612,7 @@ impl World {
         } else if deliveries.delays.is_empty() && self.rng.per_mille(300) {
             self.input(from, SimInput::Unreachable(to));
         }
-        if deliveries.delays.is_empty() && message.get_msg_type() == MessageType::MsgPropose {
+        if deliveries.delays.is_empty() && message.is_proposal() {
             self.reconnect_later(from, to);
         }
         for after in deliveries.delays {
@@ -627,16 +632,37 @@ impl World {
         }
     }
 
-    fn deliver(&mut self, mut message: Message) {
-        let Some(host) = self.hosts.get(&message.to) else { return };
-        if self.network.is_cut(message.from, message.to) {
+    fn deliver(&mut self, mut message: PeerMessage) {
+        let (from, to) = (message.sender(), message.recipient());
+        let Some(host) = self.hosts.get(&to) else { return };
+        if self.network.is_cut(from, to) {
+            return;
+        }
+        // The recipient has been rolled back, and closes the connection at a frame of an unknown kind.
+        if host.is_old_release && message.as_raft().is_none() {
+            self.input(from, SimInput::Unreachable(to));
+            self.reconnect_later(from, to);
             return;
         }
         if let (Some(mutant), Some(running)) = (self.plan.mutant, &host.running) {
             mutant.alter(&mut message, running.replica.leadership().is_leader);
         }
-        self.input(message.to, SimInput::Peer(message));
+        self.input(to, SimInput::Peer(message));
     }
+}
+
+/// Returns the message as release 0.8.0 sends it.
+fn as_from_old_release(message: PeerMessage) -> Message {
+    let mut message = embedded::embed(message);
+    if raft_message::level(&message) > 0 {
+        let clock = raft_message::clock(&message);
+        *message.mut_unknown_fields() = protobuf::UnknownFields::default();
+        raft_message::set_level(&mut message, raft_message::MIN_LEVEL);
+        if let Some(clock) = clock {
+            raft_message::set_clock(&mut message, clock);
+        }
+    }
+    message
 }
 
 fn numbered_member(n: u64) -> Named {

@@ -225,7 +225,9 @@ impl<L: LogStore> RaftNode<L> {
             return Ok(());
         }
 
-        if message.get_msg_type() == MessageType::MsgReadIndex && self.confirms_leadership(&message) {
+        if message.get_msg_type() == MessageType::MsgReadIndex
+            && self.confirms_leadership(message.from, message.log_term)
+        {
             self.respond_to_read(message.from, message.entries[0].data.clone());
             return Ok(());
         }
@@ -273,7 +275,7 @@ impl<L: LogStore> RaftNode<L> {
     ///
     /// # Errors
     /// Returns [`InvalidMessage`] with the reason why the message is invalid.
-    pub fn validate(&self, message: &Message) -> Result<(), InvalidMessage> {
+    fn validate(&self, message: &Message) -> Result<(), InvalidMessage> {
         let raft = &self.raw.raft;
         let status = RaftStatus {
             term: raft.term,

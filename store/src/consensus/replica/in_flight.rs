@@ -15,7 +15,7 @@ use std::time::Instant;
 use raft::eraftpb::Entry;
 
 use crate::wire::command::CommandWithId;
-use crate::wire::raft_message::ProposalHeader;
+use crate::wire::peer_message::ProposalHeader;
 
 /// An attempt to commit the write of one of this member's clients.
 #[derive(Debug)]

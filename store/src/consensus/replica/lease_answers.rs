@@ -15,9 +15,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::lease_barriers::LeaseBarriers;
-use super::lease_queries::{self, LeaseAnswers, LeaseQuery, LeaseTtl, Queries};
 use super::maintenance::MaintenanceScheduler;
 use super::{ReplicaContext, StateBusy};
+use crate::wire::peer_message::{LeaseAnswers, LeaseQuery, LeaseQueryBatch, LeaseTtl};
 
 /// How long after a quorum's confirmation the leader answers without another one.
 const TRUST_PERIOD_NS: i64 = 200_000_000;
@@ -29,6 +29,7 @@ const RETRY_NS: i64 = 100_000_000;
 /// The maximum number of queued queries. Further ones are dropped, as if the network had lost them.
 const MAX_QUEUED: usize = 32 << 10;
 /// The prefix of the context of a ReadIndex request for a confirmation. The time of the request follows.
+/// The context of a read begins with a member ID, which is never 0.
 const CONFIRMATION_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0c";
 const SECOND_NS: i64 = 1_000_000_000;
 
@@ -59,7 +60,7 @@ pub(super) struct LeaseAnswerer {
 }
 
 impl LeaseAnswerer {
-    pub(super) fn enqueue(&mut self, arrival: Arrival, queries: Queries) {
+    pub(super) fn enqueue(&mut self, arrival: Arrival, queries: LeaseQueryBatch) {
         self.arrived_ns = self.arrived_ns.max(arrival.unconfirmed_ns);
         let room = MAX_QUEUED - self.queue.len();
         self.queue.extend(queries.into_iter().take(room).map(|(number, query)| (arrival, number, query)));
@@ -79,12 +80,13 @@ impl LeaseAnswerer {
             return None;
         }
         self.requested_ns = Some(now_ns);
-        Some(lease_queries::encode(CONFIRMATION_PREFIX, &now_ns))
+        Some([CONFIRMATION_PREFIX, &now_ns.to_be_bytes()].concat())
     }
 
     /// Records the confirmation in the context of a ReadIndex response. Returns `false` if it has none.
     pub(super) fn record_confirmation(&mut self, context: &[u8]) -> bool {
-        let requested_ns = lease_queries::decode(CONFIRMATION_PREFIX, context);
+        let time = context.strip_prefix(CONFIRMATION_PREFIX).and_then(<[u8]>::first_chunk);
+        let requested_ns = time.copied().map(i64::from_be_bytes);
         self.confirmed_ns = self.confirmed_ns.max(requested_ns);
         requested_ns.is_some()
     }

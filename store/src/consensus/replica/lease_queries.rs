@@ -5,37 +5,21 @@
 //! entry, like any write, and a lookup becomes a linearizable read. The same happens if there is no answer
 //! within [`TIMEOUT_TICKS`]. A renewal is also asked again until its entry is applied, because disks may
 //! stall.
-//!
-//! Queries and answers are carried in the context of a ReadIndex request.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
-
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
 use super::{Proposal, ReplicaContext};
 use crate::keyspace::v3::request::V3Op;
 use crate::keyspace::v3::stored::LeaseTimes;
 use crate::state_machine::Machine;
 use crate::wire::command::Command;
+use crate::wire::peer_message::{LeaseAnswers, LeaseQuery, LeaseQueryBatch};
 
 /// The number of ticks for which a query waits for the leader's answer.
 const TIMEOUT_TICKS: u32 = 3;
 /// The maximum number of queries in one message.
 const MAX_BATCH: usize = 1024;
-/// Prefixes of the contexts. The context of a read begins with a member ID, which is never 0.
-const QUERIES_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0q";
-const ANSWERS_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0a";
-
-/// A client's request that the leader can answer from memory.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LeaseQuery {
-    /// Renew the lease on behalf of a user, whose name is empty for an anonymous client.
-    Renew { lease: i64, user: String },
-    /// Look up the lease's remaining time to live.
-    TimeToLive { lease: i64 },
-}
 
 impl LeaseQuery {
     /// Returns the renewal in `command`, if the command is a client's lease renewal.
@@ -60,18 +44,6 @@ impl LeaseQuery {
         Some(leases.get(self.lease())?.times())
     }
 }
-
-/// The leader's answer to a [`LeaseQuery`], in seconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LeaseTtl {
-    pub granted_s: i64,
-    pub remaining_s: i64,
-}
-
-/// Queries, each with the number of its client's request.
-pub(super) type Queries = Vec<(u64, LeaseQuery)>;
-/// Answers, each with the number of its client's request. `None` declines the query.
-pub type LeaseAnswers = Vec<(u64, Option<LeaseTtl>)>;
 
 /// The outcome of this member's queries.
 #[derive(Debug, Default)]
@@ -121,7 +93,7 @@ impl LeaseQueries {
     }
 
     /// Returns the next queries to send to the leader, if there are any.
-    pub(super) fn next_batch(&mut self, now: Instant) -> Option<Queries> {
+    pub(super) fn next_batch(&mut self, now: Instant) -> Option<LeaseQueryBatch> {
         let mut batch = Vec::new();
         while batch.len() < MAX_BATCH
             && let Some(number) = self.unsent.pop_front()
@@ -171,33 +143,6 @@ impl LeaseQueries {
 }
 
 /// Returns the answers that decline all `queries`.
-pub(super) fn decline(queries: &Queries) -> LeaseAnswers {
+pub(super) fn decline(queries: &LeaseQueryBatch) -> LeaseAnswers {
     queries.iter().map(|(number, _)| (*number, None)).collect()
-}
-
-pub(super) fn encode_queries(queries: &Queries) -> Vec<u8> {
-    encode(QUERIES_PREFIX, queries)
-}
-
-pub(super) fn encode_answers(answers: &LeaseAnswers) -> Vec<u8> {
-    encode(ANSWERS_PREFIX, answers)
-}
-
-/// Returns the queries in the context of a ReadIndex request, or `None` if it is not about leases.
-pub(super) fn decode_queries(context: &[u8]) -> Option<Queries> {
-    decode(QUERIES_PREFIX, context)
-}
-
-/// Returns the answers in the context of a ReadIndex response, or `None` if it is not about leases.
-pub(super) fn decode_answers(context: &[u8]) -> Option<LeaseAnswers> {
-    decode(ANSWERS_PREFIX, context)
-}
-
-pub(super) fn encode(prefix: &[u8], value: &impl Serialize) -> Vec<u8> {
-    postcard::serialize_with_flavor(value, prefix.to_vec()).expect("postcard can encode integers and strings")
-}
-
-/// Decodes a context that begins with `prefix`. Ignores the suffix that a leader adds to make it unique.
-pub(super) fn decode<T: DeserializeOwned>(prefix: &[u8], context: &[u8]) -> Option<T> {
-    postcard::take_from_bytes(context.strip_prefix(prefix)?).ok().map(|(value, _)| value)
 }

@@ -236,15 +236,18 @@ impl TestCluster {
         self.responses.extend(responses.into_iter().filter(|(number, _)| state.awaited.remove(number)));
         let has_sent = !result.messages.is_empty() || replica.unblocked;
         for mut message in result.messages {
-            if self.cut_off.is_some_and(|id| id == me || id == message.to) {
+            let to = message.recipient();
+            if self.cut_off.is_some_and(|id| id == me || id == to) {
                 continue;
             }
-            if self.with_min_level == Some(me) && raft_message::level(&message) > 0 {
-                message.unknown_fields = protobuf::UnknownFields::new();
-                raft_message::set_level(&mut message, raft_message::MIN_LEVEL);
+            if self.with_min_level == Some(me) {
+                let mut old = embedded::embed(message);
+                old.unknown_fields = protobuf::UnknownFields::new();
+                raft_message::set_level(&mut old, raft_message::MIN_LEVEL);
+                message = old.into();
             }
-            let to = &mut self.members[usize::try_from(message.to).unwrap() - 1].0;
-            to.step(message, now);
+            assert!(self.with_min_level != Some(to) || message.as_raft().is_some(), "{message:?}");
+            self.members[usize::try_from(to).unwrap() - 1].0.step(message, now);
         }
         has_sent
     }
@@ -442,6 +445,17 @@ fn a_leader_that_is_cut_off_promises_nothing() {
 }
 
 #[test]
+fn leases_are_renewed_from_memory_beside_a_member_of_the_previous_release() {
+    for old in [1, 2] {
+        let mut cluster = TestCluster::new();
+        cluster.with_min_level = Some(old);
+        cluster.advance(2);
+        cluster.stall(&ALL, true);
+        assert_eq!(ALL.map(|member| cluster.renew_at_once(member, 1)), [Some(TTL_S); 3], "member {old}");
+    }
+}
+
+#[test]
 fn disk_stall_under_30_seconds_causes_no_leader_change() {
     for stalled in [0, 1] {
         let mut cluster = TestCluster::new();
@@ -509,7 +523,7 @@ fn a_pause_of_the_process_does_not_count_as_waiting_for_the_disk() {
     heartbeat.set_msg_type(MessageType::MsgHeartbeat);
     raft_message::set_level(&mut heartbeat, raft_message::OWN_LEVEL);
     let now = cluster.now();
-    cluster.members[0].0.step(heartbeat, now);
+    cluster.members[0].0.step(heartbeat.into(), now);
     cluster.round(0);
     assert!(cluster.members[0].0.node.is_holding_messages() && !cluster.members[0].0.is_stalled());
 }

@@ -1,12 +1,11 @@
 //! Carries a replica's [lease queries](super::lease_queries) to the leader, and [its
 //! answers](super::lease_answers) back.
 
-use raft::eraftpb::{Message, MessageType};
-
 use super::lease_answers::Arrival;
-use super::lease_queries::{self, LeaseQuery};
+use super::lease_queries;
 use super::{Now, ReadWaiter, Replica, ReplicaContext};
 use crate::storage::raft_log::LogStore;
+use crate::wire::peer_message::{Body, LeaseQuery, LeaseQueryBatch};
 
 impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Queues a lookup of a lease's TTL. One of the next rounds returns its result under `number`, which no
@@ -15,29 +14,17 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.lease_queries.enqueue(number, LeaseQuery::TimeToLive { lease }, None);
     }
 
-    /// If this member is the leader and the message has lease queries, queues them and returns `true`.
-    pub(super) fn intercept_lease_queries(&mut self, message: &Message, now: Now) -> bool {
-        if message.get_msg_type() != MessageType::MsgReadIndex || !self.node.leadership().is_leader {
-            return false;
+    /// Queues the queries that member `from` has sent in `term`. A member that does not lead drops them, and
+    /// their sender asks again when it learns of the new leader.
+    pub(super) fn step_lease_queries(&mut self, from: u64, term: u64, queries: LeaseQueryBatch, now: Now) {
+        if !self.node.leadership().is_leader {
+            return;
         }
-        let context = message.entries.first();
-        let Some(queries) = context.and_then(|context| lease_queries::decode_queries(&context.data)) else {
-            return false;
-        };
 
-        let unconfirmed_ns = (!self.node.confirms_leadership(message)).then_some(now.steady_ns);
-        let arrival = Arrival { from: message.from, unconfirmed_ns, committed: self.node.committed() };
+        let unconfirmed_ns =
+            if self.node.confirms_leadership(from, term) { None } else { Some(now.steady_ns) };
+        let arrival = Arrival { from, unconfirmed_ns, committed: self.node.committed() };
         self.lease_answerer.enqueue(arrival, queries);
-        true
-    }
-
-    /// If the context of a ReadIndex response is about leases, handles it and returns `true`.
-    pub(super) fn intercept_lease_response(&mut self, context: &[u8]) -> bool {
-        let Some(answers) = lease_queries::decode_answers(context) else {
-            return self.lease_answerer.record_confirmation(context);
-        };
-        self.lease_queries.record_answers(answers);
-        true
     }
 
     /// Sends the new queries, answers those that wait here, and queues the declined renewals for the log.
@@ -48,9 +35,10 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             return false;
         }
 
-        let mut has_sent = self.send_lease_queries(now);
+        self.send_lease_queries(now);
+        let mut has_sent = false;
         if self.leadership.is_leader {
-            has_sent |= self.answer_lease_queries(now, context);
+            has_sent = self.answer_lease_queries(now, context);
         }
 
         for proposal in self.lease_queries.declined.drain(..) {
@@ -60,8 +48,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         has_sent
     }
 
-    fn send_lease_queries(&mut self, now: Now) -> bool {
-        let mut has_sent = false;
+    fn send_lease_queries(&mut self, now: Now) {
+        let term = self.leadership.term;
         while let Some(queries) = self.lease_queries.next_batch(now.monotonic) {
             if self.leadership.is_leader {
                 let from = self.settings.member;
@@ -71,11 +59,9 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             } else if self.leadership.leader == 0 {
                 self.lease_queries.record_answers(lease_queries::decline(&queries));
             } else {
-                self.node.read_index(lease_queries::encode_queries(&queries));
-                has_sent = true;
+                self.outbox.push((self.leadership.leader, Body::LeaseQueries { term, queries }));
             }
         }
-        has_sent
     }
 
     fn answer_lease_queries(&mut self, now: Now, context: &impl ReplicaContext) -> bool {
@@ -85,8 +71,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             if member == self.settings.member {
                 self.lease_queries.record_answers(answers);
             } else {
-                self.node.respond_to_read(member, lease_queries::encode_answers(&answers).into());
-                has_sent = true;
+                self.outbox.push((member, Body::LeaseAnswers { term: self.leadership.term, answers }));
             }
         }
 

@@ -9,7 +9,9 @@ use std::collections::BTreeMap;
 
 use raft::eraftpb::{Message, MessageType};
 
-use crate::wire::raft_message::{self, MIN_LEVEL};
+use crate::wire::embedded;
+use crate::wire::peer_message::{PeerMessage, StoreMessage};
+use crate::wire::raft_message::{self, MIN_LEVEL, TYPED_MESSAGES};
 
 /// The log message about a refused member.
 pub(super) const TOO_OLD: &str = "this peer runs a release before Weft 0.8.0, so it gets no entries and does \
@@ -25,6 +27,19 @@ impl Levels {
         if matches!(message.get_msg_type(), MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse) {
             self.0.insert(message.from, raft_message::level(message));
         }
+    }
+
+    /// Assumes the oldest supported release for member `id` until its next heartbeat or response. A member
+    /// whose connection was lost may have been rolled back.
+    pub(super) fn record_disconnected(&mut self, id: u64) {
+        self.0.entry(id).and_modify(|level| *level = MIN_LEVEL.min(*level));
+    }
+
+    /// Returns the message in a form that its recipient can decode.
+    pub(super) fn for_recipient(&self, message: StoreMessage) -> PeerMessage {
+        let is_typed = self.0.get(&message.to).is_some_and(|level| *level >= TYPED_MESSAGES);
+        let message = PeerMessage::Store(message);
+        if is_typed { message } else { PeerMessage::Raft(embedded::embed(message)) }
     }
 
     /// Returns whether this message must be dropped, because its sender is too old.

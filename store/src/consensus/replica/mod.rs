@@ -61,7 +61,7 @@ mod visible_leader;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
+use raft::eraftpb::{Entry, EntryType, Message, MessageType, Snapshot};
 
 use crate::consensus::raft_node::{
     ChangeRefused, ConfigChange, InFlight, InvalidMessage, Leadership, RaftNode, RaftNodeError,
@@ -73,13 +73,15 @@ use crate::state_machine::membership::ClusterApi;
 use crate::state_machine::voters::{RoleChange, Voters};
 use crate::storage::raft_log::LogStore;
 use crate::wire::command::{Command, CommandWithId};
-use crate::wire::raft_message::{self, ProposalHeader};
+use crate::wire::peer_message::{Body, PeerMessage, ProposalHeader, StoreMessage};
+pub use crate::wire::peer_message::{LeaseQuery, LeaseTtl};
+use crate::wire::{embedded, raft_message};
 use backlog::{Backlog, Unapplied};
 use compaction::LogSizes;
 use lease_answers::LeaseAnswerer;
 pub use lease_answers::RESTART_DELAY;
 use lease_queries::LeaseQueries;
-pub use lease_queries::{LeaseAnswers, LeaseQuery, LeaseResults, LeaseTtl};
+pub use lease_queries::LeaseResults;
 use levels::Levels;
 use maintenance::MaintenanceScheduler;
 use membership::Removal;
@@ -230,7 +232,7 @@ pub struct StateBusy;
 #[derive(Debug)]
 pub struct RoundResult {
     /// Messages to other members, to be sent in this order. They may be lost.
-    pub messages: Vec<Message>,
+    pub messages: Vec<PeerMessage>,
     /// The request numbers of the proposals that were refused because the queue is full: see
     /// [`ProposalQueueFull`].
     pub refused: Vec<u64>,
@@ -252,6 +254,8 @@ pub struct Replica<L: LogStore, R> {
     reads: QuorumReads<R>,
     lease_queries: LeaseQueries,
     lease_answerer: LeaseAnswerer,
+    /// The lease queries and answers to send at the end of the round, each with its recipient.
+    outbox: Vec<(u64, Body)>,
     maintenance: MaintenanceScheduler,
     backlog: Backlog,
     /// The commit index, and when it last changed or covered the whole log.
@@ -295,6 +299,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             is_retry_due: false,
             lease_queries: LeaseQueries::new(settings.tick),
             lease_answerer: LeaseAnswerer::default(),
+            outbox: Vec::new(),
             last_commit: (0, now),
             blocked: None,
             maintenance: MaintenanceScheduler::new(&settings, now),
@@ -374,26 +379,50 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.reads.enqueue(waiter);
     }
 
-    /// Handles a raft message from another member.
+    /// Handles a message from another member.
     ///
     /// A proposal with an undecodable entry is refused, because every member would stop at that entry once it
     /// is committed. Entries from the leader are dropped if they overrun [the apply backlog](backlog).
-    pub fn step(&mut self, message: Message, now: Now) {
+    pub fn step(&mut self, message: PeerMessage, now: Now) {
+        let message = match message {
+            PeerMessage::Raft(message) => message,
+            PeerMessage::Store(message) => return self.step_store(message, now),
+        };
+
         self.levels.record(&message);
         if self.levels.refuses(&message) {
             self.refuse_old_peer(message.from);
             return;
         }
+        match embedded::extract(message) {
+            PeerMessage::Raft(message) => self.step_raft(message, now),
+            PeerMessage::Store(message) => self.step_store(message, now),
+        }
+    }
 
+    fn step_store(&mut self, message: StoreMessage, now: Now) {
+        let StoreMessage { from, body, .. } = message;
+        match body {
+            Body::Proposal { header, entries } => {
+                // A follower's responses may be waiting behind its large proposals.
+                self.node.record_contact(from, header.term);
+                self.step_proposal(from, Some(header), entries, now);
+            }
+            Body::LeaseQueries { term, queries } => self.step_lease_queries(from, term, queries, now),
+            Body::LeaseAnswers { term, answers } => {
+                // The next leader is asked again, so the answers of an earlier one are not needed.
+                if term >= self.node.leadership().term {
+                    self.lease_queries.record_answers(answers);
+                }
+            }
+        }
+    }
+
+    fn step_raft(&mut self, message: Message, now: Now) {
         let from = message.from;
         let kind = message.get_msg_type();
         if kind == MessageType::MsgPropose {
-            self.step_proposal(message, now);
-            return;
-        }
-
-        let is_intercepted = self.intercept_lease_queries(&message, now);
-        if is_intercepted {
+            self.step_proposal(from, None, message.entries.into_vec(), now);
             return;
         }
 
@@ -421,18 +450,19 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     }
 
     /// Queues a proposal that a follower has forwarded, unless it is invalid.
-    fn step_proposal(&mut self, mut message: Message, now: Now) {
-        // A follower's responses may be waiting behind its large proposals.
-        self.node.record_contact(message.from, message.term);
-
-        let header = ProposalHeader::take(&mut message);
-        if let Err(InvalidMessage(why)) = self.check_proposal(&message) {
-            self.log_refused(message.from, why);
+    fn step_proposal(&mut self, from: u64, header: Option<ProposalHeader>, entries: Vec<Entry>, now: Now) {
+        let is_command = |entry: &Entry| {
+            entry.entry_type == EntryType::EntryNormal
+                && time_to_live::has_valid_context(entry)
+                && CommandWithId::decode(&entry.data).is_ok()
+        };
+        if !entries.iter().all(is_command) {
+            self.log_refused(from, "it proposes an entry that is not a valid command");
             return;
         }
 
         let deadline = now.monotonic + self.settings.request_timeout;
-        self.proposals.enqueue_forwarded(message, header, self.node.leadership(), deadline);
+        self.proposals.enqueue_forwarded(from, header, entries, self.node.leadership(), deadline);
     }
 
     /// Logs that member `id` is too old, and stops the stream of entries to it.
@@ -441,16 +471,6 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         if let Some(Admitted { held_back }) = self.refusal_throttle.admit(self.now, &id, levels::TOO_OLD) {
             tracing::error!(peer = format_args!("{id:x}"), held_back, "{}", levels::TOO_OLD);
         }
-    }
-
-    fn check_proposal(&self, message: &Message) -> Result<(), InvalidMessage> {
-        let is_command = |entry: &Entry| {
-            time_to_live::has_valid_context(entry) && CommandWithId::decode(&entry.data).is_ok()
-        };
-        if !message.entries.iter().all(is_command) {
-            return Err(InvalidMessage("it proposes an entry that is not a valid command"));
-        }
-        self.node.validate(message)
     }
 
     /// Logs that a message from `from` was refused; repeated messages are throttled. The time of the last
@@ -528,11 +548,13 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
 
     /// Tells raft that member `id` could not be reached.
     pub fn report_unreachable(&mut self, id: u64) {
+        self.levels.record_disconnected(id);
         self.node.report_unreachable(id);
     }
 
     /// Reports a new connection to member `id`. The last messages on the previous one may have been lost.
     pub fn report_connected(&mut self, id: u64) {
+        self.levels.record_disconnected(id);
         self.proposals.record_connected(id);
         if id == self.node.leadership().leader {
             self.reads.repeat();
@@ -634,7 +656,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.now = now.monotonic;
         self.backlog.clear_arrived();
         self.propose_version(context);
-        self.proposals.resend(&mut self.node, now, context);
+        self.proposals.resend(now, context);
 
         let was_backlog_full = self.is_backlog_full();
         if was_backlog_full {
@@ -693,7 +715,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
 
         let leadership = self.visible_leader.update(self.leadership, now.monotonic);
-        self.prepare_to_send(&mut messages, now.wall_ns);
+        let messages = self.prepare_to_send(messages, now.wall_ns);
         let leases = std::mem::take(&mut self.lease_queries.results);
         Ok(RoundResult { messages, refused, leases, leadership, is_late })
     }
@@ -702,15 +724,21 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     ///
     /// # Errors
     /// Returns [`RaftNodeError`]; the member must stop.
-    pub fn poll_log(&mut self, wall_ns: i64) -> Result<(Vec<Message>, bool), RaftNodeError> {
-        let (mut messages, is_due) = self.node.poll_log()?;
-        self.prepare_to_send(&mut messages, wall_ns);
-        Ok((messages, is_due))
+    pub fn poll_log(&mut self, wall_ns: i64) -> Result<(Vec<PeerMessage>, bool), RaftNodeError> {
+        let (messages, is_due) = self.node.poll_log()?;
+        Ok((self.prepare_to_send(messages, wall_ns), is_due))
     }
 
-    fn prepare_to_send(&mut self, messages: &mut Vec<Message>, wall_ns: i64) {
-        self.backlog.pace_leader(messages, self.node.leadership().term, self.unapplied());
-        annotate_heartbeats(messages, wall_ns);
+    /// Completes raft's messages, and adds the store's own. Those need not wait for the disk, because they
+    /// acknowledge no entry and no vote.
+    fn prepare_to_send(&mut self, mut messages: Vec<Message>, wall_ns: i64) -> Vec<PeerMessage> {
+        self.backlog.pace_leader(&mut messages, self.node.leadership().term, self.unapplied());
+        annotate_heartbeats(&mut messages, wall_ns);
+
+        let from = self.settings.member;
+        let bodies = self.outbox.drain(..).chain(self.proposals.outbox.drain(..));
+        let own = bodies.map(|(to, body)| self.levels.for_recipient(StoreMessage { from, to, body }));
+        messages.into_iter().map(PeerMessage::Raft).chain(own).collect()
     }
 
     /// Returns whether any work is waiting for entries to be applied. If so, the apply thread must trigger
@@ -765,8 +793,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
 
         for read in effects.reads {
-            let is_intercepted = self.intercept_lease_response(&read.request_ctx);
-            if !is_intercepted {
+            let is_for_leases = self.lease_answerer.record_confirmation(&read.request_ctx);
+            if !is_for_leases {
                 self.reads.confirm(&read.request_ctx, read.index);
             }
         }

@@ -10,14 +10,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use raft::eraftpb::{Entry, Message};
+use raft::eraftpb::Entry;
 
 use super::compaction::entry_bytes;
 use super::in_flight::{Attempt, InFlight, ReceivedAttempts};
 use super::{LeaseQuery, Now, ReplicaContext, time_to_live};
 use crate::consensus::raft_node::{Effects, Leadership, RaftNode};
 use crate::storage::raft_log::LogStore;
-use crate::wire::raft_message::ProposalHeader;
+use crate::wire::peer_message::{Body, ProposalHeader};
 
 /// The maximum number of proposals from this member's clients that are held while no leader is known.
 const MAX_HELD: usize = 4096;
@@ -128,6 +128,8 @@ pub(super) struct Proposals {
     leader: Option<RemoteLeader>,
     /// Whether there is a new connection to that leader, on which the attempts have not been sent yet.
     is_resend_due: bool,
+    /// The messages to send at the end of the round, each with its recipient.
+    pub(super) outbox: Vec<(u64, Body)>,
 }
 
 impl Proposals {
@@ -139,6 +141,7 @@ impl Proposals {
             received: ReceivedAttempts::default(),
             leader: None,
             is_resend_due: false,
+            outbox: Vec::new(),
         }
     }
 
@@ -156,8 +159,9 @@ impl Proposals {
     /// the leader of its term accepts them. An alarm has no header, and waits for any leader.
     pub(super) fn enqueue_forwarded(
         &mut self,
-        proposal: Message,
+        from: u64,
         header: Option<ProposalHeader>,
+        mut entries: Vec<Entry>,
         leadership: Leadership,
         deadline: Instant,
     ) {
@@ -165,9 +169,8 @@ impl Proposals {
         if !origin.is_valid_under(leadership) {
             return;
         }
-        let mut entries = proposal.entries.into_vec();
         if let Some(header) = header {
-            self.received.remove_duplicates(proposal.from, header, &mut entries);
+            self.received.remove_duplicates(from, header, &mut entries);
         }
         self.fresh.extend(entries.into_iter().map(|entry| WaitingEntry {
             entry,
@@ -258,7 +261,7 @@ impl Proposals {
                 entries.push(self.in_flight.begin(term, number, &waiting.entry, waiting.deadline));
                 false
             });
-            self.forward(node, remote, &entries);
+            self.forward(remote, &entries);
         }
         let entry = |waiting: &WaitingEntry| {
             let mut entry = waiting.entry.clone();
@@ -282,9 +285,10 @@ impl Proposals {
     }
 
     /// Sends the entries of attempts to the leader of their term.
-    fn forward<L: LogStore>(&self, node: &mut RaftNode<L>, leader: RemoteLeader, entries: &[Entry]) {
+    fn forward(&mut self, leader: RemoteLeader, entries: &[Entry]) {
         for batch in batches(entries, |entry| entry) {
-            node.send(self.in_flight.header(leader.term).message(leader.id, batch.to_vec()));
+            let header = self.in_flight.header(leader.term);
+            self.outbox.push((leader.id, Body::Proposal { header, entries: batch.to_vec() }));
         }
     }
 
@@ -303,12 +307,7 @@ impl Proposals {
     }
 
     /// Sends the attempts again if there is a new connection to their leader.
-    pub(super) fn resend<L: LogStore>(
-        &mut self,
-        node: &mut RaftNode<L>,
-        now: Now,
-        context: &impl ReplicaContext,
-    ) {
+    pub(super) fn resend(&mut self, now: Now, context: &impl ReplicaContext) {
         if !self.is_resend_due {
             return;
         }
@@ -316,7 +315,7 @@ impl Proposals {
 
         self.forget_abandoned(now.monotonic, context);
         if let Some(leader) = self.leader {
-            self.forward(node, leader, &self.in_flight.entries(leader.term));
+            self.forward(leader, &self.in_flight.entries(leader.term));
         }
     }
 

@@ -13,7 +13,7 @@ use std::sync::mpsc::{SyncSender, TrySendError};
 use std::time::Instant;
 
 use parking_lot::RwLockReadGuard;
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::MessageType;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use weft_common::watchdog::Progress;
 
@@ -35,6 +35,7 @@ use crate::state_machine::voters::RoleChange;
 use crate::state_machine::{CommandResponse, Machine};
 use crate::storage::raft_log::LogStore;
 use crate::wire::command::{Command, CommandWithId};
+use crate::wire::peer_message::PeerMessage;
 
 /// The state of the raft thread.
 pub struct Driver<L: LogStore> {
@@ -202,9 +203,9 @@ impl<L: LogStore> Driver<L> {
         Ok(())
     }
 
-    fn send(&mut self, messages: Vec<Message>) {
-        for message in messages.iter().filter(|message| message.get_msg_type() == MessageType::MsgSnapshot) {
-            self.shared.metrics.transfers.sent.begin(message.to);
+    fn send(&mut self, messages: Vec<PeerMessage>) {
+        for message in messages.iter().filter(|message| message.is_raft(MessageType::MsgSnapshot)) {
+            self.shared.metrics.transfers.sent.begin(message.recipient());
         }
         if !messages.is_empty() {
             self.peers.send(messages);
@@ -319,7 +320,7 @@ impl<L: LogStore> Driver<L> {
                 self.replica.step(delivery.message, time());
             }
             Input::Snapshot(received) => {
-                self.replica.step(received.message, time());
+                self.replica.step(received.message.into(), time());
                 self.received_snapshots.push(received.restored);
             }
             Input::Unreachable(id) => self.replica.report_unreachable(id),

@@ -11,10 +11,11 @@
 //! | [`replication`] | The leader builds the appends for a follower in the `Replicate` state. | Without in-flight capacity, the crate sends that follower no appends. |
 //! | [`failover`] | A follower resets its leader and holds its election timer. A leader announces that it has stepped down. | A member without a leader grants pre-votes, and a leader sends no heartbeat response. |
 //!
-//! Three deviations are implemented where their data is, and need the same review:
+//! These deviations are implemented where their data is, and need the same review:
 //!
-//! - [`raft_message`](crate::wire::raft_message) adds fields to heartbeats, and puts a header into the unused
-//!   fields of a proposal.
+//! - [`raft_message`](crate::wire::raft_message) adds fields to heartbeats.
+//! - [`embedded`](crate::wire::embedded) puts proposals and lease queries into Raft messages, for members of
+//!   release 0.8.0.
 //! - The [backlog](crate::consensus::replica::backlog) withholds a follower's acknowledgements.
 //! - The transport in `peers` puts a timestamp into the empty context of a heartbeat.
 
@@ -30,7 +31,7 @@ use crate::storage::raft_log::LogStore;
 
 impl<L: LogStore> RaftNode<L> {
     /// Queues a message that raft has not created itself.
-    pub(in crate::consensus) fn send(&mut self, message: Message) {
+    pub(super) fn send(&mut self, message: Message) {
         let from = self.raw.raft.id;
         self.raw.raft.msgs.push(Message { from, ..message });
     }

@@ -48,22 +48,22 @@ impl<L: LogStore> RaftNode<L> {
         }
     }
 
-    /// Returns whether a ReadIndex request itself confirms that this member is the leader.
-    pub fn confirms_leadership(&self, request: &Message) -> bool {
+    /// Returns whether a request that member `from` has sent in `term` confirms that this member leads.
+    pub fn confirms_leadership(&self, from: u64, term: u64) -> bool {
         let raft = &self.raw.raft;
-        if !self.leadership().is_leader || request.log_term != raft.term {
+        if !self.leadership().is_leader || term != raft.term {
             return false;
         }
 
         // A new leader's commit index may be too low until it has committed an entry of its own.
-        raft.commit_to_current_term() && raft.prs().has_quorum(&[raft.id, request.from].into_iter().collect())
+        raft.commit_to_current_term() && raft.prs().has_quorum(&[raft.id, from].into_iter().collect())
     }
 
     /// Answers a ReadIndex request of member `to` as raft would after a round of heartbeats.
     ///
     /// Raft must not get the request as a heartbeat response instead. It would then confirm all its pending
     /// requests, whose reads may have begun after this one was sent.
-    pub fn respond_to_read(&mut self, to: u64, context: Bytes) {
+    pub(in crate::consensus::raft_node) fn respond_to_read(&mut self, to: u64, context: Bytes) {
         self.send(Message {
             msg_type: MessageType::MsgReadIndexResp,
             to,

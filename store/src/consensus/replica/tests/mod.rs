@@ -179,7 +179,7 @@ impl TestReplica {
     fn round(&mut self) -> RoundResult {
         let now = self.time();
         let mut result = self.replica.round(now, &self.context).unwrap();
-        self.sent.append(&mut result.messages);
+        self.sent.extend(result.messages.drain(..).map(embedded::embed));
         result
     }
 
@@ -268,7 +268,7 @@ impl TestReplica {
         // Only the first level counts, so `fill` can choose another one.
         raft_message::set_level(&mut message, raft_message::MIN_LEVEL);
         let now = self.time();
-        self.replica.step(message, now);
+        self.replica.step(message.into(), now);
     }
 
     fn take_sent(&mut self, kind: MessageType) -> Vec<Message> {

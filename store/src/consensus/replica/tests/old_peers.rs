@@ -1,7 +1,8 @@
-//! Tests that a member refuses a peer whose feature level is too low, until that peer has been upgraded.
+//! Tests that a member refuses a peer whose feature level is too low, until that peer has been upgraded,
+//! and sends each other peer only what it can decode.
 
 use super::*;
-use crate::wire::raft_message::MIN_LEVEL;
+use crate::wire::raft_message::{MIN_LEVEL, OWN_LEVEL};
 
 fn receive(fixture: &mut TestReplica, kind: MessageType, level: u64) {
     fixture.step(kind, |message| raft_message::set_level(message, level));
@@ -60,4 +61,26 @@ fn the_vote_of_a_refused_member_counts_because_it_may_have_been_upgraded() {
     receive(&mut fixture, MessageType::MsgHeartbeat, 0);
     fixture.become_leader();
     assert!(fixture.replica.leadership().is_leader);
+}
+
+#[test]
+fn typed_messages_go_only_to_a_peer_that_has_sent_their_level_on_this_connection() {
+    let mut fixture = TestReplica::new(&[1, 2, 3]);
+    // Returns for each proposal of the next round whether it is typed.
+    let forward = |fixture: &mut TestReplica, number| -> Vec<bool> {
+        fixture.propose(number, 5000);
+        let messages = fixture.replica.round(fixture.time(), &fixture.context).unwrap().messages;
+        let proposals = messages.iter().filter(|message| message.is_proposal());
+        proposals.map(|proposal| proposal.as_raft().is_none()).collect()
+    };
+
+    receive(&mut fixture, MessageType::MsgHeartbeat, MIN_LEVEL);
+    assert_eq!(forward(&mut fixture, 1), [false]);
+    receive(&mut fixture, MessageType::MsgHeartbeat, OWN_LEVEL);
+    assert_eq!(forward(&mut fixture, 2), [true]);
+
+    fixture.replica.report_connected(2);
+    assert_eq!(forward(&mut fixture, 3), [false, false], "the peer may have been rolled back");
+    receive(&mut fixture, MessageType::MsgHeartbeat, OWN_LEVEL);
+    assert_eq!(forward(&mut fixture, 4), [true]);
 }
