@@ -181,7 +181,7 @@ async fn check_v3_users(
     user: &str,
     check: fn(&Users, &str) -> Result<(), UserRefusal>,
 ) -> Result<(), UserRefusal> {
-    let run_check = || check(api.handle.shared().machine.read().keyspace.users(), user);
+    let run_check = || check(&api.handle.shared().users(), user);
     match run_check() {
         Err(UserRefusal::Denied) if api.handle.linearize(Some(CATCH_UP_TIMEOUT)).await.is_ok() => run_check(),
         run_check => run_check,
@@ -207,7 +207,7 @@ async fn is_v3_user(
     is_wanted: fn(&Users, &str) -> bool,
 ) -> bool {
     let shared = api.handle.shared();
-    let is_wanted = |name: String| is_wanted(shared.machine.read().keyspace.users(), &name);
+    let is_wanted = |name: String| is_wanted(&shared.users(), &name);
     shared.is_v3_auth_enabled()
         && (api.authenticator.v3_user(shared, credentials).is_ok_and(is_wanted)
             || api.authenticator.v3_user_by_password(shared, credentials).await.is_some_and(is_wanted))
@@ -278,7 +278,7 @@ pub(super) async fn check_v3_writer(api: &ApiContext, credentials: &Credentials)
     if shared.auth_required() != AuthEnabled::ONLY_V2 {
         return Ok(());
     }
-    if shared.machine.read().keyspace.is_empty() {
+    if shared.machine.read_async().await.keyspace.is_empty() {
         return Err(ApiError::closed(Api::V3));
     }
     require_v2_user(api, credentials).await
@@ -297,7 +297,7 @@ pub(super) async fn check_v3_reader(
     if shared.auth_required() != AuthEnabled::ONLY_V2 {
         return Ok(());
     }
-    if kind == ReadKind::Once && shared.machine.read().keyspace.is_untouched() {
+    if kind == ReadKind::Once && shared.machine.read_async().await.keyspace.is_untouched() {
         return Ok(());
     }
     require_v2_user(api, credentials).await

@@ -252,10 +252,9 @@ impl Authenticator {
         is_in_use: bool,
     ) -> Result<String, UserRefusal> {
         if let Some(jwt) = &self.jwt {
-            return jwt.check(shared.machine.read().keyspace.users(), token);
+            return jwt.check(&shared.users(), token);
         }
-        let claims =
-            shared.machine.read().keyspace.users().check_token(token).ok_or(UserRefusal::InvalidToken)?;
+        let claims = shared.users().check_token(token).ok_or(UserRefusal::InvalidToken)?;
         if is_in_use {
             return Ok(claims.name);
         }
@@ -338,7 +337,7 @@ impl Authenticator {
     ) -> Option<String> {
         let (name, password) = credentials.password()?;
         let hash = |users: &Users| users.users.get(&name).map(|user| user.password.clone());
-        let hash = hash(shared.machine.read().keyspace.users()).filter(|hash| !hash.is_empty());
+        let hash = hash(&shared.users()).filter(|hash| !hash.is_empty());
         self.log_in(credentials.from.ip(), &name, &password, hash.as_deref()).await.then_some(name)
     }
 

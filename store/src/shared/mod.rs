@@ -37,6 +37,7 @@ use self::memory_status::MemoryStatus;
 use self::state_lock::StateLock;
 use self::stats::StoreStats;
 use self::watch_inbox::WatchInbox;
+use crate::auth::Users;
 use crate::auth::access::AuthEnabled;
 use crate::auth::token::TokenSecret;
 use crate::consensus::raft_node::Leadership;
@@ -124,6 +125,8 @@ pub struct SharedState {
     unwritten: AtomicU64,
     /// See [`SharedState::revision`].
     revision: AtomicI64,
+    /// See [`SharedState::users`].
+    users: Mutex<Arc<Users>>,
     /// See [`SharedState::lease_times`].
     leases: Mutex<BTreeMap<i64, LeaseTimes>>,
     /// The earliest v3 lease expiry, or `i64::MAX` for none. See [`SharedState::next_lease_expiry`].
@@ -177,6 +180,7 @@ impl SharedState {
             is_stalled: AtomicBool::default(),
             unwritten: AtomicU64::default(),
             revision: AtomicI64::default(),
+            users: Mutex::default(),
             leases: Mutex::default(),
             next_lease_expiry: AtomicI64::default(),
             lease_checkpoint: AtomicI64::default(),
@@ -286,11 +290,17 @@ impl SharedState {
         self.revision.load(Ordering::Acquire)
     }
 
+    /// Publishes the users and roles of the v3 API.
+    pub fn publish_users(&self, machine: &Machine) {
+        *self.users.lock() = machine.keyspace.share_users();
+    }
+
     /// Copies the values that other threads read without the lock of `machine`.
     pub fn publish_state(&self, machine: &Machine) {
         self.set_unwritten_bytes(machine.keyspace.records().unwritten_bytes());
         self.memory.update(self.member_id, machine);
         self.api.store(machine.membership.api() as u8, Ordering::Release);
+        self.publish_users(machine);
         self.is_v3_auth_enabled.store(machine.keyspace.users().is_enabled, Ordering::Release);
         self.token_secret.store(machine.keyspace.users().token_secret() as u8, Ordering::Release);
         self.is_v2_auth_enabled.store(users::V2Users(&machine.tree).is_auth_enabled(), Ordering::Release);
@@ -378,6 +388,11 @@ impl SharedState {
     /// Whether the v3 API has authentication enabled.
     pub fn is_v3_auth_enabled(&self) -> bool {
         self.is_v3_auth_enabled.load(Ordering::Acquire)
+    }
+
+    /// Returns the users and roles of the v3 API. It does not wait for an entry that is being applied.
+    pub fn users(&self) -> Arc<Users> {
+        Arc::clone(&self.users.lock())
     }
 
     /// The state of the secret for tokens.

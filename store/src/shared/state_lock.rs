@@ -53,19 +53,15 @@ impl<T> StateLock<T> {
         })
     }
 
-    /// Waits until a long write has ended, without holding up the rest of the calling task. A request calls
-    /// this just before it reads.
-    pub async fn wait_for_long_write(&self) {
-        if !self.lock.is_locked_exclusive() || self.read_soon().is_some() {
-            return;
-        }
-        // Boxed, so that the futures of small requests stay small.
-        Box::pin(async {
-            while self.lock.is_locked_exclusive() && self.is_write_long() {
-                tokio::time::sleep(POLL_INTERVAL).await;
+    /// Waits for read access, without holding up the rest of the calling task during a long write.
+    pub async fn read_async(&self) -> RwLockReadGuard<'_, T> {
+        loop {
+            if let Some(guard) = self.read_soon() {
+                return guard;
             }
-        })
-        .await;
+            // Boxed, so that the futures of small requests stay small.
+            Box::pin(tokio::time::sleep(POLL_INTERVAL)).await;
+        }
     }
 
     /// Returns read access, unless a long write is in progress.
@@ -108,10 +104,7 @@ mod tests {
         let lock = StateLock::new(0);
         let mut guard = lock.write();
 
-        let request = async {
-            lock.wait_for_long_write().await;
-            *lock.try_read().expect("the request has not waited")
-        };
+        let request = async { *lock.read_async().await };
         let end_write = async move { *guard = 7 };
         assert_eq!(runtime.block_on(futures_util::future::join(request, end_write)).0, 7);
     }

@@ -1,10 +1,10 @@
 //! Measures the memory of the replicated data, and decides which commands would add to it.
 
-use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
-use etcd_proto::etcdserverpb::{PutRequest, TxnRequest};
+use etcd_proto::etcdserverpb::PutRequest;
 
 use super::Machine;
 use crate::keyspace::NETWORK;
+use crate::keyspace::v3::check;
 use crate::keyspace::v3::request::V3Op;
 use crate::wire::command::Command;
 
@@ -36,7 +36,7 @@ pub fn max_growth(command: &Command) -> usize {
         Command::V2(op) => op.max_growth(),
         Command::V3(request) => match &request.op {
             Some(V3Op::Put(put)) => of_put(put),
-            Some(V3Op::Txn(txn)) => fold_puts(txn, 0, &|bytes, put| bytes + of_put(put)),
+            Some(V3Op::Txn(txn)) => check::puts(txn).map(of_put).sum(),
             Some(V3Op::GrantLease(_)) => V3_ITEM_BYTES,
             _ => 0,
         },
@@ -51,15 +51,6 @@ fn put_growth(put: &PutRequest) -> Growth {
         is_subnet || put.key.starts_with(NETWORK.as_bytes()) || put.key == KUBERNETES_COMPACTION_KEY;
     let is_small = put.key.len() + put.value.len() <= ESSENTIAL_PUT_BYTES;
     if is_essential && is_small { Growth::Essential } else { Growth::Ordinary }
-}
-
-/// Folds the puts in all branches of a transaction.
-fn fold_puts<T>(txn: &TxnRequest, initial: T, add: &impl Fn(T, &PutRequest) -> T) -> T {
-    txn.success.iter().chain(&txn.failure).fold(initial, |folded, op| match &op.request {
-        Some(TxnOp::RequestPut(put)) => add(folded, put),
-        Some(TxnOp::RequestTxn(inner)) => fold_puts(inner, folded, add),
-        Some(TxnOp::RequestRange(_) | TxnOp::RequestDeleteRange(_)) | None => folded,
-    })
 }
 
 impl Machine {
@@ -77,7 +68,7 @@ impl Machine {
             Command::V2(op) if self.tree.may_grow(op) => Growth::Ordinary,
             Command::V3(request) => match &request.op {
                 Some(V3Op::Put(put)) => put_growth(put),
-                Some(V3Op::Txn(txn)) => fold_puts(txn, Growth::None, &|most, put| most.max(put_growth(put))),
+                Some(V3Op::Txn(txn)) => check::puts(txn).map(put_growth).max().unwrap_or(Growth::None),
                 Some(V3Op::GrantLease(grant)) if grant.ttl_s >= ESSENTIAL_TTL_S => Growth::Essential,
                 Some(V3Op::GrantLease(_)) => Growth::Ordinary,
                 Some(
@@ -108,7 +99,8 @@ impl Machine {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use etcd_proto::etcdserverpb::RequestOp;
+    use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
+    use etcd_proto::etcdserverpb::{RequestOp, TxnRequest};
 
     use super::*;
     use crate::keyspace::v2::TreeOp;

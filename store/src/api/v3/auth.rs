@@ -34,7 +34,7 @@ async fn read_users<T>(
     read: impl FnOnce(&Users) -> Result<T, UserRefusal>,
 ) -> Result<(Option<ResponseHeader>, T), GrpcStatus> {
     caller.linearize().await?;
-    let machine = caller.shared().machine.read();
+    let machine = caller.shared().machine.read_async().await;
     let found = read(machine.keyspace.users())?;
     Ok((caller.header(machine.keyspace.revision()), found))
 }
@@ -51,7 +51,7 @@ pub(super) async fn enable(
 ) -> Result<AuthEnableResponse, GrpcStatus> {
     let secret = rand::random::<[u8; SECRET_BYTES]>().to_vec();
     let header = change(caller, UserChangeKind::Enable(secret)).await?;
-    let roots = caller.shared().machine.read().keyspace.users().roots();
+    let roots = caller.shared().users().roots();
     tracing::info!(?roots, "enabled authentication for the v3 API; these users have the root role");
     if !caller.shared().is_v2_auth_enabled() {
         tracing::warn!(
@@ -95,12 +95,12 @@ pub(super) async fn authenticate(
         caller.api.admission.log_client_error(caller.from, "wrong name or password", &name);
         return Err(UserRefusal::WrongPassword.into());
     }
-    let machine = caller.shared().machine.read();
+    let users = caller.shared().users();
     // The password may have been changed meanwhile.
-    if find(machine.keyspace.users())? != hash {
+    if find(&users)? != hash {
         return Err(UserRefusal::WrongPassword.into());
     }
-    let token = caller.api.authenticator.issue_token(machine.keyspace.users(), &name)?;
+    let token = caller.api.authenticator.issue_token(&users, &name)?;
     Ok(AuthenticateResponse { header, token })
 }
 

@@ -215,7 +215,7 @@ impl Caller {
     async fn raise_quota_alarm(&self) {
         let shared = self.shared();
         shared.disk.set_over_quota(true);
-        let alarm = shared.pending_space_alarm(&shared.machine.read());
+        let alarm = shared.pending_space_alarm(&*shared.machine.read_async().await);
         if let Some(alarm) = alarm {
             // The write is refused in any case, and the member proposes the alarm again until it is raised.
             let _ = self.api.handle.propose(alarm, None, None).await;

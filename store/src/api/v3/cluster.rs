@@ -21,14 +21,14 @@ pub(super) async fn member_list(
         caller.linearize().await?;
     }
     // etcd reports no revision here.
-    Ok(MemberListResponse { header: caller.header(0), members: members(caller) })
+    Ok(MemberListResponse { header: caller.header(0), members: members(caller).await })
 }
 
 pub(super) async fn add(caller: &Caller, request: MemberAddRequest) -> Result<MemberAddResponse, GrpcStatus> {
     let added =
         membership::add(&caller.api, caller.access_check(), &request.peer_ur_ls, request.is_learner).await?;
     let member = ProtoMember { is_learner: request.is_learner, ..to_proto(&Voters::default(), &added) };
-    Ok(MemberAddResponse { header: caller.header(0), member: Some(member), members: members(caller) })
+    Ok(MemberAddResponse { header: caller.header(0), member: Some(member), members: members(caller).await })
 }
 
 pub(super) async fn remove(
@@ -36,7 +36,7 @@ pub(super) async fn remove(
     request: MemberRemoveRequest,
 ) -> Result<MemberRemoveResponse, GrpcStatus> {
     membership::remove(&caller.api, caller.access_check(), request.id).await?;
-    Ok(MemberRemoveResponse { header: caller.header(0), members: members(caller) })
+    Ok(MemberRemoveResponse { header: caller.header(0), members: members(caller).await })
 }
 
 /// Changes the peer URLs of a member.
@@ -45,7 +45,7 @@ pub(super) async fn update(
     request: MemberUpdateRequest,
 ) -> Result<MemberUpdateResponse, GrpcStatus> {
     membership::update(&caller.api, caller.access_check(), request.id, &request.peer_ur_ls).await?;
-    Ok(MemberUpdateResponse { header: caller.header(0), members: members(caller) })
+    Ok(MemberUpdateResponse { header: caller.header(0), members: members(caller).await })
 }
 
 /// Promotes a learner to a voter.
@@ -54,11 +54,11 @@ pub(super) async fn promote(
     request: MemberPromoteRequest,
 ) -> Result<MemberPromoteResponse, GrpcStatus> {
     membership::promote(&caller.api, caller.access_check(), request.id).await?;
-    Ok(MemberPromoteResponse { header: caller.header(0), members: members(caller) })
+    Ok(MemberPromoteResponse { header: caller.header(0), members: members(caller).await })
 }
 
-fn members(caller: &Caller) -> Vec<ProtoMember> {
-    let machine = caller.shared().machine.read();
+async fn members(caller: &Caller) -> Vec<ProtoMember> {
+    let machine = caller.shared().machine.read_async().await;
     machine.membership.members().map(|member| to_proto(&machine.membership.voters, member)).collect()
 }
 

@@ -40,7 +40,7 @@ pub(super) async fn campaign(
     drop(name);
 
     candidate.wait().await?;
-    if !candidate.still_exists()? {
+    if !candidate.still_exists().await? {
         return Err(failed("election: session is expired"));
     }
     candidate.keep();
@@ -69,12 +69,12 @@ async fn set(caller: &Caller, leader: LeaderKey, value: Bytes) -> Result<Option<
 
 pub(super) async fn leader(caller: &Caller, request: LeaderRequest) -> Result<LeaderResponse, GrpcStatus> {
     caller.linearize().await?;
-    let response = find_leader(caller, &prefix(&request.name))?;
+    let response = find_leader(caller, &prefix(&request.name)).await?;
     if response.kv.is_none() { Err(failed("election: no leader")) } else { Ok(response) }
 }
 
-fn find_leader(caller: &Caller, prefix: &Bytes) -> Result<LeaderResponse, GrpcStatus> {
-    let mut found = local_range(caller, &oldest(prefix))?;
+async fn find_leader(caller: &Caller, prefix: &Bytes) -> Result<LeaderResponse, GrpcStatus> {
+    let mut found = local_range(caller, &oldest(prefix)).await?;
     caller.fill_header(&mut found.header);
     Ok(LeaderResponse { header: found.header, kv: found.kvs.into_iter().next() })
 }
@@ -131,7 +131,7 @@ impl ObservedElection {
     async fn next(&mut self) -> Result<LeaderResponse, GrpcStatus> {
         loop {
             let Some(followed) = &mut self.followed else {
-                let found = find_leader(&self.caller, &self.prefix)?;
+                let found = find_leader(&self.caller, &self.prefix).await?;
                 let revision = found.header.as_ref().map_or(0, |header| header.revision);
                 self.follow(found.kv.as_ref().map(|leader| &leader.key), revision);
                 if found.kv.is_some() {

@@ -43,7 +43,6 @@ pub(super) async fn range(caller: &Caller, request: RangeRequest) -> Result<Unar
 }
 
 async fn read_range(caller: &Caller, request: RangeRequest) -> Result<UnaryResponse, GrpcStatus> {
-    caller.shared().machine.wait_for_long_write().await;
     let metrics = &caller.shared().metrics.keyspace;
     let user = caller.user.clone();
     let authorize = move |keyspace: &Keyspace, request: &RangeRequest| {
@@ -52,7 +51,7 @@ async fn read_range(caller: &Caller, request: RangeRequest) -> Result<UnaryRespo
 
     if caller.json.is_none() && !request.range_end.is_empty() {
         let large = {
-            let keyspace = &caller.shared().machine.read().keyspace;
+            let keyspace = &caller.shared().machine.read_async().await.keyspace;
             authorize(keyspace, &request)?;
             keyspace.open_if_large(&request, MAX_UNCHUNKED_RANGE_BYTES)?
         };
@@ -162,8 +161,8 @@ async fn run_txn(caller: &Caller, mut request: TxnRequest) -> Result<Bytes, Grpc
 async fn restrict_for_worker(caller: &Caller, request: &mut TxnRequest) -> Result<(), GrpcStatus> {
     check::txn(request, caller.api.v3.max_txn_ops)?;
     caller.linearize().await?;
+    let machine = caller.shared().machine.read_async().await;
     caller.check_worker(|worker| {
-        let machine = caller.shared().machine.read();
         worker.restrict_txn(request, Subnets::in_use(&machine.tree, &machine.keyspace)?)
     })
 }
@@ -171,7 +170,7 @@ async fn restrict_for_worker(caller: &Caller, request: &mut TxnRequest) -> Resul
 /// Replicates a transaction that may write.
 pub(super) async fn write_txn(caller: &Caller, request: TxnRequest) -> Result<UnloadedResponse, GrpcStatus> {
     check::txn(&request, caller.api.v3.max_txn_ops)?;
-    if check::has_puts(&request) {
+    if check::puts(&request).next().is_some() {
         caller.check_quota().await?;
     }
     write_size::check_txn(caller, &request).await?;

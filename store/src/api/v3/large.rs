@@ -97,8 +97,7 @@ pub(super) async fn encode_planned(
     let mut memory = caller.response_memory();
     let mut reservation = Reservation::default();
     loop {
-        caller.shared().machine.wait_for_long_write().await;
-        let attempt = match select_small(caller, &plan)? {
+        let attempt = match select_small(caller, &plan).await? {
             Some((response, selection)) if is_inline(selection.cost) => {
                 try_encode(caller, (&response, selection), &memory, reservation)?
             }
@@ -106,7 +105,7 @@ pub(super) async fn encode_planned(
                 let bytes = small.map_or(usize::MAX, |(_, selection)| selection.cost.bytes);
                 let (owned_caller, plan) = (caller.clone(), Arc::clone(&plan));
                 let encode = move || {
-                    let (response, selection) = select(&owned_caller, &plan, host_memory::response_limit())?;
+                    let (response, selection) = select_large(&owned_caller, &plan)?;
                     try_encode(&owned_caller, (&response, selection), &memory, reservation)
                 };
                 // Boxed, so that the futures of small calls stay small.
@@ -125,31 +124,36 @@ pub(super) async fn encode_planned(
 /// # Errors
 /// Fails as [`encode_planned`] would.
 pub(super) async fn check_planned(caller: &Caller, plan: Plan) -> Result<(), BuildError> {
-    caller.shared().machine.wait_for_long_write().await;
-    if select_small(caller, &plan)?.is_some() {
+    if select_small(caller, &plan).await?.is_some() {
         return Ok(());
     }
     let owned_caller = caller.clone();
-    let check = move || select(&owned_caller, &plan, host_memory::response_limit()).map(drop);
+    let check = move || select_large(&owned_caller, &plan).map(drop);
     Ok(run_blocking(&caller.api, usize::MAX, check).await??)
 }
 
 type Selected = (Arc<UnloadedResponse>, ResponseSelection);
 
 /// Selects the records of a response, unless they are too many for the task that serves the client.
-fn select_small(caller: &Caller, plan: &Plan) -> Result<Option<Selected>, V3Error> {
-    match select(caller, plan, INLINE_SELECTION_MEMORY) {
+async fn select_small(caller: &Caller, plan: &Plan) -> Result<Option<Selected>, V3Error> {
+    let machine = caller.shared().machine.read_async().await;
+    match select(caller, &machine.keyspace, plan, INLINE_SELECTION_MEMORY) {
         Ok(selected) => Ok(Some(selected)),
         Err(V3Error::Refused(V3Refusal::ResponseTooLarge)) => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-fn select(caller: &Caller, plan: &Plan, max_memory: usize) -> Result<Selected, V3Error> {
-    let format = if caller.json.is_some() { ResponseFormat::JSON } else { ResponseFormat::PROTOBUF };
+/// Selects the records of a response on a blocking thread.
+fn select_large(caller: &Caller, plan: &Plan) -> Result<Selected, V3Error> {
     let machine = caller.shared().machine.read();
-    let response = plan(&machine.keyspace)?;
-    let selection = response.select(&machine.keyspace, Allowance::new(max_memory, format))?;
+    select(caller, &machine.keyspace, plan, host_memory::response_limit())
+}
+
+fn select(caller: &Caller, keyspace: &Keyspace, plan: &Plan, max_memory: usize) -> Result<Selected, V3Error> {
+    let format = if caller.json.is_some() { ResponseFormat::JSON } else { ResponseFormat::PROTOBUF };
+    let response = plan(keyspace)?;
+    let selection = response.select(keyspace, Allowance::new(max_memory, format))?;
     Ok((response, selection))
 }
 

@@ -141,7 +141,7 @@ pub(super) async fn time_to_live(
     // which differs from the monotonic clock by any adjustments since the leader started.
     let is_leader = shared.leadership.borrow().0.is_leader;
     let now_ns = if is_leader { steady_ns() } else { shared.leader_now_ns() };
-    let machine = shared.machine.read();
+    let machine = shared.machine.read_async().await;
     let users = machine.keyspace.users();
     let leases = machine.keyspace.leases();
     if request.keys {
@@ -165,7 +165,7 @@ pub(super) async fn leases(
     _request: LeaseLeasesRequest,
 ) -> Result<LeaseLeasesResponse, GrpcStatus> {
     caller.linearize().await?;
-    let machine = caller.shared().machine.read();
+    let machine = caller.shared().machine.read_async().await;
     let users = machine.keyspace.users();
     let leases = machine.keyspace.leases();
     leases.iter().try_for_each(|(id, _)| users.check_lease(&caller.user, KeyAccess::Read, id, leases))?;

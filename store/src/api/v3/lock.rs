@@ -17,7 +17,7 @@ pub(super) async fn lock(caller: &Caller, request: LockRequest) -> Result<LockRe
     drop(request);
 
     waiter.wait().await?;
-    if !waiter.still_exists()? {
+    if !waiter.still_exists().await? {
         return Err(failed("mutex: session is expired"));
     }
     waiter.keep();

@@ -32,7 +32,7 @@ const NO_DOWNGRADE: &str = "this store cannot prepare a downgrade; to go back, r
 pub(super) async fn status(caller: &Caller, _request: StatusRequest) -> Result<StatusResponse, GrpcStatus> {
     let shared = caller.shared();
     let leadership = shared.leadership.borrow().0;
-    let machine = shared.machine.read();
+    let machine = shared.machine.read_async().await;
     let disk = shared.keyspace_usage();
     let bytes = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     let applied = shared.applied.load(Ordering::Acquire);
@@ -83,7 +83,7 @@ pub(super) async fn alarm(caller: &Caller, request: AlarmRequest) -> Result<Alar
         Ok(AlarmType::Corrupt) => Some(AlarmKind::Corrupt),
         Err(_) => return Err(unknown()),
     };
-    let found = alarms(&caller.shared().machine.read().alarms, kind);
+    let found = alarms(&caller.shared().machine.read_async().await.alarms, kind);
     match request.action() {
         AlarmAction::Get => Ok(AlarmResponse { header: caller.header_now(), alarms: to_messages(&found) }),
         AlarmAction::Activate => {
@@ -92,7 +92,7 @@ pub(super) async fn alarm(caller: &Caller, request: AlarmRequest) -> Result<Alar
                 0 => (caller.shared().member_id, RAISED_WITHOUT_MEMBER),
                 member => (member, RAISED_BY_CLIENT),
             };
-            if caller.shared().machine.read().membership.member(member).is_none() {
+            if caller.shared().machine.read_async().await.membership.member(member).is_none() {
                 return Err(GrpcStatus::new(GrpcCode::NotFound, "etcdserver: member not found"));
             }
             let command = Command::Alarm { member, kind, raise: true, text: text.to_owned() };
@@ -212,7 +212,7 @@ pub(super) async fn defragment(
 /// Returns a hash of the current keyspace.
 pub(super) async fn hash(caller: &Caller, _request: HashRequest) -> Result<HashResponse, GrpcStatus> {
     let _timer = caller.shared().metrics.disk.hashes.start_timer();
-    let machine = caller.shared().machine.read();
+    let machine = caller.shared().machine.read_async().await;
     let digest = machine.keyspace.digest().bytes();
     let hash = digest.first_chunk().map_or(0, |start| u32::from_le_bytes(*start));
     Ok(HashResponse { header: caller.header(machine.keyspace.revision()), hash })
@@ -221,7 +221,7 @@ pub(super) async fn hash(caller: &Caller, _request: HashRequest) -> Result<HashR
 /// Returns a hash of all keys with their history up to a revision. It is the same on all members.
 pub(super) async fn hash_kv(caller: &Caller, request: HashKvRequest) -> Result<HashKvResponse, GrpcStatus> {
     let _timer = caller.shared().metrics.disk.past_hashes.start_timer();
-    let machine = caller.shared().machine.read();
+    let machine = caller.shared().machine.read_async().await;
     let (hash, hash_revision) = machine.keyspace.hash_until(request.revision)?;
     // etcd reports -1 until the first compaction.
     let compact_revision = Some(machine.keyspace.compacted()).filter(|at| *at > 0).unwrap_or(-1);

@@ -72,9 +72,8 @@ impl StreamedRange {
         if let Some(timer) = &mut timer {
             timer.enter(Phase::Send);
         }
-        caller.shared().machine.wait_for_long_write().await;
         let cursor = {
-            let keyspace = &caller.shared().machine.read().keyspace;
+            let keyspace = &caller.shared().machine.read_async().await.keyspace;
             keyspace.users().check(&caller.user, KeyAccess::Read, &request.key, &request.range_end)?;
             keyspace.open_range(&request)?
         };
@@ -85,9 +84,8 @@ impl StreamedRange {
     async fn next_chunk(mut self) -> Result<Option<(Bytes, StreamedRange)>, GrpcStatus> {
         let Some(cursor) = self.rest.take() else { return Ok(None) };
         let StreamedRange { caller, request, .. } = &self;
-        caller.shared().machine.wait_for_long_write().await;
         let selection = {
-            let keyspace = &caller.shared().machine.read().keyspace;
+            let keyspace = &caller.shared().machine.read_async().await.keyspace;
             // The user may have lost the permission since the last chunk.
             keyspace.users().check(&caller.user, KeyAccess::Read, &request.key, &request.range_end)?;
             keyspace.select_chunk(cursor, RANGE_CHUNK)?
@@ -124,8 +122,8 @@ pub(super) fn chunked_response(caller: &Caller, range: MeasuredRange) -> Result<
         }
         // Fail if the keys run out before the announced length is reached.
         let cursor = cursor.ok_or(V3Refusal::Compacted)?;
-        caller.shared().machine.wait_for_long_write().await;
-        let selection = caller.shared().machine.read().keyspace.select_chunk(cursor, RANGE_CHUNK)?;
+        let selection =
+            caller.shared().machine.read_async().await.keyspace.select_chunk(cursor, RANGE_CHUNK)?;
         let only_keys =
             |_: &Caller, chunk: RangeResponse| RangeResponse { kvs: chunk.kvs, ..RangeResponse::default() };
         let (chunk, rest) = load(&caller, selection, only_keys).await?;

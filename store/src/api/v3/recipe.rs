@@ -69,7 +69,7 @@ impl QueuedKey {
         })?;
         let written = response.revision();
         let KvResponse::ResponsePut(response) =
-            response.load_from(&caller.shared().machine.read().keyspace)?
+            response.load_from(&caller.shared().machine.read_async().await.keyspace)?
         else {
             return Err(GrpcStatus::unexpected_result());
         };
@@ -95,11 +95,13 @@ impl QueuedKey {
         let mut permit = None;
         loop {
             let (revision, predecessor) = {
-                let found = self.local_range(&RangeRequest {
-                    max_create_revision: self.created - 1,
-                    sort_order: SortOrder::Descend as i32,
-                    ..oldest(&self.prefix)
-                })?;
+                let found = self
+                    .local_range(&RangeRequest {
+                        max_create_revision: self.created - 1,
+                        sort_order: SortOrder::Descend as i32,
+                        ..oldest(&self.prefix)
+                    })
+                    .await?;
                 (found.header.map_or(0, |header| header.revision), found.kvs.into_iter().next())
             };
             let Some(predecessor) = predecessor else { return Ok(()) };
@@ -128,9 +130,9 @@ impl QueuedKey {
     }
 
     /// Returns whether the key still exists. Its lease may have expired.
-    pub(super) fn still_exists(&self) -> Result<bool, GrpcStatus> {
+    pub(super) async fn still_exists(&self) -> Result<bool, GrpcStatus> {
         let get = RangeRequest { key: self.key.clone(), ..RangeRequest::default() };
-        Ok(self.local_range(&get)?.kvs.iter().any(|kv| kv.create_revision == self.created))
+        Ok(self.local_range(&get).await?.kvs.iter().any(|kv| kv.create_revision == self.created))
     }
 
     /// Prevents the key from being deleted on drop.
@@ -138,8 +140,8 @@ impl QueuedKey {
         self.is_kept = true;
     }
 
-    fn local_range(&self, request: &RangeRequest) -> Result<RangeResponse, GrpcStatus> {
-        local_range(&self.caller, request)
+    async fn local_range(&self, request: &RangeRequest) -> Result<RangeResponse, GrpcStatus> {
+        local_range(&self.caller, request).await
     }
 }
 
@@ -184,9 +186,12 @@ fn clean_up_txn(prefix: &Bytes, key: &Bytes, created: i64, written: i64) -> TxnR
 }
 
 /// Reads a range from this member's local state, which is at least as new as the member's last response.
-pub(super) fn local_range(caller: &Caller, request: &RangeRequest) -> Result<RangeResponse, GrpcStatus> {
+pub(super) async fn local_range(
+    caller: &Caller,
+    request: &RangeRequest,
+) -> Result<RangeResponse, GrpcStatus> {
     let selection = {
-        let machine = caller.shared().machine.read();
+        let machine = caller.shared().machine.read_async().await;
         machine.keyspace.users().check(&caller.user, KeyAccess::Read, &request.key, &request.range_end)?;
         machine.keyspace.select(request)?
     };

@@ -79,7 +79,6 @@ pub(super) async fn unary(
         if may_block_forever {
             drop((reservation, decode_memory));
         }
-        caller.shared().machine.wait_for_long_write().await;
         return Box::pin(other_unary(caller, path, request)).await.map(UnaryResponse::Whole);
     }
 

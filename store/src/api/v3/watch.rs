@@ -107,7 +107,6 @@ impl WatchCall {
                 Some(request) => {
                     let Caller { api, credentials, .. } = &self.caller;
                     let as_v2_user = check_v3_reader(api, credentials, ReadKind::Watch).await;
-                    self.caller.shared().machine.wait_for_long_write().await;
                     if let Some(refused) = self.submit(request, as_v2_user.map_err(GrpcStatus::from)) {
                         self.ahead = self.ahead.saturating_sub(1);
                         return self.caller.encode(&refused).await;
@@ -145,18 +144,16 @@ impl WatchCall {
         create: &WatchCreateRequest,
         as_v2_user: Result<(), GrpcStatus>,
     ) -> Result<(), WatchResponse> {
-        // Authenticate before taking the lock, because authentication takes the same lock.
         let user = self.caller.current_user(self.has_user);
-        let machine = self.caller.shared().machine.read();
         // An empty key means the smallest possible key.
         let key: &[u8] = if create.key.is_empty() { &[0] } else { &create.key };
-        let users = machine.keyspace.users();
+        let users = self.caller.shared().users();
         let checked = user.and_then(|user| users.check(&user, KeyAccess::Read, key, &create.range_end));
         let as_worker = self.caller.check_worker(|_| worker_access::check_read(key, &create.range_end));
         as_worker.and(as_v2_user).and(checked.map_err(GrpcStatus::from)).map_err(
             |GrpcStatus { code, message }| {
                 WatchResponse {
-                    header: self.caller.header(machine.keyspace.revision()),
+                    header: self.caller.header_now(),
                     watch_id: NO_WATCH,
                     created: true,
                     canceled: true,

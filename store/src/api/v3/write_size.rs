@@ -43,7 +43,7 @@ async fn check_copies(caller: &Caller, txn: &TxnRequest) -> Result<(), GrpcStatu
     // Nothing limits the copies once the write is in the log, so this member must know all earlier values.
     caller.linearize().await?;
     let bytes = {
-        let keyspace = &caller.shared().machine.read().keyspace;
+        let keyspace = &caller.shared().machine.read_async().await.keyspace;
         keyspace.users().check_txn(&caller.user, txn, keyspace.leases())?;
         keyspace.copied_bytes(txn)
     };

@@ -84,12 +84,23 @@ pub fn as_read_only(request: &TxnRequest) -> Option<ReadOnlyTxn> {
     Some(reads)
 }
 
-/// Whether a transaction may write keys, rather than only delete or read them.
-pub fn has_puts(request: &TxnRequest) -> bool {
-    request.success.iter().chain(&request.failure).any(|op| match &op.request {
-        Some(TxnOp::RequestPut(_)) => true,
-        Some(TxnOp::RequestTxn(inner)) => has_puts(inner),
-        Some(TxnOp::RequestRange(_) | TxnOp::RequestDeleteRange(_)) | None => false,
+/// Returns the puts in all branches of a transaction, including those of nested transactions.
+pub fn puts(request: &TxnRequest) -> impl Iterator<Item = &PutRequest> {
+    let mut ops = request.success.iter().chain(&request.failure);
+    let mut nested: Vec<&TxnRequest> = Vec::new();
+    std::iter::from_fn(move || {
+        loop {
+            let Some(op) = ops.next() else {
+                let inner = nested.pop()?;
+                ops = inner.success.iter().chain(&inner.failure);
+                continue;
+            };
+            match &op.request {
+                Some(TxnOp::RequestPut(put)) => return Some(put),
+                Some(TxnOp::RequestTxn(inner)) => nested.push(inner),
+                Some(TxnOp::RequestRange(_) | TxnOp::RequestDeleteRange(_)) | None => {}
+            }
+        }
     })
 }
 

@@ -158,7 +158,7 @@ pub struct Keyspace {
     records: Records,
     leases: V3Leases,
     /// The users and roles, decoded from the value of the empty key.
-    users: Users,
+    users: Arc<Users>,
     /// The revision of the last write.
     revision: i64,
     /// The last compaction: older revisions cannot be read.
@@ -174,7 +174,7 @@ impl Default for Keyspace {
             index: KeyIndex::default(),
             records: Records::default(),
             leases: V3Leases::default(),
-            users: Users::default(),
+            users: Arc::default(),
             revision: FIRST_REVISION,
             compacted: 0,
             sum: 0,
@@ -231,6 +231,11 @@ impl Keyspace {
     /// The users and roles.
     pub fn users(&self) -> &Users {
         &self.users
+    }
+
+    /// Returns the users and roles as they are now. Later changes do not affect the result.
+    pub fn share_users(&self) -> Arc<Users> {
+        Arc::clone(&self.users)
     }
 
     /// The records that the index points to.

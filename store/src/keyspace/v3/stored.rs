@@ -92,7 +92,7 @@ impl Keyspace {
         FrozenKeyspace {
             summary: self.summary(index),
             leases: self.leases.iter().map(|(id, lease)| (id, lease.times())).collect(),
-            users: self.users.clone(),
+            users: self.share_users(),
             in_memory: self.records.all_in_memory(),
             removed,
             archive: self.records.view(),
@@ -106,7 +106,7 @@ impl Keyspace {
 pub struct FrozenKeyspace {
     summary: KeyspaceSummary,
     leases: StoredLeases,
-    users: Users,
+    users: Arc<Users>,
     /// Records that may not be in the archive, oldest first.
     in_memory: [Arc<RecentRecords>; 2],
     /// The compacted revisions that are still in the archive or in memory, in order.
@@ -261,7 +261,7 @@ impl KeyspaceRestorer {
     pub fn finish(self) -> Keyspace {
         let mut keyspace = self.keyspace;
         if let Some((_, users)) = self.users {
-            keyspace.users = Users::from_stored(&users);
+            keyspace.users = Arc::new(Users::from_stored(&users));
         }
         for (key, history) in keyspace.index.iter() {
             if let Some(latest) = history.latest() {

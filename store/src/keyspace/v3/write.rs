@@ -102,7 +102,7 @@ impl Keyspace {
                 Ok(V3Response::Done)
             }
             V3Op::Users(change) => {
-                if self.users.change(change).map_err(V3Refusal::from)? {
+                if Arc::make_mut(&mut self.users).change(change).map_err(V3Refusal::from)? {
                     self.put_users();
                 }
                 Ok(V3Response::Done)

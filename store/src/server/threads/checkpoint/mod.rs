@@ -234,6 +234,7 @@ impl<S: StateStore> CheckpointWriter<S> {
             // Watchers may have missed events. Ending their watches makes them reread.
             shared.hub.lock().clear();
             shared.publish_revision(machine.keyspace.revision());
+            shared.publish_users(&machine);
             shared.watches.skip_to(machine.keyspace.revision());
             std::mem::replace(&mut *current, machine)
         };
