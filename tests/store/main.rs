@@ -33,6 +33,7 @@ mod replace;
 mod revocations;
 mod shutdown;
 mod slow_requests;
+mod slow_write;
 mod snapshots;
 mod stalls;
 mod strict_access;

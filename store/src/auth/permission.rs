@@ -46,13 +46,18 @@ impl Users {
         if self.is_enabled && name.is_empty() { Err(UserRefusal::NoName) } else { Ok(()) }
     }
 
+    /// Returns whether a user may do only what the permissions of its roles allow.
+    pub fn is_restricted(&self, name: &str) -> bool {
+        self.is_enabled && !self.is_root(name)
+    }
+
     /// Checks that a user may change users, members and the store itself.
     ///
     /// # Errors
     /// Returns [`UserRefusal`].
     pub fn check_root(&self, name: &str) -> Result<(), UserRefusal> {
         self.check_has_name(name)?;
-        if !self.is_enabled || self.is_root(name) { Ok(()) } else { Err(UserRefusal::Denied) }
+        if self.is_restricted(name) { Err(UserRefusal::Denied) } else { Ok(()) }
     }
 
     /// Checks that a user has this access to all keys of a range.
@@ -67,7 +72,7 @@ impl Users {
         range_end: &[u8],
     ) -> Result<(), UserRefusal> {
         self.check_has_name(name)?;
-        if !self.is_enabled || self.is_root(name) || self.covers(name, access, key, range_end) {
+        if !self.is_restricted(name) || self.covers(name, access, key, range_end) {
             return Ok(());
         }
         Err(UserRefusal::Denied)

@@ -43,7 +43,7 @@ use crate::auth::token::TokenSecret;
 use crate::consensus::raft_node::Leadership;
 use crate::consensus::replica::ProposalQueueFull;
 use crate::keyspace::v2::{Hub, users};
-use crate::keyspace::v3::stored::LeaseTimes;
+use crate::keyspace::v3::lease::LeaseView;
 use crate::metrics::Metrics;
 use crate::os::clock::{now, now_ns, wall_clock};
 use crate::state_machine::membership::{ClusterApi, Member};
@@ -127,8 +127,8 @@ pub struct SharedState {
     revision: AtomicI64,
     /// See [`SharedState::users`].
     users: Mutex<Arc<Users>>,
-    /// See [`SharedState::lease_times`].
-    leases: Mutex<BTreeMap<i64, LeaseTimes>>,
+    /// See [`SharedState::read_lease`].
+    leases: Mutex<BTreeMap<i64, LeaseView>>,
     /// The earliest v3 lease expiry, or `i64::MAX` for none. See [`SharedState::next_lease_expiry`].
     next_lease_expiry: AtomicI64,
     /// The time of the last lease checkpoint, or 0 for none.
@@ -255,7 +255,7 @@ impl SharedState {
 
     /// Publishes everything about a state that has been loaded, or has come from a snapshot.
     pub fn publish_new_state(&self, machine: &Machine) {
-        let leases = machine.keyspace.leases().iter().map(|(id, lease)| (id, lease.times())).collect();
+        let leases = machine.keyspace.leases().iter().map(|(id, lease)| (id, lease.view())).collect();
         *self.leases.lock() = leases;
         self.publish_revision(machine.keyspace.revision());
         self.publish_members(machine);
@@ -264,20 +264,20 @@ impl SharedState {
 
     /// Publishes the leases that have changed. This must precede [`SharedState::publish_state`].
     pub fn publish_leases(&self, machine: &mut Machine) {
-        for (id, times) in machine.keyspace.take_unpublished_leases() {
+        for (id, lease) in machine.keyspace.take_unpublished_leases() {
             // The lock is taken for each lease, because the Raft thread must not wait for all of them.
             let mut leases = self.leases.lock();
-            match times {
-                Some(times) => leases.insert(id, times),
+            match lease {
+                Some(lease) => leases.insert(id, lease),
                 None => leases.remove(&id),
             };
         }
     }
 
-    /// Returns the times of a lease in the applied state. It does not wait for an entry that is being
-    /// applied.
-    pub fn lease_times(&self, id: i64) -> Option<LeaseTimes> {
-        self.leases.lock().get(&id).copied()
+    /// Calls `read` with a lease of the applied state, if that exists. It does not wait for an entry that is
+    /// being applied.
+    pub fn read_lease<T>(&self, id: i64, read: impl FnOnce(&LeaseView) -> T) -> Option<T> {
+        self.leases.lock().get(&id).map(read)
     }
 
     /// Publishes the revision of the v3 keyspace, before any client can learn of it in another way.

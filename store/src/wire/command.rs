@@ -213,11 +213,15 @@ impl CommandWithId {
 
     /// Decodes only what the data of an entry means for lease renewals. It skips the keys and values.
     pub fn decode_lease_effect(data: &[u8]) -> LeaseEffect {
-        let Some((&PROTOBUF, body)) = data.split_first() else { return LeaseEffect::None };
+        let Some((&PROTOBUF, body)) = data.split_first() else { return LeaseEffect::Attaches(Vec::new()) };
         match split_id(body).and_then(|(_, body)| LeaseFields::decode(body).ok()) {
-            Some(LeaseFields { revoke_lease: None, users: None }) => LeaseEffect::None,
-            Some(LeaseFields { revoke_lease: Some(lease), users: None }) => LeaseEffect::Revokes(lease),
             Some(LeaseFields { users: Some(()), .. }) | None => LeaseEffect::MayForbidRenewals,
+            Some(LeaseFields { revoke_lease: Some(lease), .. }) => LeaseEffect::Revokes(lease),
+            Some(LeaseFields { put, txn, .. }) => {
+                let mut leases = Vec::new();
+                OpLeases { put, txn }.add_to(&mut leases);
+                LeaseEffect::Attaches(leases)
+            }
         }
     }
 
@@ -240,10 +244,11 @@ impl CommandWithId {
     }
 }
 
-/// How a command can keep a client from renewing a lease, while authentication is disabled.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// How a command can keep a client from renewing a lease.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseEffect {
-    None,
+    /// It may attach keys to these leases. A user who may not write those keys cannot renew them any more.
+    Attaches(Vec<i64>),
     Revokes(i64),
     /// It changes the users, and may enable authentication.
     MayForbidRenewals,
@@ -252,10 +257,48 @@ pub enum LeaseEffect {
 /// The fields of a [`v3::request::V3Request`] that determine its [`LeaseEffect`].
 #[derive(prost::Message)]
 struct LeaseFields {
+    #[prost(message, optional, tag = "2")]
+    put: Option<PutLease>,
+    #[prost(message, optional, tag = "4")]
+    txn: Option<TxnLeases>,
     #[prost(sfixed64, optional, tag = "7")]
     revoke_lease: Option<i64>,
     #[prost(message, optional, tag = "12")]
     users: Option<()>,
+}
+
+/// The lease of a `PutRequest`.
+#[derive(prost::Message)]
+struct PutLease {
+    #[prost(int64, tag = "3")]
+    lease: i64,
+}
+
+/// The branches of a `TxnRequest`.
+#[derive(prost::Message)]
+struct TxnLeases {
+    #[prost(message, repeated, tag = "2")]
+    success: Vec<OpLeases>,
+    #[prost(message, repeated, tag = "3")]
+    failure: Vec<OpLeases>,
+}
+
+/// The variants of a `RequestOp` that can name a lease.
+#[derive(prost::Message)]
+struct OpLeases {
+    #[prost(message, optional, tag = "2")]
+    put: Option<PutLease>,
+    #[prost(message, optional, tag = "4")]
+    txn: Option<TxnLeases>,
+}
+
+impl OpLeases {
+    fn add_to(&self, leases: &mut Vec<i64>) {
+        leases.extend(self.put.as_ref().map(|put| put.lease).filter(|lease| *lease != 0));
+        if let Some(txn) = &self.txn {
+            txn.success.iter().chain(&txn.failure).for_each(|op| op.add_to(leases));
+        }
+    }
 }
 
 /// Splits the body of a command in protobuf into the request ID and the request.

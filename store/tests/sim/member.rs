@@ -439,8 +439,8 @@ impl ReplicaContext for MemberState {
         Ok(query.look_up(&self.machine))
     }
 
-    fn is_v3_auth_enabled(&self) -> bool {
-        self.machine.keyspace.users().is_enabled
+    fn is_restricted(&self, user: &str) -> bool {
+        self.machine.keyspace.users().is_restricted(user)
     }
 
     fn is_awaited(&self, number: u64) -> bool {

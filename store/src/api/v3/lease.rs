@@ -3,14 +3,20 @@
 //! The leader decides when leases expire. Any member grants and revokes them through the Raft log. Renewals
 //! and the remaining TTL usually come from the leader's memory (see [`crate::consensus::replica`]).
 
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
 use etcd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
-use futures_util::StreamExt;
-use futures_util::stream::{poll_fn, unfold};
-use tokio::sync::mpsc;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, poll_fn, unfold};
+use futures_util::{FutureExt, Stream, StreamExt};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
 
 use super::caller::Caller;
 use super::messages::{EncodedResponses, encode};
@@ -27,6 +33,19 @@ const SECOND_NS: i64 = 1_000_000_000;
 /// The maximum number of renewals in flight per stream. Clients renew all their leases on one stream, and
 /// concurrent renewals share their messages to the leader.
 const MAX_RENEWALS_IN_FLIGHT: usize = 256;
+/// How long a renewal may hold up the responses to later ones. That of an ended lease goes through the log,
+/// so it waits for a slow write or a stalled disk. The stream's other leases would expire meanwhile.
+const MAX_HOLD_UP: Duration = Duration::from_millis(500);
+
+/// The place of one response in the queue of a keep-alive stream.
+type ResponseSlot = mpsc::OwnedPermit<Result<Bytes, GrpcStatus>>;
+
+/// A renewal after [`MAX_HOLD_UP`] at the latest.
+enum Renewal {
+    Answered(ResponseSlot, Result<Bytes, GrpcStatus>),
+    /// The future sends the response when it has arrived.
+    Late(BoxFuture<'static, ()>),
+}
 
 /// Grants a lease. If the requested ID is 0, the store chooses a random one.
 pub(super) async fn grant(
@@ -60,40 +79,75 @@ pub(super) async fn revoke(
     Ok(LeaseRevokeResponse { header: caller.header(revision) })
 }
 
-/// Renews one lease for each request on the stream. Responses are sent in the order of the requests.
+/// Renews one lease for each request on the stream. Responses are sent in the order of the requests, except
+/// for those that are [late](MAX_HOLD_UP).
 pub(super) fn keep_alive(caller: &Caller, requests: CallRequests) -> Result<EncodedResponses, GrpcStatus> {
     let permit = caller.take_stream()?;
     let (sender, mut receiver) = mpsc::channel(MAX_RENEWALS_IN_FLIGHT);
-    let state = (caller.clone(), Some(requests), sender.clone());
-    let renewals = unfold(state, |(caller, requests, sender)| async move {
-        let mut requests = requests?;
+    let (fail, failure) = oneshot::channel();
+    let state = (caller.clone(), requests, sender.clone(), fail);
+    let renewals = unfold(state, |(caller, mut requests, sender, fail)| async move {
         let slot = sender.clone().reserve_owned().await.ok()?;
-        let request = decode_stream_request(&caller, "lease-keepalive", requests.next().await).transpose()?;
-        // After an error there is nothing more to read.
-        let requests = request.is_ok().then_some(requests);
-        let renewal = {
-            let caller = caller.clone();
-            async move {
-                let response = async { Ok::<_, GrpcStatus>(encode(&renew(&caller, request?).await?)) }.await;
-                (slot, response)
+        match decode_stream_request(&caller, "lease-keepalive", requests.next().await).transpose()? {
+            Ok(request) => {
+                Some((start_renewal(caller.clone(), request, slot), (caller, requests, sender, fail)))
             }
-        };
-        Some((renewal, (caller, requests, sender)))
+            Err(status) => {
+                let _ = fail.send(status);
+                None
+            }
+        }
     });
+
     // Renewals run in their own task, each with a reserved slot for its response. They must finish and
     // release their reservations even if the client stops reading.
     tokio::spawn(async move {
         let _permit = permit;
-        let renewing = renewals.buffered(MAX_RENEWALS_IN_FLIGHT).for_each(|(slot, answer)| {
-            slot.send(answer);
-            std::future::ready(())
-        });
+        let renewing = async {
+            send_responses(renewals.buffered(MAX_RENEWALS_IN_FLIGHT)).await;
+            // An error ends the stream, so it follows the responses to all earlier requests.
+            if let Ok(status) = failure.await {
+                let _ = sender.send(Err(status)).await;
+            }
+        };
         tokio::select! {
             () = renewing => {}
             () = sender.closed() => {}
         }
     });
     Ok(Box::pin(poll_fn(move |cx| receiver.poll_recv(cx))))
+}
+
+/// Sends the response to each renewal, and returns after the last one.
+async fn send_responses(renewals: impl Stream<Item = Renewal>) {
+    let mut renewals = pin!(renewals.fuse());
+    let mut late = FuturesUnordered::<BoxFuture<'static, ()>>::new();
+    loop {
+        tokio::select! {
+            biased;
+            Some(()) = late.next() => {}
+            Some(renewal) = renewals.next() => match renewal {
+                Renewal::Late(finish) => late.push(finish),
+                Renewal::Answered(slot, response) => {
+                    // Keep the order if the late responses have just arrived too.
+                    while let Some(Some(())) = late.next().now_or_never() {}
+                    slot.send(response);
+                }
+            },
+            else => return,
+        }
+    }
+}
+
+async fn start_renewal(caller: Caller, request: LeaseKeepAliveRequest, slot: ResponseSlot) -> Renewal {
+    let mut response =
+        Box::pin(async move { renew(&caller, request).await.map(|response| encode(&response)) });
+    match timeout(MAX_HOLD_UP, &mut response).await {
+        Ok(response) => Renewal::Answered(slot, response),
+        Err(_) => Renewal::Late(Box::pin(async move {
+            slot.send(response.await);
+        })),
+    }
 }
 
 async fn renew(

@@ -53,11 +53,16 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         let ops = self.maintenance.leases(now, self.applied, times);
         let Some(last) = ops.last() else { return };
         let ends_ns = matches!(last, v3::request::V3Op::ExpireLeases(_)).then_some(now.steady_ns);
-        let entry =
-            |op| internal_entry(Command::V3(Box::new(v3::request::V3Request::internal(now.steady_ns, op))));
-        if self.node.propose(ops.into_iter().map(entry)).is_ok() {
+        if self.propose_lease_ops(ops, now) {
             self.maintenance.record_leases_proposed(self.node.last_index(), ends_ns);
         }
+    }
+
+    /// Proposes lease operations with this leader's clock. Returns whether raft accepted them.
+    pub(super) fn propose_lease_ops(&mut self, ops: Vec<v3::request::V3Op>, now: Now) -> bool {
+        let entry =
+            |op| internal_entry(Command::V3(Box::new(v3::request::V3Request::internal(now.steady_ns, op))));
+        self.node.propose(ops.into_iter().map(entry)).is_ok()
     }
 
     /// If this member is the leader, proposes the cluster version when it is unset or can be raised. As in

@@ -10,6 +10,9 @@
 //! 2. A new leader waits for [`RESTART_DELAY`] before it restarts the TTLs, and expires no lease until then.
 //! 3. So this leader may answer every query that arrives up to [`TRUST_PERIOD_NS`] after T, even if it has
 //!    been deposed meanwhile.
+//!
+//! With lease checkpoints, a later leader does not restart the TTLs. This leader then also writes each
+//! renewal to the log at once, and holds the answer until that entry is committed. It need not be applied.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,7 +20,7 @@ use std::time::Duration;
 use super::lease_barriers::LeaseBarriers;
 use super::maintenance::MaintenanceScheduler;
 use super::{ReplicaContext, StateBusy};
-use crate::wire::peer_message::{LeaseAnswers, LeaseQuery, LeaseQueryBatch, LeaseTtl};
+use crate::wire::peer_message::{LeaseQuery, LeaseQueryBatch, LeaseTtl};
 
 /// How long after a quorum's confirmation the leader answers without another one.
 const TRUST_PERIOD_NS: i64 = 200_000_000;
@@ -44,10 +47,25 @@ pub(super) struct Arrival {
     pub(super) committed: u64,
 }
 
+/// The answer to one query.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Answer {
+    /// The member that has asked.
+    pub(super) to: u64,
+    /// The number of its client's request.
+    pub(super) number: u64,
+    /// `None` declines the query.
+    pub(super) ttl: Option<LeaseTtl>,
+    /// The lease whose renewal this answer promises.
+    pub(super) renewed: Option<i64>,
+}
+
 /// The queries that wait at the leader, and its last confirmation.
 #[derive(Debug, Default)]
 pub(super) struct LeaseAnswerer {
     queue: VecDeque<(Arrival, u64, LeaseQuery)>,
+    /// The promises that wait for the commit of their entries, each with an index that covers its entry.
+    uncommitted: VecDeque<(u64, Answer)>,
     /// The time of the last arrival that needs a confirmation.
     arrived_ns: Option<i64>,
     /// When the last confirmation was requested.
@@ -91,17 +109,16 @@ impl LeaseAnswerer {
         requested_ns.is_some()
     }
 
-    /// Answers the queries that the last confirmation and the state at `applied` cover. Returns each batch of
-    /// answers with the member that has asked.
+    /// Answers the queries that the last confirmation and the state at `applied` cover.
     pub(super) fn answer(
         &mut self,
         maintenance: &mut MaintenanceScheduler,
         applied: u64,
         now_ns: i64,
         context: &impl ReplicaContext,
-    ) -> Vec<(u64, LeaseAnswers)> {
+    ) -> Vec<Answer> {
         let trusted_until_ns = self.confirmed_ns.map(|at_ns| at_ns + TRUST_PERIOD_NS);
-        let mut batches: Vec<(u64, LeaseAnswers)> = Vec::new();
+        let mut answers = Vec::new();
         self.is_state_busy = false;
 
         // The queries that stay in the queue, although later ones were answered.
@@ -110,39 +127,50 @@ impl LeaseAnswerer {
             && arrival.unconfirmed_ns <= trusted_until_ns
         {
             let is_applied = arrival.committed <= applied;
-            // With authentication, any put can change who may renew a lease.
-            if !is_applied && context.is_v3_auth_enabled() {
-                break;
-            }
+            let may_pass = || match query {
+                LeaseQuery::Renew { lease, user } => {
+                    self.barriers.may_pass(*lease, context.is_restricted(user), applied, arrival.committed)
+                }
+                LeaseQuery::TimeToLive { .. } => false,
+            };
+            let may_answer = is_applied || may_pass();
+            let answer =
+                if may_answer { answer_one(query, maintenance, applied, now_ns, context) } else { Ok(None) };
+            self.is_state_busy |= answer.is_err();
 
-            let may_pass = matches!(query, LeaseQuery::Renew { lease, .. }
-                if self.barriers.may_pass(*lease, applied, arrival.committed));
-            let answer = if is_applied || may_pass {
-                answer_one(query, maintenance, applied, now_ns, context)
-            } else {
-                Ok(None)
-            };
-            let Ok(answer) = answer else {
-                self.is_state_busy = true;
-                break;
-            };
             // One of the unapplied entries may grant the lease, so it is too early to decline.
-            if !is_applied && answer.is_none() {
+            let Some(ttl) = answer.ok().filter(|ttl| is_applied || ttl.is_some()) else {
                 passed.extend(self.queue.pop_front());
                 continue;
-            }
-
-            match batches.last_mut() {
-                Some((to, answers)) if *to == arrival.from => answers.push((*number, answer)),
-                _ => batches.push((arrival.from, vec![(*number, answer)])),
-            }
+            };
+            let renewed = match query {
+                LeaseQuery::Renew { lease, .. } if ttl.is_some() => Some(*lease),
+                LeaseQuery::Renew { .. } | LeaseQuery::TimeToLive { .. } => None,
+            };
+            answers.push(Answer { to: arrival.from, number: *number, ttl, renewed });
             self.queue.pop_front();
         }
 
         for waiting in passed.into_iter().rev() {
             self.queue.push_front(waiting);
         }
-        batches
+        answers
+    }
+
+    /// Whether more promises may wait for a commit.
+    pub(super) fn can_hold(&self) -> bool {
+        self.uncommitted.len() < MAX_QUEUED
+    }
+
+    /// Keeps promises until the entry at `index` is committed.
+    pub(super) fn hold(&mut self, index: u64, promises: Vec<Answer>) {
+        self.uncommitted.extend(promises.into_iter().map(|promise| (index, promise)));
+    }
+
+    /// Returns the held promises whose entries are committed.
+    pub(super) fn take_committed(&mut self, committed: u64) -> impl Iterator<Item = Answer> {
+        let count = self.uncommitted.partition_point(|(index, _)| *index <= committed);
+        self.uncommitted.drain(..count).map(|(_, promise)| promise)
     }
 }
 

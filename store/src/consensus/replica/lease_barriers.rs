@@ -19,7 +19,9 @@ pub(super) struct LeaseBarriers {
     /// The index of the last entry that may affect the renewal of any lease.
     for_all: u64,
     /// The index of the last entry that revokes each of these leases.
-    by_lease: BTreeMap<i64, u64>,
+    revoked: BTreeMap<i64, u64>,
+    /// The index of the last entry that may attach a key to each of these leases.
+    attached: BTreeMap<i64, u64>,
 }
 
 impl LeaseBarriers {
@@ -31,22 +33,28 @@ impl LeaseBarriers {
         }
 
         match CommandWithId::decode_lease_effect(&entry.data) {
-            LeaseEffect::None => {}
+            LeaseEffect::Attaches(leases) => {
+                self.attached.extend(leases.into_iter().map(|lease| (lease, entry.index)));
+            }
             LeaseEffect::Revokes(lease) => {
-                self.by_lease.insert(lease, entry.index);
+                self.revoked.insert(lease, entry.index);
             }
             LeaseEffect::MayForbidRenewals => self.for_all = entry.index,
         }
     }
 
     pub(super) fn record_applied(&mut self, applied: u64) {
-        self.by_lease.retain(|_, index| *index > applied);
+        self.revoked.retain(|_, index| *index > applied);
+        self.attached.retain(|_, index| *index > applied);
     }
 
-    /// Whether a renewal of `lease` has the same result at the index `applied` as at `committed`, provided
-    /// that the lease exists and authentication is disabled at `applied`.
-    pub(super) fn may_pass(&self, lease: i64, applied: u64, committed: u64) -> bool {
-        let barrier = self.by_lease.get(&lease).map_or(self.for_all, |index| self.for_all.max(*index));
-        committed <= self.examined && barrier <= applied
+    /// Whether a renewal of `lease` that succeeds at the index `applied` also succeeds at `committed`.
+    /// `is_restricted` says whether its user needs permissions for the keys of the lease.
+    pub(super) fn may_pass(&self, lease: i64, is_restricted: bool, applied: u64, committed: u64) -> bool {
+        let is_pending = |entries: &BTreeMap<i64, u64>| entries.get(&lease).is_some_and(|at| *at > applied);
+        if committed > self.examined || self.for_all > applied || is_pending(&self.revoked) {
+            return false;
+        }
+        !is_restricted || !is_pending(&self.attached)
     }
 }

@@ -5,10 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use etcd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
+use etcd_proto::authpb::Permission;
+use etcd_proto::authpb::permission::Type;
+use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
+use etcd_proto::etcdserverpb::{
+    AuthRoleGrantPermissionRequest, AuthUserGrantRoleRequest, DeleteRangeRequest, PutRequest, RequestOp,
+    TxnRequest,
+};
 
 use super::*;
-use crate::auth::change::UserChange;
+use crate::auth::change::{NewUser, UserChange, UserChangeKind};
 use crate::consensus::raft_node::RaftNodeConfig;
 use crate::keyspace::v3::request::{GrantLease, V3Op, V3Request, V3Response};
 use crate::state_machine::membership::{Member, Membership};
@@ -51,8 +57,8 @@ impl ReplicaContext for State {
     fn lease(&self, query: &LeaseQuery) -> Result<Option<LeaseTimes>, StateBusy> {
         Ok(query.look_up(&self.machine))
     }
-    fn is_v3_auth_enabled(&self) -> bool {
-        self.machine.keyspace.users().is_enabled
+    fn is_restricted(&self, user: &str) -> bool {
+        self.machine.keyspace.users().is_restricted(user)
     }
     fn is_awaited(&self, number: u64) -> bool {
         self.awaited.contains(&number)
@@ -89,6 +95,8 @@ struct TestCluster {
     not_applying: Option<u64>,
     /// The member that reports the feature level of release 0.8.0.
     with_min_level: Option<u64>,
+    /// The user who sends the requests.
+    user: &'static str,
 }
 
 impl TestCluster {
@@ -132,6 +140,7 @@ impl TestCluster {
             cut_off: None,
             not_applying: None,
             with_min_level: None,
+            user: "",
         };
         cluster.advance(20);
         assert!(cluster.is_leader(0));
@@ -167,8 +176,10 @@ impl TestCluster {
         self.requests += 1;
         let number = self.requests;
         let deadline = self.now().monotonic + Duration::from_secs(7);
-        let command =
-            Command::V3(Box::new(V3Request { user: Some(String::new()), ..V3Request::internal(0, op) }));
+        let command = Command::V3(Box::new(V3Request {
+            user: Some(self.user.to_owned()),
+            ..V3Request::internal(0, op)
+        }));
         let (replica, state) = &mut self.members[member];
         let id = RequestId { member: replica.settings.member, number };
         let renewal = LeaseQuery::from_command(&command);
@@ -176,6 +187,27 @@ impl TestCluster {
         state.awaited.insert(number);
         replica.propose(Proposal { number, data, ttl_ns: Some(0), deadline, renewal, memory: None });
         number
+    }
+
+    /// Enables authentication. The user `app` may write the keys from `a` up to `m`.
+    fn enable_auth(&mut self) {
+        let perm = Permission { perm_type: Type::Write as i32, key: "a".into(), range_end: "m".into() };
+        let mut changes = Vec::new();
+        for name in ["root", "app"].map(str::to_owned) {
+            changes.extend([
+                UserChangeKind::AddUser(NewUser { name: name.clone(), password: String::new() }),
+                UserChangeKind::AddRole(name.clone()),
+                UserChangeKind::GrantRole(AuthUserGrantRoleRequest { user: name.clone(), role: name }),
+            ]);
+        }
+        let grant = AuthRoleGrantPermissionRequest { name: "app".to_owned(), perm: Some(perm) };
+        changes.extend([UserChangeKind::GrantPermission(grant), UserChangeKind::Enable(vec![1; 48])]);
+        for change in changes {
+            self.request(0, V3Op::Users(UserChange { kind: Some(change) }));
+        }
+        self.settle();
+        assert!(self.members[0].1.is_restricted("app"));
+        self.user = "root";
     }
 
     /// Renews a lease and advances the time by a second. Returns the TTL in the response, if one has arrived.
@@ -423,18 +455,67 @@ fn renewals_pass_the_unapplied_entries_that_cannot_affect_them() {
     }
 }
 
+fn put(key: &str, lease: i64) -> PutRequest {
+    PutRequest { key: key.to_owned().into(), lease, ..PutRequest::default() }
+}
+
+#[test]
+fn a_restricted_user_waits_only_for_the_keys_that_are_attached_to_its_lease() {
+    let txn = |op| TxnRequest { failure: vec![RequestOp { request: Some(op) }], ..TxnRequest::default() };
+    let nested = txn(TxnOp::RequestTxn(txn(TxnOp::RequestPut(put("z", 1)))));
+    for (op, user, response) in [
+        (V3Op::Put(put("z", 0)), "app", Some(TTL_S)),
+        (V3Op::Put(put("z", 2)), "app", Some(TTL_S)),
+        (V3Op::Put(put("z", 1)), "root", Some(TTL_S)),
+        (V3Op::Put(put("z", 1)), "app", None),
+        (V3Op::Txn(nested), "app", None),
+    ] {
+        let mut cluster = TestCluster::new();
+        cluster.enable_auth();
+        cluster.not_applying = Some(1);
+        cluster.request(1, op.clone());
+        cluster.settle();
+        cluster.user = user;
+        assert_eq!(cluster.renew_at_once(0, 1), response, "{user}: {op:?}");
+    }
+}
+
+#[test]
+fn the_view_of_a_lease_permits_what_the_lease_permits() {
+    for foreign_key in [None, Some("0"), Some("m")] {
+        let mut cluster = TestCluster::new();
+        cluster.enable_auth();
+        for key in foreign_key.into_iter().map(str::to_owned).chain((0..20).map(|n| format!("b{n}"))) {
+            cluster.request(0, V3Op::Put(put(&key, 1)));
+            cluster.settle();
+
+            let keyspace = &cluster.members[0].1.machine.keyspace;
+            let view = keyspace.leases().get(1).unwrap().view();
+            let permitted =
+                ["root", "app", ""].map(|user| keyspace.users().certainly_permits_renewal(user, &view));
+            assert_eq!(permitted, [true, foreign_key.is_none(), false], "{foreign_key:?}, {key}");
+        }
+    }
+}
+
 #[test]
 fn a_lease_outlasts_a_write_that_takes_longer_than_its_ttl_to_apply() {
-    let mut cluster = TestCluster::new();
-    cluster.not_applying = Some(1);
-    cluster.request(0, V3Op::Txn(TxnRequest::default()));
-    for _ in 0..3 * TTL_S {
-        assert_eq!(cluster.renew(0, 1), Some(TTL_S));
-    }
+    for (has_checkpoints, has_auth) in [(false, false), (false, true), (true, false)] {
+        let mut cluster = TestCluster::with_checkpoints(has_checkpoints);
+        if has_auth {
+            cluster.enable_auth();
+            cluster.user = "app";
+        }
+        cluster.not_applying = Some(1);
+        cluster.request(0, V3Op::Txn(TxnRequest::default()));
+        for _ in 0..3 * TTL_S {
+            assert_eq!(cluster.renew(0, 1), Some(TTL_S), "{has_checkpoints}, {has_auth}");
+        }
 
-    cluster.not_applying = None;
-    cluster.advance(TTL_TICKS / 2);
-    assert!(cluster.has_lease(0, 1) && !cluster.has_lease(0, 2));
+        cluster.not_applying = None;
+        cluster.advance(TTL_TICKS / 2);
+        assert!(cluster.has_lease(0, 1) && !cluster.has_lease(0, 2), "{has_checkpoints}, {has_auth}");
+    }
 }
 
 #[test]

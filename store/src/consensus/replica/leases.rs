@@ -1,9 +1,10 @@
 //! Carries a replica's [lease queries](super::lease_queries) to the leader, and [its
 //! answers](super::lease_answers) back.
 
-use super::lease_answers::Arrival;
+use super::lease_answers::{Answer, Arrival};
 use super::lease_queries;
 use super::{Now, ReadWaiter, Replica, ReplicaContext};
+use crate::keyspace::v3::request::V3Op;
 use crate::storage::raft_log::LogStore;
 use crate::wire::peer_message::{Body, LeaseQuery, LeaseQueryBatch};
 
@@ -66,8 +67,16 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
 
     fn answer_lease_queries(&mut self, now: Now, context: &impl ReplicaContext) -> bool {
         let mut has_sent = false;
-        let batches = self.lease_answerer.answer(&mut self.maintenance, self.applied, now.steady_ns, context);
-        for (member, answers) in batches {
+        let mut answers =
+            self.lease_answerer.answer(&mut self.maintenance, self.applied, now.steady_ns, context);
+        if self.settings.lease_checkpoints {
+            has_sent = self.hold_promises(&mut answers, now);
+            answers.extend(self.lease_answerer.take_committed(self.node.committed()));
+        }
+
+        for batch in answers.chunk_by(|first, second| first.to == second.to) {
+            let member = batch[0].to;
+            let answers = batch.iter().map(|answer| (answer.number, answer.ttl)).collect();
             if member == self.settings.member {
                 self.lease_queries.record_answers(answers);
             } else {
@@ -80,5 +89,24 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             has_sent = true;
         }
         has_sent
+    }
+
+    /// Proposes the renewals that `answers` promise, and holds those answers back until the commit. Declines
+    /// them if the log takes no entries now. Returns whether it has proposed anything.
+    fn hold_promises(&mut self, answers: &mut Vec<Answer>, now: Now) -> bool {
+        let promises: Vec<Answer> = answers.extract_if(.., |answer| answer.renewed.is_some()).collect();
+        if promises.is_empty() {
+            return false;
+        }
+
+        let renewals = promises.iter().filter_map(|promise| promise.renewed).map(V3Op::RenewLease).collect();
+        let has_room = !self.is_backlog_full() && self.lease_answerer.can_hold();
+        let is_proposed = if has_room { self.propose_lease_ops(renewals, now) } else { false };
+        if is_proposed {
+            self.lease_answerer.hold(self.node.last_index(), promises);
+        } else {
+            answers.extend(promises.into_iter().map(|promise| Answer { ttl: None, ..promise }));
+        }
+        is_proposed
     }
 }

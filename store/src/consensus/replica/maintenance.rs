@@ -202,11 +202,10 @@ impl MaintenanceScheduler {
     /// Promises to renew `lease` before this leader expires any lease. `ends_ns` is its expiry time in the
     /// applied state. Returns `false` if an entry that is already in the log may expire it.
     ///
-    /// Also returns `false` while the next leader could resume the TTLs from a lease checkpoint, because that
-    /// would not make up for a lost renewal. An earlier leader's checkpoint lasts until the TTLs are
-    /// restarted.
+    /// Also returns `false` until this leader has restarted or resumed the TTLs, because the next leader
+    /// could resume them from an earlier leader's lease checkpoint, which would lose the renewal.
     pub(super) fn promise(&mut self, lease: i64, ends_ns: i64, applied: u64, now_ns: i64) -> bool {
-        if self.has_lease_checkpoints || !self.leases.are_restarted(applied) {
+        if !self.leases.are_restarted(applied) {
             return false;
         }
 

@@ -191,8 +191,8 @@ pub trait ReplicaContext {
     /// Returns [`StateBusy`] if the applied state is locked.
     fn lease(&self, query: &LeaseQuery) -> Result<Option<LeaseTimes>, StateBusy>;
 
-    /// Whether the v3 API requires authentication in the applied state.
-    fn is_v3_auth_enabled(&self) -> bool;
+    /// Whether a user needs permissions for the keys of a lease in the applied state. Must not block.
+    fn is_restricted(&self, user: &str) -> bool;
 
     /// Whether a client of this member still waits for the request with this number.
     fn is_awaited(&self, number: u64) -> bool;
@@ -353,7 +353,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Queues an entry to replicate. The next round proposes it together with the others, unless it is a
     /// lease renewal that the leader acknowledges from memory.
     pub fn propose(&mut self, mut proposal: Proposal) {
-        match proposal.renewal.take().filter(|_| !self.settings.lease_checkpoints) {
+        match proposal.renewal.take() {
             Some(renewal) => self.lease_queries.enqueue(proposal.number, renewal, Some(proposal)),
             None => self.proposals.enqueue(proposal),
         }
@@ -801,7 +801,9 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
 
         for entry in &effects.committed {
             self.log_sizes.push(entry.index, compaction::entry_bytes(&entry.data));
-            self.lease_answerer.barriers.record_committed(entry);
+            if self.leadership.is_leader {
+                self.lease_answerer.barriers.record_committed(entry);
+            }
         }
         if let Some(last) = effects.committed.last() {
             self.reads.record_committed(last.term);

@@ -4,7 +4,7 @@
 use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
 use etcd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 
-use super::lease::V3Leases;
+use super::lease::{LeaseKeys, LeaseView, V3Leases};
 use super::request::V3Op;
 use crate::auth::permission::KeyAccess;
 use crate::auth::{UserRefusal, Users};
@@ -72,11 +72,21 @@ impl Users {
         leases: &V3Leases,
     ) -> Result<(), UserRefusal> {
         let Some(lease) = leases.get(id) else { return Ok(()) };
-        if !self.is_enabled || self.is_root(name) {
+        if !self.is_restricted(name) {
             return Ok(());
         }
 
         lease.keys().try_for_each(|key| self.check(name, access, key, &[]))
+    }
+
+    /// Returns whether `lease` shows that a user may renew it. If not, [`Users::check_op`] decides.
+    pub fn certainly_permits_renewal(&self, name: &str, lease: &LeaseView) -> bool {
+        let may_write = |key: &[u8], end: &[u8]| self.check(name, KeyAccess::Write, key, end).is_ok();
+        let may_write_keys = match &lease.keys {
+            LeaseKeys::All(keys) => keys.iter().all(|key| may_write(key, &[])),
+            LeaseKeys::Between(bounds) => may_write(&bounds[0], &bounds[1]) && may_write(&bounds[1], &[]),
+        };
+        may_write_keys && self.check_has_name(name).is_ok()
     }
 
     fn check_put(&self, name: &str, put: &PutRequest, leases: &V3Leases) -> Result<(), UserRefusal> {

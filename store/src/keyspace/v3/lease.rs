@@ -21,6 +21,23 @@ const LEASE_BYTES: usize = 512;
 /// The memory of one key in the set of a lease, whose nodes may be half empty.
 const ATTACHED_KEY_BYTES: usize = 40;
 
+/// The number of keys up to which a [`LeaseView`] lists them.
+const MAX_LISTED_KEYS: usize = 8;
+
+/// What a renewal needs to know about a lease. Unlike the lease itself, it is cheap to copy.
+#[derive(Debug)]
+pub struct LeaseView {
+    pub times: LeaseTimes,
+    pub(super) keys: LeaseKeys,
+}
+
+#[derive(Debug)]
+pub(super) enum LeaseKeys {
+    All(Box<[KeyBytes]>),
+    /// The first and the last of many keys.
+    Between(Box<[KeyBytes; 2]>),
+}
+
 /// The times of a lease, as they are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseTimes {
@@ -74,6 +91,16 @@ impl V3Lease {
         LeaseTimes { ttl_s: self.ttl_s, ends_ns: self.ends_ns }
     }
 
+    pub fn view(&self) -> LeaseView {
+        let keys = match self.keys.first().zip(self.keys.last()) {
+            Some((first, last)) if self.keys.len() > MAX_LISTED_KEYS => {
+                LeaseKeys::Between(Box::new([first.clone(), last.clone()]))
+            }
+            _ => LeaseKeys::All(self.keys().cloned().collect()),
+        };
+        LeaseView { times: self.times(), keys }
+    }
+
     fn hash(&self, id: i64) -> u64 {
         let mut hasher = Hasher::default();
         for number in [id, self.ttl_s, self.ends_ns] {
@@ -95,7 +122,7 @@ pub struct V3Leases {
     attached_keys: usize,
     /// The leases that were granted, renewed or removed since [`V3Leases::take_changed`].
     changed: BTreeSet<i64>,
-    /// The same since [`V3Leases::take_unpublished`].
+    /// The leases whose times or keys have changed since [`V3Leases::take_unpublished`].
     unpublished: BTreeSet<i64>,
     /// The time of the last lease checkpoint. It only tells a new leader what to propose and does not affect
     /// how entries are applied, so it may differ between members.
@@ -154,10 +181,10 @@ impl V3Leases {
         std::mem::take(&mut self.changed)
     }
 
-    /// Returns the leases that were granted or renewed since the last call, and those that were removed.
-    pub(super) fn take_unpublished(&mut self) -> impl Iterator<Item = (i64, Option<LeaseTimes>)> {
+    /// Returns the leases whose times or keys have changed since the last call, and those that were removed.
+    pub(super) fn take_unpublished(&mut self) -> impl Iterator<Item = (i64, Option<LeaseView>)> {
         let ids = std::mem::take(&mut self.unpublished);
-        ids.into_iter().map(move |id| (id, self.get(id).map(V3Lease::times)))
+        ids.into_iter().map(move |id| (id, self.get(id).map(V3Lease::view)))
     }
 
     pub(super) fn mark_changed(&mut self, ids: impl Iterator<Item = i64>) {
@@ -245,12 +272,14 @@ impl V3Leases {
     pub(super) fn attach(&mut self, id: i64, key: &KeyBytes) {
         if let Some(lease) = self.by_id.get_mut(&id) {
             self.attached_keys += usize::from(lease.keys.insert(key.clone()));
+            self.unpublished.insert(id);
         }
     }
 
     pub(super) fn detach(&mut self, id: i64, key: &KeyBytes) {
         if let Some(lease) = self.by_id.get_mut(&id) {
             self.attached_keys -= usize::from(lease.keys.remove(key));
+            self.unpublished.insert(id);
         }
     }
 }

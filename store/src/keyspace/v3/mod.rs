@@ -223,8 +223,8 @@ impl Keyspace {
         &self.leases
     }
 
-    /// Returns the times of the leases that have changed since the last call, or `None` for a removed one.
-    pub fn take_unpublished_leases(&mut self) -> impl Iterator<Item = (i64, Option<lease::LeaseTimes>)> {
+    /// Returns the leases that have changed since the last call, or `None` for a removed one.
+    pub fn take_unpublished_leases(&mut self) -> impl Iterator<Item = (i64, Option<lease::LeaseView>)> {
         self.leases.take_unpublished()
     }
 

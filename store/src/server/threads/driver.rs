@@ -114,15 +114,22 @@ impl ReplicaContext for DriverContext<'_> {
     }
 
     fn lease(&self, query: &LeaseQuery) -> Result<Option<LeaseTimes>, StateBusy> {
-        // Permissions depend on the keys of the lease, which only the state itself has.
-        if self.is_v3_auth_enabled() {
-            return Ok(query.look_up(&*self.machine()?));
+        let users = self.shared.users();
+        let found = self.shared.read_lease(query.lease(), |lease| match query {
+            LeaseQuery::Renew { user, .. } => (lease.times, users.certainly_permits_renewal(user, lease)),
+            LeaseQuery::TimeToLive { .. } => (lease.times, true),
+        });
+        let Some((times, is_permitted)) = found else { return Ok(None) };
+        if is_permitted {
+            return Ok(Some(times));
         }
-        Ok(self.shared.lease_times(query.lease()))
+
+        // Only the state itself has all keys of a large lease.
+        Ok(query.look_up(&*self.machine()?))
     }
 
-    fn is_v3_auth_enabled(&self) -> bool {
-        self.shared.is_v3_auth_enabled()
+    fn is_restricted(&self, user: &str) -> bool {
+        self.shared.users().is_restricted(user)
     }
 
     fn is_awaited(&self, number: u64) -> bool {

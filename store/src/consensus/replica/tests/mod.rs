@@ -105,7 +105,7 @@ impl ReplicaContext for TestContext {
     fn lease(&self, _: &LeaseQuery) -> Result<Option<LeaseTimes>, StateBusy> {
         Ok(None)
     }
-    fn is_v3_auth_enabled(&self) -> bool {
+    fn is_restricted(&self, _: &str) -> bool {
         false
     }
     fn is_awaited(&self, number: u64) -> bool {
