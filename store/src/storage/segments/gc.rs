@@ -159,13 +159,12 @@ impl<D: Disk> DiskArchive<D> {
                 (frame.kind == FrameKind::Removed).then_some(())
             })?;
             let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, READ_AHEAD_BYTES);
-            for entry in segment.live(Revision::FIRST) {
-                let offset = entry.offset.into();
+            for (at, offset) in segment.live(Revision::FIRST) {
                 let frame = reader.frame(offset).map_err(file_error(&segment.path))?;
                 let frame = frame
                     .filter(|frame| frame.kind == FrameKind::Record)
                     .ok_or_else(|| corrupt_at(offset))?;
-                output.record(entry.revision(), |frames| frames.encoded_record(frame.body))?;
+                output.record(at, |frames| frames.encoded_record(frame.body))?;
             }
         }
         let mut rest = &removed[..];

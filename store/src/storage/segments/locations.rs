@@ -18,6 +18,7 @@ const BLOCK_LEN: usize = 4096;
 pub(super) struct RecordLocation {
     main: i64,
     sub: u32,
+    /// The lower half of the file offset. The segment has the rest.
     pub(super) offset: u32,
 }
 

@@ -44,7 +44,6 @@ use parking_lot::{Mutex, RwLock};
 use weft_common::alarm::DISK_FULL;
 
 use self::frame::{FrameBuffer, FrameKind, FrameReader, HEADER_BYTES, MAGIC};
-use self::locations::RecordLocation;
 pub use self::open::{ArchiveTail, OpenedArchive};
 use self::segment::{Segment, SegmentContent, segment_containing, segment_covering};
 use crate::keyspace::v3::records::{Archive, ArchiveError, KeyRecord, RecentRecords, Revision};
@@ -406,12 +405,9 @@ impl<'a, D: Disk> SegmentWriter<'a, D> {
 
     fn record(&mut self, at: Revision, push: impl FnOnce(&mut FrameBuffer)) -> Result<(), Error> {
         let before = self.position();
-        // `consensus::replica::apply` limits batches to far less than 4 GiB, so the offset fits in a `u32`.
-        let offset =
-            u32::try_from(before).map_err(|_| file_error(self.path)(io::ErrorKind::FileTooLarge.into()))?;
         push(&mut self.frames);
-        self.written.entries.push(RecordLocation::new(at, offset));
-        self.written.record_bytes += self.position() - before;
+        let after = self.position();
+        self.written.add_record(at, before..after);
         self.flush_if_at_least(WRITE_CHUNK_BYTES)
     }
 
@@ -528,8 +524,8 @@ impl<D: Disk> Archive for SegmentsView<D> {
     ) -> Result<(), ArchiveError> {
         for segment in &self.segments[segment_covering(&self.segments, from).unwrap_or(0)..] {
             let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, READ_AHEAD_BYTES);
-            for entry in segment.live(from) {
-                let (at, record) = read(&mut reader, segment, entry.offset.into())?;
+            for (_, offset) in segment.live(from) {
+                let (at, record) = read(&mut reader, segment, offset)?;
                 if !visit(at, record) {
                     return Ok(());
                 }

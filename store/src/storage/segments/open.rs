@@ -13,7 +13,6 @@ use rayon::ThreadPoolBuilder;
 use rayon::prelude::*;
 
 use super::frame::{ArchiveFrame, FrameKind, FrameReader, HEADER_BYTES, MAGIC};
-use super::locations::RecordLocation;
 use super::segment::{Segment, SegmentContent, segment_covering};
 use super::{
     DiskArchive, Durability, Error, READ_AHEAD_BYTES, TEMP_NAME, WriterState, apply_lease_changes, damaged,
@@ -62,7 +61,7 @@ struct ScannedSegment<F> {
 /// Live records that lie close together in one segment, and are fetched with one read.
 struct RecordBatch<'a, F> {
     segment: &'a Segment<F>,
-    locations: Vec<RecordLocation>,
+    offsets: Vec<u64>,
 }
 
 type HashedRecord = (Revision, KeyRecord, RecordHash);
@@ -206,12 +205,12 @@ impl<D: Disk> DiskArchive<D> {
     fn read_batch(&self, batch: &RecordBatch<'_, D::File>) -> Result<Vec<HashedRecord>, Error> {
         let segment = batch.segment;
         let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, READ_AHEAD_BYTES);
-        let read_hashed = |location: &RecordLocation| {
-            let (at, record) = read(&mut reader, segment, location.offset.into())?;
+        let read_hashed = |offset: &u64| {
+            let (at, record) = read(&mut reader, segment, *offset)?;
             let hash = RecordHash::of(&record);
             Ok((at, record, hash))
         };
-        batch.locations.iter().map(read_hashed).collect()
+        batch.offsets.iter().map(read_hashed).collect()
     }
 
     /// Reads a segment up to its last commit. Returns `None` if it has no commit.
@@ -234,10 +233,7 @@ impl<D: Disk> DiskArchive<D> {
         while let Some(frame) = reader.frame(offset).map_err(file_error(path))? {
             let parsed = match frame.kind {
                 FrameKind::Record => {
-                    stored::revision(frame.body).zip(u32::try_from(offset).ok()).map(|(at, record_offset)| {
-                        pending.entries.push(RecordLocation::new(at, record_offset));
-                        pending.record_bytes += frame.next - offset;
-                    })
+                    stored::revision(frame.body).map(|at| pending.add_record(at, offset..frame.next))
                 }
                 FrameKind::Removed => {
                     pending.removals.push(offset);
@@ -246,9 +242,7 @@ impl<D: Disk> DiskArchive<D> {
                 FrameKind::Leases => frame.leases().map(|_| lease_frames.push(offset)),
                 FrameKind::Commit => frame.summary().map(|summary| {
                     committed = Some((summary, frame.next));
-                    committed_content.entries.append(&mut pending.entries);
-                    committed_content.removals.append(&mut pending.removals);
-                    committed_content.record_bytes += std::mem::take(&mut pending.record_bytes);
+                    committed_content.append(&mut pending);
                 }),
             };
             if parsed.is_none() {
@@ -266,11 +260,11 @@ impl<D: Disk> DiskArchive<D> {
 
 /// Divides the live records of a segment into batches, in order.
 fn record_batches<F>(segment: &Segment<F>) -> impl Iterator<Item = RecordBatch<'_, F>> {
-    let mut live = segment.live(Revision::FIRST).peekable();
+    let mut live = segment.live(Revision::FIRST).map(|(_, offset)| offset).peekable();
     std::iter::from_fn(move || {
-        let end = live.peek()?.offset as usize + READ_AHEAD_BYTES;
-        let locations = std::iter::from_fn(|| live.next_if(|location| (location.offset as usize) < end));
-        Some(RecordBatch { segment, locations: locations.collect() })
+        let end = *live.peek()? + READ_AHEAD_BYTES as u64;
+        let offsets = std::iter::from_fn(|| live.next_if(|offset| *offset < end));
+        Some(RecordBatch { segment, offsets: offsets.collect() })
     })
 }
 

@@ -9,6 +9,10 @@ use super::locations::{Locations, RecordLocation};
 use crate::keyspace::v3::records::Revision;
 use crate::keyspace::v3::stored::KeyspaceSummary;
 
+/// The first record in each 4 GiB of a file after the first 4 GiB, and the offset at which that part begins.
+/// A segment grows that large only if one request deletes gigabytes of keys, because a batch is never split.
+type OffsetBases = Vec<(Revision, u64)>;
+
 /// A file of records, sorted by revision. `F` is the type of the file handle.
 pub(super) struct Segment<F> {
     /// The first and last number of the segments that were merged into this one. They are equal for an
@@ -21,6 +25,7 @@ pub(super) struct Segment<F> {
     /// The summary in the segment's last commit.
     pub(super) summary: KeyspaceSummary,
     entries: Arc<Locations>,
+    offset_bases: Arc<OffsetBases>,
     /// A bitmap with one bit for each entry, which is set if the record was removed.
     removed: Arc<Vec<u64>>,
     /// The number of bits that are set in `removed`.
@@ -43,6 +48,7 @@ impl<F> Clone for Segment<F> {
             length: self.length,
             summary: self.summary,
             entries: Arc::clone(&self.entries),
+            offset_bases: Arc::clone(&self.offset_bases),
             removed: Arc::clone(&self.removed),
             removed_count: self.removed_count,
             live_bytes: self.live_bytes,
@@ -55,9 +61,32 @@ impl<F> Clone for Segment<F> {
 /// The locations of the frames that were appended to a segment or found in it.
 #[derive(Default)]
 pub(super) struct SegmentContent {
-    pub(super) entries: Vec<RecordLocation>,
-    pub(super) record_bytes: u64,
+    entries: Vec<RecordLocation>,
+    offset_bases: OffsetBases,
+    record_bytes: u64,
     pub(super) removals: Vec<u64>,
+}
+
+impl SegmentContent {
+    /// Adds the record that takes the given part of the file.
+    pub(super) fn add_record(&mut self, at: Revision, bytes: Range<u64>) {
+        #[expect(clippy::cast_possible_truncation, reason = "the upper half is kept in `offset_bases`")]
+        let low = bytes.start as u32;
+        let base = bytes.start - u64::from(low);
+        if base > self.offset_bases.last().map_or(0, |(_, last)| *last) {
+            self.offset_bases.push((at, base));
+        }
+        self.entries.push(RecordLocation::new(at, low));
+        self.record_bytes += bytes.end - bytes.start;
+    }
+
+    /// Moves all content of `later` to the end of this content.
+    pub(super) fn append(&mut self, later: &mut SegmentContent) {
+        self.entries.append(&mut later.entries);
+        self.offset_bases.append(&mut later.offset_bases);
+        self.removals.append(&mut later.removals);
+        self.record_bytes += std::mem::take(&mut later.record_bytes);
+    }
 }
 
 impl<F> Segment<F> {
@@ -69,6 +98,7 @@ impl<F> Segment<F> {
             length: 0,
             summary,
             entries: Arc::default(),
+            offset_bases: Arc::default(),
             removed: Arc::default(),
             removed_count: 0,
             live_bytes: 0,
@@ -84,6 +114,9 @@ impl<F> Segment<F> {
         self.live_bytes += written.record_bytes;
         if !written.removals.is_empty() {
             Arc::make_mut(&mut self.removals).extend(written.removals);
+        }
+        if !written.offset_bases.is_empty() {
+            Arc::make_mut(&mut self.offset_bases).extend(written.offset_bases);
         }
         if !written.entries.is_empty() {
             let entries = Arc::make_mut(&mut self.entries);
@@ -127,23 +160,29 @@ impl<F> Segment<F> {
         true
     }
 
+    /// Returns the file offset of a record.
+    fn offset(&self, location: RecordLocation) -> u64 {
+        let base = self.offset_bases.iter().rfind(|(first, _)| *first <= location.revision());
+        base.map_or(0, |(_, base)| *base) + u64::from(location.offset)
+    }
+
     /// Returns the distance in bytes from a record to the next one, or to the end of the segment.
     fn extent(&self, index: usize) -> u64 {
-        let end = self.entries.get(index + 1).map_or(self.length, |next| next.offset.into());
-        end.saturating_sub(self.entries[index].offset.into())
+        let end = self.entries.get(index + 1).map_or(self.length, |next| self.offset(*next));
+        end.saturating_sub(self.offset(self.entries[index]))
     }
 
     /// Returns the offset and approximate length of a live record.
     pub(super) fn locate(&self, at: Revision) -> Option<(u64, u64)> {
         let index = self.find(at).filter(|index| !self.is_removed(*index))?;
-        Some((self.entries[index].offset.into(), self.extent(index)))
+        Some((self.offset(self.entries[index]), self.extent(index)))
     }
 
-    /// Returns the locations of the live records from revision `from` on.
-    pub(super) fn live(&self, from: Revision) -> impl Iterator<Item = RecordLocation> {
+    /// Returns the revision and the offset of each live record from revision `from` on.
+    pub(super) fn live(&self, from: Revision) -> impl Iterator<Item = (Revision, u64)> {
         let first = self.entries.count_before(from);
         let live = (first..self.entries.len()).filter(|index| !self.is_removed(*index));
-        live.map(|index| self.entries[index])
+        live.map(|index| (self.entries[index].revision(), self.offset(self.entries[index])))
     }
 }
 
@@ -217,6 +256,28 @@ mod tests {
 
     fn select_for_merge(sizes: &[(u64, u64)], max_bytes: u64) -> Option<Range<usize>> {
         super::select_for_merge(sizes, max_bytes, u64::MAX)
+    }
+
+    #[test]
+    fn records_are_located_beyond_4_gib() {
+        const RECORD_BYTES: u64 = 3 << 30;
+        let summary = crate::keyspace::v3::Keyspace::default().summary(1);
+        let mut segment = Segment::new((1, 1), Path::new("1-1.keys"), (), summary);
+        let records: Vec<(Revision, u64)> =
+            (0..6).map(|sub| (Revision { main: 2, sub }, 8 + u64::from(sub) * RECORD_BYTES)).collect();
+
+        for batch in records.chunks(3) {
+            let mut content = SegmentContent::default();
+            for (at, offset) in batch {
+                content.add_record(*at, *offset..*offset + RECORD_BYTES);
+            }
+            segment.extend(content, batch[2].1 + RECORD_BYTES, summary);
+        }
+
+        assert_eq!(segment.live(Revision::FIRST).collect::<Vec<_>>(), records);
+        for (at, offset) in records {
+            assert_eq!(segment.locate(at), Some((offset, RECORD_BYTES)));
+        }
     }
 
     #[test]
