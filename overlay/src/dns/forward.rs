@@ -123,7 +123,7 @@ impl Forwarder {
         let is_first = shared.same_channel(&receiver);
         if is_first {
             let _pending = PendingGuard(self, key);
-            let outcome = timeout(DEADLINE, self.query_in_order(query, servers)).await;
+            let outcome = timeout(DEADLINE, self.query_in_order(query, &relayed, servers)).await;
             if outcome.is_err() {
                 let mut state = self.state();
                 state.timeouts = state.timeouts.saturating_add(1);
@@ -151,7 +151,7 @@ impl Forwarder {
     }
 
     /// Returns the first reply that is not a server failure, or else the last failure.
-    async fn query_in_order(&self, query: &Query, servers: &[SocketAddr]) -> Option<Vec<u8>> {
+    async fn query_in_order(&self, query: &Query, relayed: &[u8], servers: &[SocketAddr]) -> Option<Vec<u8>> {
         self.state().unresponsive.retain(|server| servers.contains(server));
 
         let mut remaining = servers.iter().copied();
@@ -160,7 +160,7 @@ impl Forwarder {
         loop {
             let next = remaining.next();
             if let Some(server) = next {
-                in_flight.push(async move { (server, query_upstream(server, query).await) });
+                in_flight.push(async move { (server, query_upstream(server, query, relayed).await) });
             }
             let is_unresponsive = next.is_some_and(|server| self.state().unresponsive.contains(&server));
             let head_start = if is_unresponsive { SHORT_HEAD_START } else { HEAD_START };
@@ -199,9 +199,10 @@ fn is_failure(reply: &[u8]) -> bool {
 }
 
 /// Queries one server over the client's transport, so that a truncated reply makes the client retry over TCP.
-pub(super) async fn query_upstream(server: SocketAddr, query: &Query) -> io::Result<Vec<u8>> {
+/// `relayed` is the query without the options that belong to one hop.
+pub(super) async fn query_upstream(server: SocketAddr, query: &Query, relayed: &[u8]) -> io::Result<Vec<u8>> {
     let id: u16 = rand::random();
-    let mut message = for_next_hop(query.bytes());
+    let mut message = relayed.to_vec();
     message[..ID_BYTES].copy_from_slice(&id.to_be_bytes());
 
     if query.transport == Transport::Tcp {

@@ -57,7 +57,7 @@ async fn is_any_working(servers: &[SocketAddr]) -> bool {
         rand::random::<u32>()
     );
     let query = Query::parse(message.as_bytes(), Transport::Udp).expect("the query is valid");
-    let replies =
-        join_all(servers.iter().map(|server| timeout(DEADLINE, query_upstream(*server, &query)))).await;
+    let ask = |server: &SocketAddr| timeout(DEADLINE, query_upstream(*server, &query, query.bytes()));
+    let replies = join_all(servers.iter().map(ask)).await;
     replies.iter().flatten().flatten().any(|reply| code(reply) != RCODE::ServerFailure)
 }

@@ -9,6 +9,7 @@ use overlay_types::DatapathChoice;
 use overlay_types::site::{ID_RANGE, is_id_address};
 use weft_common::flags::Parsed;
 
+use super::flag_table::WITHOUT_EFFECT;
 use super::{UsageError, invalid_value, number, sibling_file, text};
 
 /// The highest CPU number that a thread can be pinned to: the kernel's `cpu_set_t` has 1024 bits.
@@ -17,9 +18,6 @@ const MAX_CPU: usize = 1023;
 /// The limits of `-datapath-flows`. The largest cache takes more than a gigabyte.
 const MIN_FLOWS: u32 = 16;
 const MAX_FLOWS: u32 = 1 << 22;
-
-/// Obsolete flags that are still accepted but have no effect.
-const OBSOLETE_FLAGS: [&str; 3] = ["datapath-fast-path-external", "datapath-inject", "datapath-tier"];
 
 pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
     let choice = parsed.value("datapath");
@@ -54,7 +52,7 @@ pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
         fast_path: given_bool(parsed, "datapath-fast-path").unwrap_or(true),
         max_flows,
         user_space,
-        obsolete_flags: OBSOLETE_FLAGS.into_iter().filter(|name| parsed.source(name).is_some()).collect(),
+        obsolete_flags: WITHOUT_EFFECT.iter().copied().filter(|name| parsed.source(name).is_some()).collect(),
     })
 }
 

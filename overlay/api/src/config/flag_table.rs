@@ -303,6 +303,10 @@ pub(crate) const FLAGS: &[Flag] = &[
     flag("version", Kind::Bool, "false", "print the version on standard error and exit"),
 ];
 
+/// The obsolete flags, which are still accepted.
+pub(super) const WITHOUT_EFFECT: &[&str] =
+    &["datapath-fast-path-external", "datapath-inject", "datapath-tier"];
+
 /// Other spellings of flags, which the reference documents.
 pub(super) const ALIASES: &[Alias] = &[
     Alias { name: "names", flag: "dns" },

@@ -2,6 +2,7 @@
 
 use weft_common::help::{Group, Help};
 
+use super::flag_table::WITHOUT_EFFECT;
 use super::{ALIASES, ENV_PREFIX, FLAGS};
 
 const EXAMPLES: &[&str] = &[
@@ -22,8 +23,6 @@ const GROUPS: &[Group] = &[
     ("Data path", &["datapath*", "wireguard-*"]),
     ("Health and logging", &["healthz-*", "monitor-paths", "status-socket", "log-*", "v"]),
 ];
-
-const WITHOUT_EFFECT: &[&str] = &["datapath-fast-path-external", "datapath-inject", "datapath-tier"];
 
 /// The text that `-help` prints.
 pub fn usage() -> String {
