@@ -20,6 +20,7 @@ const TABLE: &str = "ip overlayd-timeouts";
 const PREFIX: &str = "net/netfilter/nf_conntrack_tcp_timeout";
 /// The host's own timeout for unacknowledged data, which differs from the kernel's default.
 const OWN_SECONDS: u32 = 900;
+const NETWORK: &str = "172.17.0.0/16";
 /// The ports that host A passes on to B's container, as it does for a `NodePort`.
 const FORWARDED: &str = "30000:30099";
 
@@ -206,6 +207,31 @@ fn external_client_gets_the_hosts_timeouts_on_the_containers_host_too() -> Resul
     })
 }
 
+/// Returns the commands that give the table the rules of Weft 0.8.0.
+fn rules_of_0_8_0() -> String {
+    format!(
+        r#"flush chain {TABLE} new_connections
+        add rule {TABLE} new_connections ip saddr {NETWORK} return comment "{NETWORK}"
+        add rule {TABLE} new_connections ip daddr {NETWORK} return comment "{NETWORK}"
+        add rule {TABLE} new_connections ct timeout set "host""#
+    )
+}
+
+/// The host's firewall was saved before the upgrade.
+#[test]
+fn reloaded_ruleset_of_0_8_0_is_replaced() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut fixture = Fixture::new(&fabric)?;
+    fixture.wait_for_table(&format!(" in {NETWORK}"))?;
+    fixture.wait_for_fast_path()?;
+
+    fixture.host().nft(&rules_of_0_8_0())?;
+    fixture.wait_for_table(&format!(" in {NETWORK}"))?;
+    let listing = fixture.host().run("nft", &format!("list table {TABLE}"))?;
+    ensure!(!listing.ok()?.contains(&format!(r#"comment "{NETWORK}""#)), "{listing}");
+    fixture.check_all_routes()
+}
+
 /// Weft 0.8.0 sped up external connections, after which conntrack may take their data for unacknowledged.
 #[test]
 fn external_connections_of_0_8_0_keep_the_raised_timeouts() -> Result<()> {
@@ -214,17 +240,11 @@ fn external_connections_of_0_8_0_keep_the_raised_timeouts() -> Result<()> {
     let host = fixture.host();
 
     fixture.testbed.nodes[A].stop()?;
-    let network = "172.17.0.0/16";
-    host.nft(&format!(
-        r#"flush chain {TABLE} new_connections
-        add rule {TABLE} new_connections ip saddr {network} return comment "{network}"
-        add rule {TABLE} new_connections ip daddr {network} return comment "{network}"
-        add rule {TABLE} new_connections ct timeout set "host""#
-    ))?;
+    host.nft(&rules_of_0_8_0())?;
     let open = [fixture.stall(Route::FromContainerToOutside)?, fixture.stall(Route::ToOtherHostsContainer)?];
 
     fixture.testbed.nodes[A].start()?;
-    fixture.wait_for_table(&format!(" in {network}"))?;
+    fixture.wait_for_table(&format!(" in {NETWORK}"))?;
     fixture.wait_for_fast_path()?;
     for Stalled(Connection { mut client, server: _server }, address, port) in open {
         client.write_all(b"still nobody?")?;

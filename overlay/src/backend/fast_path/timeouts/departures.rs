@@ -167,7 +167,9 @@ impl Departures {
         self.leased = leased;
         self.restore_returned(&endpoints)?;
 
-        let mut departed = self.update_containers(&endpoints)?;
+        let ports = endpoints.by_address.iter();
+        let ports = ports.map(|(address, endpoint)| (*address, endpoint.port_indexes.clone())).collect();
+        let mut departed = self.update_containers(ports, Instant::now(), has_any_device)?;
         departed.extend(lost.into_iter().map(Departed::Host));
         departed.retain(|owner| !owner.has_successor(&endpoints, &self.leased));
         if departed.is_empty() && self.released.is_empty() {
@@ -181,16 +183,21 @@ impl Departures {
         BridgeEndpoints::read(&subnets, &BridgeEndpoints::default())
     }
 
-    /// Records the current containers, and returns the known ones whose ports have all been deleted.
-    fn update_containers(&mut self, endpoints: &BridgeEndpoints) -> io::Result<Vec<Departed>> {
+    /// Records the `ports` of the current containers, and returns the known containers whose ports have all
+    /// been deleted.
+    fn update_containers(
+        &mut self,
+        ports: BTreeMap<IpAddr, Vec<u32>>,
+        now: Instant,
+        exists_any: impl Fn(&[u32]) -> io::Result<bool>,
+    ) -> io::Result<Vec<Departed>> {
         let mut departed = Vec::new();
-        let now = Instant::now();
         for (address, owner) in &mut self.containers {
-            if endpoints.holder(*address).is_some() {
+            if ports.contains_key(address) {
                 continue;
             }
             let missing_since = *owner.missing_since.get_or_insert(now);
-            if now - missing_since < OWNERSHIP_GRACE && !has_any_device(&owner.port_indexes)? {
+            if now - missing_since < OWNERSHIP_GRACE && !exists_any(&owner.port_indexes)? {
                 departed.push(*address);
             }
         }
@@ -200,9 +207,8 @@ impl Departures {
             self.containers.remove(address);
         }
 
-        for (address, endpoint) in &endpoints.by_address {
-            let port_indexes = endpoint.port_indexes.clone();
-            self.containers.insert(*address, Owner { port_indexes, missing_since: None });
+        for (address, port_indexes) in ports {
+            self.containers.insert(address, Owner { port_indexes, missing_since: None });
         }
         Ok(departed.into_iter().map(Departed::Container).collect())
     }
@@ -288,4 +294,27 @@ fn has_any_device(indexes: &[u32]) -> io::Result<bool> {
         }
     }
     Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deleted_port_counts_only_soon_after_its_address_has_gone() -> io::Result<()> {
+        let address = IpAddr::from([172, 17, 5, 2]);
+        let start = Instant::now();
+        for (delay, expected) in [(OWNERSHIP_GRACE / 2, 1), (OWNERSHIP_GRACE, 0)] {
+            let mut departures = Departures::default();
+            let mut count = |ports, now, has_port: bool| {
+                departures.update_containers(ports, now, |_| Ok(has_port)).map(|departed| departed.len())
+            };
+
+            assert_eq!(count(BTreeMap::from([(address, vec![7])]), start, true)?, 0);
+            assert_eq!(count(BTreeMap::new(), start, true)?, 0, "the port still exists");
+            assert_eq!(count(BTreeMap::new(), start + delay, false)?, expected, "after {delay:?}");
+            assert_eq!(count(BTreeMap::new(), start + delay, false)?, 0, "a container departs only once");
+        }
+        Ok(())
+    }
 }

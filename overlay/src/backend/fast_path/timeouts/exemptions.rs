@@ -15,66 +15,42 @@ pub(super) const RULES_PER_EXEMPTION: usize = 2;
 
 /// The host's subnets, each with its overlay network. Only the connections between a container in the subnet
 /// and a container in that network are exempt.
-///
-/// A subnet without a network comes from Weft 0.8.0, which needs the exemption for all of its connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Exemptions(BTreeMap<Subnet, Option<Subnet>>);
+pub(super) struct Exemptions(BTreeMap<Subnet, Subnet>);
 
 impl Exemptions {
     /// Reads the comments that [`Self::rules`] has written, and skips all others.
     pub(super) fn parse<'a>(comments: impl IntoIterator<Item = &'a str>) -> Self {
-        let mut exemptions = BTreeMap::new();
-        for comment in comments {
-            let (subnet, network) = comment.split_once(" in ").unwrap_or((comment, ""));
-            let Ok(subnet) = subnet.parse::<Subnet>() else { continue };
-            let known: &mut Option<Subnet> = exemptions.entry(subnet).or_default();
-            *known = known.or(network.parse().ok());
-        }
-        Self(exemptions)
+        let parse = |comment: &str| -> Option<(Subnet, Subnet)> {
+            let (subnet, network) = comment.split_once(" in ")?;
+            Some((subnet.parse().ok()?, network.parse().ok()?))
+        };
+        Self(comments.into_iter().filter_map(parse).collect())
     }
 
-    /// Adds the exemption of a subnet, and removes those that Weft 0.8.0 has written for the same network.
     pub(super) fn insert(&mut self, subnet: Subnet, network: Subnet) {
-        self.0.retain(|other, other_network| other_network.is_some() || !network.overlaps(*other));
-        self.0.insert(subnet, Some(network));
-    }
-
-    pub(super) fn contains(&self, subnet: Subnet) -> bool {
-        self.0.contains_key(&subnet)
-    }
-
-    /// Returns whether any exemption comes from Weft 0.8.0.
-    pub(super) fn has_any_without_network(&self) -> bool {
-        self.0.values().any(Option::is_none)
+        self.0.insert(subnet, network);
     }
 
     pub(super) fn count(&self) -> usize {
         self.0.len()
     }
 
-    /// Returns the matches and the comment of each rule. Weft 0.8.0 keeps an exemption only if one of its
-    /// comments is a plain subnet.
+    /// Returns the matches and the comment of each rule.
     pub(super) fn rules(&self) -> Vec<(Vec<Expression<'static>>, String)> {
         let mut rules = Vec::new();
         for (&subnet, &network) in &self.0 {
             let source = Field::Source(subnet.family());
             let destination = Field::Destination(subnet.family());
-            let Some(network) = network else {
-                rules.push((vec![is_in(source, subnet)], subnet.to_string()));
-                rules.push((vec![is_in(destination, subnet)], subnet.to_string()));
-                continue;
-            };
-
-            let between = |local, other| {
-                vec![
+            for (local, other) in [(source, destination), (destination, source)] {
+                let matches = vec![
                     is_in(local, subnet),
                     is_in(other, network),
                     Expression::Has(local, container_bits(subnet)),
                     Expression::Has(other, container_bits(subnet)),
-                ]
-            };
-            rules.push((between(source, destination), subnet.to_string()));
-            rules.push((between(destination, source), format!("{subnet} in {network}")));
+                ];
+                rules.push((matches, format!("{subnet} in {network}")));
+            }
         }
         rules
     }
@@ -97,13 +73,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn upgrade_narrows_only_the_exemptions_of_its_own_network() {
-        let mut exemptions = Exemptions::parse(["10.1.0.0/16", "10.1.5.0/24", "10.2.7.0/24", "other", ""]);
+    fn exemptions_of_other_networks_are_written_back() {
+        let mut exemptions = Exemptions::parse(["10.1.0.0/16", "10.2.7.0/24 in 10.2.0.0/16", "other", ""]);
         exemptions.insert("10.1.5.0/24".parse().unwrap(), "10.1.0.0/16".parse().unwrap());
 
-        let comments: Vec<String> = exemptions.rules().into_iter().map(|(_, comment)| comment).collect();
-        assert_eq!(comments, ["10.1.5.0/24", "10.1.5.0/24 in 10.1.0.0/16", "10.2.7.0/24", "10.2.7.0/24"]);
-        assert_eq!(Exemptions::parse(comments.iter().map(String::as_str)), exemptions);
+        let mut comments: Vec<String> = exemptions.rules().into_iter().map(|(_, comment)| comment).collect();
+        assert_eq!(comments.len(), 2 * RULES_PER_EXEMPTION);
+        comments.dedup();
+        assert_eq!(comments, ["10.1.5.0/24 in 10.1.0.0/16", "10.2.7.0/24 in 10.2.0.0/16"]);
     }
 
     #[test]

@@ -197,7 +197,7 @@ impl TimeoutPolicy {
 
         // Our rules would override another program's policy, and would turn conntrack on where it is off.
         if !self.is_unsupported && rules.timeout_policy().is_none() && rules.is_tracked(family) {
-            // An old overlayd of another network may keep writing its table, so it is upgraded only once.
+            // A table of 0.8.0 that appears later comes from a saved ruleset, and has no connections.
             let may_upgrade = self.updated.is_none();
             match write_table(table, family, inputs, may_upgrade, &mut self.own) {
                 Ok(outcome) => return Ok(outcome),
@@ -234,26 +234,17 @@ fn write_table(
 
     let is_of_0_8_0 =
         !listed_rules.is_empty() && listed_rules.iter().all(|rule| rule.comment != POLICY_COMMENT);
-    let needs_upgrade = may_upgrade && is_of_0_8_0;
     // Weft 0.8.0 assigns the policy with one rule, and this release with two. After a rollback, 0.8.0 thus
     // finds an unexpected number of rules, and writes the wider exemptions that it needs.
-    let other_rules = HOOKS.len() + RULES_PER_EXEMPTION * listed.count();
-    let has_all_rules = if is_of_0_8_0 {
-        // Unless an old overlayd of another network needs this format, it comes from a saved ruleset.
-        listed_rules.len() == other_rules + 1
-            && subnets.iter().all(|(subnet, _)| listed.contains(*subnet))
-            && (subnets.is_empty() || wanted.has_any_without_network())
-    } else {
-        listed_rules.len() == other_rules + 2 && listed == wanted
-    };
+    let has_all_rules = listed_rules.len() == HOOKS.len() + 2 + RULES_PER_EXEMPTION * listed.count();
 
-    let is_current = has_all_rules && listed_policy.as_ref() == Some(own);
-    if is_current && !needs_upgrade && (subnets.is_empty() || renew(table).unwrap_or(false)) {
+    let is_current = !is_of_0_8_0 && has_all_rules && listed == wanted && listed_policy.as_ref() == Some(own);
+    if is_current && (subnets.is_empty() || renew(table).unwrap_or(false)) {
         return Ok(Outcome::Unchanged);
     }
     let exempt = wanted.rules();
     table.change(&replacement(own, &exempt))?;
-    Ok(if needs_upgrade { Outcome::Upgraded } else { Outcome::Replaced })
+    Ok(if may_upgrade && is_of_0_8_0 { Outcome::Upgraded } else { Outcome::Replaced })
 }
 
 /// Renews the exemptions if that is due. Returns false if they have expired.
