@@ -24,9 +24,7 @@ pub mod host {
 }
 
 pub mod leftovers {
-    pub use crate::backend::fast_path::restore_timeouts;
-    pub use crate::daemon::leftovers::{remove, remove_filter};
-    pub use crate::isolation::remove as remove_separation;
+    pub use crate::daemon::clean_up::{Devices, clean_up};
 }
 
 pub mod sysctl {

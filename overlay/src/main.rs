@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use overlay::exports::daemon::{self, Log};
+use overlay::exports::leftovers::{Devices, clean_up};
 use overlay_api::config::{self, Command, Config};
 use weft_common::allocator;
 use weft_common::local_settings::{Daemon, LocalSettings};
@@ -47,10 +48,9 @@ fn dispatch() -> ExitCode {
         Ok(Command::Run(config)) => (*config, false),
         Ok(Command::DnsOnly(config)) => (*config, true),
         Ok(Command::FirewallOnly(config)) => {
-            let Err(error) = apply_firewall(&config) else { return ExitCode::SUCCESS };
-            eprintln!("overlayd: {error}");
-            return ExitCode::FAILURE;
+            return run_once(async { anyhow::Ok(daemon::set_saved_filter(&config).await?) });
         }
+        Ok(Command::CleanUp(config)) => return run_once(clean_up(&config.subnet_file, Devices::Keep)),
         Ok(Command::Version) => {
             eprintln!("v{}", env!("WEFT_VERSION"));
             return ExitCode::SUCCESS;
@@ -74,9 +74,14 @@ fn dispatch() -> ExitCode {
     }
 }
 
-fn apply_firewall(config: &Config) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    Ok(runtime.block_on(daemon::set_saved_filter(config))?)
+/// Runs a mode that changes the kernel's state once, and prints its error.
+fn run_once(work: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let outcome = runtime.map_err(anyhow::Error::from).and_then(|runtime| runtime.block_on(work));
+    let Err(error) = outcome else { return ExitCode::SUCCESS };
+    // The text of each error includes its cause.
+    eprintln!("overlayd: {error}");
+    ExitCode::FAILURE
 }
 
 fn run(config: Config, is_dns_only: bool) -> anyhow::Result<()> {

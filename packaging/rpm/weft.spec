@@ -98,6 +98,12 @@ for process in $(grep -lsx -e weft-wireguard -e weft-handover /proc/[0-9]*/comm 
         kill "$process"
     fi
 done
+# This refuses while a manually installed overlayd runs.
+subnet_file=$(sed -n 's/^FLANNELD_SUBNET_FILE=//p' /etc/weft/overlayd.env 2>/dev/null | tail -n 1 | tr -d "\"'")
+subnet_file=${subnet_file:-/run/flannel/subnet.env}
+if [ -e "$subnet_file" ] && /usr/bin/overlayd -clean-up -subnet-file "$subnet_file"; then
+    echo "weft: removed overlayd's rules, including those of network isolation. The tunnel device stays until the next boot."
+fi
 # A failure above must not leave a package that cannot be removed.
 exit 0
 

@@ -3,6 +3,7 @@
 
 mod by_hand;
 mod certificates;
+mod clean_up;
 mod clouds;
 mod cni;
 mod cni_commands;

@@ -10,10 +10,7 @@ use tracing::warn;
 
 use crate::backend::{DeviceError, remove_devices};
 use crate::host::kernel::netlink::Netlink;
-use crate::netfilter::{
-    Firewall, FirewallConfig, FirewallError, RuleScope, direct_routes, source_check, tunnel_filter,
-    unpublished,
-};
+use crate::netfilter::{Firewall, FirewallConfig, RuleScope, direct_routes, source_check, unpublished};
 use crate::services::balancer;
 
 /// Removes the devices, routes and firewall rules of one address family. `previous_env` is the text of the
@@ -21,7 +18,7 @@ use crate::services::balancer;
 ///
 /// # Errors
 /// Fails if a netlink request fails.
-pub fn remove<'a>(
+pub(super) fn remove<'a>(
     netlink: &'a Netlink,
     family: Family,
     previous_env: &'a str,
@@ -79,12 +76,4 @@ pub(super) fn open_unpublished_ports(family: Family, vni: Vni) {
     if let Err(error) = unpublished::remove(family, vni) {
         warn!("cannot remove the rules of PublishedPortsOnly for {family}: {error}");
     }
-}
-
-/// Removes the tunnel filter of an encrypted network, for a host that leaves the network.
-///
-/// # Errors
-/// Fails if the filter exists and cannot be removed.
-pub fn remove_filter(family: Family) -> LocalBoxFuture<'static, Result<(), FirewallError>> {
-    Box::pin(async move { tunnel_filter::remove(family, true).await })
 }

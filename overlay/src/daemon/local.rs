@@ -8,6 +8,7 @@ use super::handover::{Standby, take_over};
 use crate::catalog::Catalog;
 use crate::discovery::DiscoveryService;
 use crate::dns::{DnsService, Role};
+use crate::host::kernel::sysctl_record;
 
 /// Each service is `None` if the flags do not enable it.
 pub(super) struct LocalServices {
@@ -20,6 +21,7 @@ pub(super) struct LocalServices {
 impl LocalServices {
     /// Starts the services. `files` are the descriptors that systemd has passed.
     pub(super) fn start(config: &Config, role: Role, mut files: Vec<(OwnedFd, String)>) -> Self {
+        sysctl_record::keep_beside(&config.subnet_file);
         let catalog = Catalog::start(config);
         let dns = DnsService::start(config, catalog.as_ref(), role, &mut files, take_over(config));
         let standby = dns.as_ref().and_then(Standby::start);

@@ -20,12 +20,13 @@
 //! passes the peers from `leases` to `backend`, `netfilter` and `catalog`.
 //!
 //! On exit the device, routes, rules, `subnet.env` and lease all stay, so a restart does not interrupt
-//! traffic.
+//! traffic. [`clean_up`] removes them from a host that stops for good.
 //!
 //! Departures from flannel v0.10: a lost lease exits with 1 (flannel exits with 0). So does a `subnet.env`
 //! that cannot be written (flannel logs a warning and leaves the container runtime without a subnet).
 //! Readiness is announced after the peers are programmed.
 
+pub(crate) mod clean_up;
 mod error;
 mod fallback;
 mod fast_path_choice;
@@ -33,7 +34,7 @@ pub(crate) mod handover;
 mod ipv6_stack;
 mod key_clock;
 mod leasing;
-pub(crate) mod leftovers;
+mod leftovers;
 mod local;
 mod main_loop;
 mod missing_address;

@@ -122,6 +122,15 @@ pub(crate) fn is_claimed(vni: Vni) -> bool {
     shared_files::is_ours(&lock_name(vni))
 }
 
+/// Returns the VNIs that a process of any user has claimed. Unlike [`is_claimed`], this also lets root see
+/// the claim of an overlayd that has its own user.
+pub(crate) fn claimed_vnis() -> Vec<Vni> {
+    let sockets = fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
+    let prefix = format!("@{}", lock_name(""));
+    let numbers = sockets.lines().filter_map(|line| line.split_once(&prefix)?.1.parse::<u64>().ok());
+    numbers.filter_map(|number| Vni::try_from(number).ok()).collect()
+}
+
 /// Returns whether `bridge` belongs to another overlay network, that is, one that an overlayd on this host
 /// serves with a VNI other than `own`.
 pub(crate) fn belongs_to_other_network(bridge: &str, own: Vni, interfaces: &[Interface]) -> bool {

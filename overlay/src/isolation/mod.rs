@@ -369,7 +369,7 @@ impl Isolation {
 /// # Errors
 /// Fails if the kernel rejects the request or netlink is unavailable. A kernel without nftables has no
 /// tables, which is not an error.
-pub fn remove(vni: Vni) -> io::Result<()> {
+pub(crate) fn remove(vni: Vni) -> io::Result<()> {
     // Usually no handover process runs. If one keeps the tables, their removal reports the error.
     handover::dismiss(vni).ok();
 

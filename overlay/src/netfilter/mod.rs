@@ -23,7 +23,6 @@ pub(crate) mod tunnel_filter;
 pub(crate) mod unpublished;
 
 pub(crate) use self::firewall::Firewall;
-pub(crate) use self::reconciler::program::FirewallError;
 pub(crate) use self::rules::FirewallConfig;
 pub(crate) use self::rules::scope::{RuleScope, ScopeChoice};
 pub use self::source_check::SourceCheck;

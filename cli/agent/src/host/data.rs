@@ -17,12 +17,11 @@ use cli_protocol::cluster::{
     files,
     wire::{BACKUP_TIMEOUT, PartialFailures, STEP_TIMEOUT},
 };
-use overlay::exports::{host::Netlink, leftovers};
+use overlay::exports::leftovers::{Devices, clean_up};
 use overlay_api::{
     containers::{ALLOW, INTERNAL_MARKER, RESOLV_CONF},
     wire::saved_subnet::SavedSubnet,
 };
-use overlay_types::{Family, Vni};
 use time::OffsetDateTime;
 
 use super::{
@@ -92,17 +91,10 @@ pub(super) async fn tear_down() -> Result<PartialFailures> {
     // a load balancer and a snapshot. Containers need it until Docker has been released.
     try_stdout(&["systemctl", "stop", "overlayd-names"]).await;
     system::remove(files::SNAPSHOT)?;
-    let subnet_env = fs::read_to_string(files::SUBNET_ENV).unwrap_or_default();
-    let netlink = Netlink::open()?;
-    for family in Family::ALL {
-        leftovers::remove(&netlink, family, &subnet_env, Vni::DEFAULT, false).await?;
-        leftovers::remove_filter(family).await?;
-    }
-    leftovers::restore_timeouts()?;
     // This comes first, or the fallback server would inherit the ownership of the tables.
-    let removed = leftovers::remove_separation(Vni::DEFAULT);
+    let cleaned = clean_up(Path::new(files::SUBNET_ENV), Devices::Remove).await;
     try_stdout(&["systemctl", "start", "overlayd-names"]).await;
-    removed?;
+    cleaned?;
     let PartialFailures(mut failures) = docker::release().await?;
     // Docker may have been waiting for its subnet, and has started only now.
     if !were_stopped

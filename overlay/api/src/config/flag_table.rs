@@ -300,6 +300,12 @@ pub(crate) const FLAGS: &[Flag] = &[
         "restore the saved firewall rules of an encrypted network (see -saved-subnet-file) and exit; for use \
          at boot",
     ),
+    flag(
+        "clean-up",
+        Kind::Bool,
+        "false",
+        "remove what a stopped overlayd has left in the kernel, except what flanneld takes over, and exit",
+    ),
     flag("version", Kind::Bool, "false", "print the version on standard error and exit"),
 ];
 

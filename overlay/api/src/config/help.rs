@@ -17,7 +17,7 @@ const GROUPS: &[Group] = &[
     ("Store", &["etcd-*", "subnet-lease-renew-margin", "reserve-subnet"]),
     ("Kubernetes", &["kube*", "net-config-path", "set-node-network-unavailable"]),
     ("Interface and addresses", &["iface*", "public-*"]),
-    ("Firewall and routes", &["ip-*", "iptables-*", "docker-forward-rules", "firewall-only"]),
+    ("Firewall and routes", &["ip-*", "iptables-*", "docker-forward-rules", "firewall-only", "clean-up"]),
     ("Files for container runtimes", &["subnet-file", "saved-subnet-file", "cni-*"]),
     ("DNS", &["dns*", "containers-file"]),
     ("Data path", &["datapath*", "wireguard-*"]),

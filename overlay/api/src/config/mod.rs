@@ -48,7 +48,8 @@ pub(crate) const ENV_PREFIX: &str = "FLANNELD";
 
 /// The flags that run only one part of the daemon. Each is listed with the flags whose environment variables
 /// that mode reads.
-const PARTIAL_MODES: [(&str, &[&str]); 2] = [
+const PARTIAL_MODES: [(&str, &[&str]); 3] = [
+    ("clean-up", &["subnet-file"]),
     ("firewall-only", &["subnet-file", "saved-subnet-file"]),
     (
         "dns-only",
@@ -166,6 +167,8 @@ pub enum Command {
     Run(Box<Config>),
     /// Restore the saved firewall rules and exit (`-firewall-only`).
     FirewallOnly(Box<Config>),
+    /// Remove what overlayd has left in the kernel, and exit (`-clean-up`).
+    CleanUp(Box<Config>),
     /// Run only the DNS server (`-dns-only`).
     DnsOnly(Box<Config>),
     Version,
@@ -255,7 +258,9 @@ pub fn parse(args: &[String], env: &dyn Fn(&str) -> Option<String>) -> Result<Co
     if let Some(argument) = parsed.rest().first() {
         return Err(UsageError::Argument(argument.clone()));
     }
-    let command = if parsed.bool("firewall-only") {
+    let command = if parsed.bool("clean-up") {
+        Command::CleanUp
+    } else if parsed.bool("firewall-only") {
         Command::FirewallOnly
     } else if parsed.bool("dns-only") {
         Command::DnsOnly
@@ -488,7 +493,8 @@ fn logging(parsed: &Parsed) -> Result<(tracing::Level, LogFormat), UsageError> {
 fn settings(parsed: &Parsed) -> String {
     let logged_flags = FLAGS
         .iter()
-        .filter(|flag| !["etcd-password", "firewall-only", "dns-only", "version"].contains(&flag.name));
+        .filter(|flag| !["etcd-password", "version"].contains(&flag.name))
+        .filter(|flag| PARTIAL_MODES.iter().all(|(mode, _)| *mode != flag.name));
     let setting = |flag: &Flag| match flag.kind {
         Kind::List => format!("{}={}", flag.name, parsed.values(flag.name).join(",")),
         Kind::Bool | Kind::Value => format!("{}={}", flag.name, text(parsed, flag.name)),

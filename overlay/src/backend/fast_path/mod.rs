@@ -44,7 +44,7 @@ use self::permission::Permission;
 use self::plan::AttachPlan;
 use self::reconciler::{PolledState, Reconciler};
 use self::switch::Switch;
-pub use self::timeouts::restore_timeouts;
+pub(crate) use self::timeouts::restore_conntrack;
 use self::timeouts::{Leases, ResetHandler, TimeoutPolicy, release_departed};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::notifications::TopologyChanges;

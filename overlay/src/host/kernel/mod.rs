@@ -46,6 +46,7 @@ mod service_routes;
 pub(crate) mod stale_neighbours;
 pub(crate) mod state;
 pub(crate) mod sysctl;
+pub(crate) mod sysctl_record;
 pub(crate) mod tcp_sockets;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]

@@ -209,6 +209,17 @@ impl Netlink {
         if refused.is_empty() { Ok(applied + missing.len()) } else { Err(rejected_routes_error(refused)) }
     }
 
+    /// Removes overlayd's routes inside `network`, except those to the peers, which flanneld has too.
+    ///
+    /// # Errors
+    /// Lists the changes that the kernel rejected.
+    pub(crate) async fn keep_only_peer_routes(&self, network: Subnet) -> Result<(), NetlinkError> {
+        let routes = self.routes().await?;
+        let own = routes.iter().filter_map(OwnRoute::from_message);
+        let to_peers = own.filter(|route| matches!(route, OwnRoute::ToPeer { .. })).collect();
+        self.reconcile_routes(&[network], &to_peers, |_| false).await.map(drop)
+    }
+
     /// Adds or replaces these routes.
     ///
     /// # Errors

@@ -7,6 +7,8 @@ use std::io::{self, Read as _, Write as _};
 use anyhow::bail;
 use overlay_types::Family;
 
+use super::sysctl_record::{self, Raise, Record};
+
 /// Writes a parameter. In a container `/proc/sys` is read-only and nothing may be mounted over it, so a
 /// manifest that lets overlayd change parameters mounts `/proc/sys/net` below `/host`.
 fn write(path: &str, value: &str) -> io::Result<()> {
@@ -220,17 +222,27 @@ pub(crate) fn are_tcp_timeouts_raised() -> bool {
         && RELAXED_TRACKING.iter().all(|(name, _)| read_tcp_tracking(name) != Some(0))
 }
 
-/// Gives the timeouts that [`track_sampled_connections`] has raised the kernel's default values.
+/// Gives the timeouts that [`track_sampled_connections`] has raised the host's `own` values.
 ///
 /// # Errors
 /// Fails if a parameter cannot be written.
-pub(crate) fn reset_tcp_timeouts() -> io::Result<()> {
-    if !are_tcp_timeouts_raised() {
-        return Ok(());
+pub(crate) fn reset_tcp_timeouts(own: &TcpTimeouts) -> io::Result<()> {
+    RAISED_TIMEOUTS
+        .iter()
+        .try_for_each(|(timeout, ..)| write(&tcp_tracking_path(timeout.sysctl()), &own[timeout].to_string()))
+}
+
+/// Undoes the recorded changes, except to those parameters that somebody has changed since.
+///
+/// # Errors
+/// Fails if a parameter cannot be written.
+pub(crate) fn undo(record: &Record) -> io::Result<()> {
+    for (name, raise) in record {
+        if read_tcp_tracking(name) == Some(raise.to) {
+            write(&tcp_tracking_path(name), &raise.from.to_string())?;
+        }
     }
-    RAISED_TIMEOUTS.iter().try_for_each(|(timeout, _, default)| {
-        write(&tcp_tracking_path(timeout.sysctl()), &default.to_string())
-    })
+    Ok(())
 }
 
 /// Returns the number of conntrack's entries, and their maximum.
@@ -272,14 +284,13 @@ fn read_number(path: &str) -> Option<u32> {
 fn raise_tcp_tracking(minimums: &[(&str, u32)]) -> anyhow::Result<Vec<String>> {
     let mut changed = Vec::new();
     for &(name, minimum) in minimums {
-        if read_tcp_tracking(name).is_none_or(|current| current >= minimum) {
-            continue;
-        }
+        let Some(current) = read_tcp_tracking(name).filter(|current| *current < minimum) else { continue };
 
         let setting = format!("net.netfilter.nf_conntrack_tcp_{name}={minimum}");
         if let Err(error) = write(&tcp_tracking_path(name), &minimum.to_string()) {
             bail!("overlayd cannot set {setting} ({error}): set it with sysctl");
         }
+        sysctl_record::add(name, Raise { from: current, to: minimum });
         changed.push(setting);
     }
     Ok(changed)

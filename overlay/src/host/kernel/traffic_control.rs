@@ -19,6 +19,7 @@ use super::netlink::{Netlink, NetlinkError, failed};
 use super::nftables::text;
 use super::requests::DumpKind;
 use super::responses::{attribute, read_u32};
+use super::topology::LinkInfo;
 
 /// The tc hook of a device to which a program is attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,10 +78,9 @@ fn tc_message(device: u32, parent: TcHandle, handle: TcHandle, kind: &str) -> Tc
     message
 }
 
-/// Builds the request that adds the `clsact` qdisc, which holds filters and does not queue packets.
-fn new_clsact_qdisc(device: u32) -> RouteNetlinkMessage {
-    let handle = TcHandle::new(0xffff, 0);
-    RouteNetlinkMessage::NewQdisc(tc_message(device, TcHandle::CLSACT, handle, "clsact"))
+/// Builds the message that identifies the `clsact` qdisc, which holds filters and does not queue packets.
+fn clsact_qdisc(device: u32) -> TcMessage {
+    tc_message(device, TcHandle::CLSACT, TcHandle::new(0xffff, 0), "clsact")
 }
 
 /// Builds the message that identifies one of our BPF filters.
@@ -149,7 +149,8 @@ impl Netlink {
         slot: Slot,
         program: BorrowedFd<'_>,
     ) -> Result<(), NetlinkError> {
-        match self.send_tc_request(new_clsact_qdisc(device), NLM_F_CREATE | NLM_F_EXCL).await {
+        let qdisc = RouteNetlinkMessage::NewQdisc(clsact_qdisc(device));
+        match self.send_tc_request(qdisc, NLM_F_CREATE | NLM_F_EXCL).await {
             Err(error) if error.errno() != Some(Errno::EEXIST) => return Err(error),
             _ => {}
         }
@@ -162,6 +163,35 @@ impl Netlink {
     /// Fails if there is no filter in this slot.
     pub async fn remove_filter(&self, device: u32, hook: TcHook, slot: Slot) -> Result<(), NetlinkError> {
         self.send_tc_request(RouteNetlinkMessage::DelFilter(filter_message(device, hook, slot)), 0).await
+    }
+
+    /// Removes the filters that `link` has in `slot`, and then the `clsact` qdisc if they were its last.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects a request.
+    pub(crate) async fn remove_filters(&self, link: &LinkInfo, slot: Slot) -> Result<(), NetlinkError> {
+        if link.filters.iter().all(|(_, found)| *found != slot) {
+            return Ok(());
+        }
+
+        let removal = async {
+            let mut has_others = false;
+            for hook in TcHook::BOTH {
+                if link.filters.contains(&(hook, slot)) {
+                    self.remove_filter(link.index, hook, slot).await?;
+                }
+                has_others |= !self.filters(link.index, hook).await?.is_empty();
+            }
+            if has_others {
+                return Ok(());
+            }
+            self.send_tc_request(RouteNetlinkMessage::DelQdisc(clsact_qdisc(link.index)), 0).await
+        };
+        match removal.await {
+            // The device's container has just stopped.
+            Err(error) if error.errno() == Some(Errno::ENODEV) => Ok(()),
+            outcome => outcome,
+        }
     }
 
     /// Lists the slots of all filters on a hook, whatever their kind.

@@ -21,7 +21,7 @@ use tracing::{debug, info, warn};
 
 use super::reconciler::program::{FirewallError, find, iptables_name, run};
 use super::reconciler::{self, Installer, Outcome, OutcomeReporter, Reconcile, installer};
-use super::rules::iptables::{ChainRules, IptablesCall, RuleListing, plan_changes};
+use super::rules::iptables::{ChainRules, IptablesCall, RuleListing, plan_changes, plan_return_to_flanneld};
 use super::rules::scope::{RuleScope, ScopeChoice};
 use super::rules::table::Table;
 use super::rules::unmasqueraded::Unmasqueraded;
@@ -428,22 +428,57 @@ async fn check_chain(
         let listing = run(program, &["--wait", "-t", chain.table, "-S", chain.chain], None).await?;
         plan_changes(chain, &RuleListing::parse(&listing))
     };
-    for step in &steps {
+    apply_steps(program, [chain.table, chain.chain], &steps, log_changes).await?;
+    Ok((steps.len(), steps.iter().any(|step| !matches!(step, IptablesCall::Delete(_)))))
+}
+
+/// Removes those of the network's `iptables` rules that [flanneld does not need](plan_return_to_flanneld).
+///
+/// # Errors
+/// Fails if `iptables` fails.
+pub(crate) async fn leave_to_flanneld(network: Subnet) -> Result<(), FirewallError> {
+    let Some(program) = find(iptables_name(network.family())) else { return Ok(()) };
+    let shared_chains: [(&str, &[&str]); 3] = [
+        ("raw", &["PREROUTING"]),
+        ("filter", &["DOCKER-USER", "INPUT", "FORWARD"]),
+        ("nat", &["POSTROUTING"]),
+    ];
+    for (table, names) in shared_chains {
+        let listing = match run(&program, &["--wait", "-t", table, "-S"], None).await {
+            Err(error) if error.lacks_module() => continue,
+            listing => listing?,
+        };
+        let listing = RuleListing::parse(&listing);
+        for &chain in names {
+            let steps = plan_return_to_flanneld(network, chain, &listing);
+            apply_steps(&program, [table, chain], &steps, true).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn apply_steps(
+    program: &Path,
+    [table, chain]: [&str; 2],
+    steps: &[IptablesCall],
+    log_changes: bool,
+) -> Result<(), FirewallError> {
+    for step in steps {
         let (verb, number, rule) = match step {
             IptablesCall::Delete(rule) => ("-D", None, rule),
             IptablesCall::Append(rule) => ("-A", None, rule),
             IptablesCall::Insert(number, rule) => ("-I", Some(number.to_string()), rule),
         };
-        let command = [verb, chain.chain].into_iter().chain(number.as_deref());
+        let command = [verb, chain].into_iter().chain(number.as_deref());
         let args: Vec<&str> = command.chain(rule.split(' ')).collect();
         let name = program.file_name().unwrap_or_default().to_string_lossy();
         let line = format!("{name} {}", args.join(" "));
         if log_changes && should_log(&line) {
-            info!(table = chain.table, "{line}");
+            info!(table, "{line}");
         }
-        run(program, &[&["--wait", "-t", chain.table], args.as_slice()].concat(), None).await?;
+        run(program, &[&["--wait", "-t", table], args.as_slice()].concat(), None).await?;
     }
-    Ok((steps.len(), steps.iter().any(|step| !matches!(step, IptablesCall::Delete(_)))))
+    Ok(())
 }
 
 async fn remove_table(table: &Table) {

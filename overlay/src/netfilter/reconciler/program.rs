@@ -14,7 +14,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The reason why some or all of the firewall rules could not be installed.
 #[derive(Debug, thiserror::Error)]
-pub enum FirewallError {
+pub(crate) enum FirewallError {
     /// The program could not be started, or timed out.
     #[error("{command}: {why}")]
     Run { command: String, why: String },

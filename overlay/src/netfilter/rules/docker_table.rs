@@ -20,7 +20,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use overlay_api::host_networks::is_overlay_device;
-use overlay_types::{DeviceName, Family, Subnet};
+use overlay_types::{DeviceName, Family, Subnet, Vni};
 
 use super::rule::Rule;
 use super::table::{Chain, Table, nft_rules};
@@ -108,7 +108,12 @@ pub(crate) fn table(wanted: &FirewallConfig, mark: Option<Mark>) -> Table {
             chains.push(chain("bridges", -150, bridges, format!("{to_another} meta mark set {marked}")));
         }
     }
-    Table { family, name: format!("overlayd-docker-{vni}"), chains }
+    Table { family, name: name(vni), chains }
+}
+
+/// Returns the name of our table.
+pub(crate) fn name(vni: Vni) -> String {
+    format!("overlayd-docker-{vni}")
 }
 
 /// Returns the name and priority of the chains around dockerd's `raw` chain, each with the statement that

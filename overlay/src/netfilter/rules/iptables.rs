@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use overlay_types::Subnet;
 
-use super::scope::{belongs_to_network, is_ingress_rule};
+use super::scope::{belongs_to_network, flannels_equivalent, has_owner_comment, is_ingress_rule};
 
 /// The maximum depth of jumps between chains. The kernel allows 16 levels and no loops.
 const MAX_JUMP_DEPTH: u8 = 16;
@@ -298,6 +298,40 @@ pub(crate) fn plan_changes(chain: &ChainRules, listing: &RuleListing<'_>) -> Vec
     }
     // Delete stale rules last, when their replacements exist, so that no packet is dropped in between.
     steps.extend(deletions(listed.iter().copied().filter(|rule| is_stale(rule)).collect()));
+    steps
+}
+
+/// Returns the `iptables` calls that remove our commented rules from a chain, without a moment in which the
+/// containers' packets are treated otherwise than with flanneld.
+///
+/// A rule that flannel has too is replaced by flannel's. The rules that let the overlay's packets past
+/// dockerd's drops stay, because flanneld has none.
+pub(crate) fn plan_return_to_flanneld(
+    network: Subnet,
+    chain: &str,
+    listing: &RuleListing<'_>,
+) -> Vec<IptablesCall> {
+    let listed = listing.rules(chain);
+    let passes_dockerd = |rule: &str| {
+        matches!(chain, "DOCKER-USER" | "PREROUTING") && rule.contains(" -i ") && rule.ends_with("-j ACCEPT")
+    };
+
+    let mut steps = Vec::new();
+    let mut removed = Vec::new();
+    for (index, &rule) in listed.iter().enumerate() {
+        if !has_owner_comment(network, rule) || passes_dockerd(rule) {
+            continue;
+        }
+        if let Some(flannels) = flannels_equivalent(network, rule)
+            && !listed.contains(&flannels.as_str())
+        {
+            // Each earlier step has moved this rule down by one.
+            let position = index + steps.len() + 1;
+            steps.push(IptablesCall::Insert(position, flannels));
+        }
+        removed.push(rule);
+    }
+    steps.extend(deletions(removed));
     steps
 }
 

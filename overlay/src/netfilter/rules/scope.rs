@@ -164,7 +164,7 @@ pub(super) fn owner_comment(network: Subnet) -> String {
     format!("overlayd-{network}").replace(['.', ':', '/'], "-")
 }
 
-fn has_owner_comment(network: Subnet, rule: &str) -> bool {
+pub(super) fn has_owner_comment(network: Subnet, rule: &str) -> bool {
     rule.contains(&format!(" --comment {} -j ", owner_comment(network)))
 }
 
@@ -173,12 +173,24 @@ fn has_owner_comment(network: Subnet, rule: &str) -> bool {
 pub(super) fn belongs_to_network(network: Subnet, rule: &str) -> bool {
     // flannel 0.11 to 0.16 has the rules of 0.10 with this option.
     let rule = rule.strip_suffix(" --random-fully").unwrap_or(rule);
+    has_owner_comment(network, rule) || is_flannels(network, rule)
+}
+
+/// Returns whether flannel 0.10 has this rule, for any subnet of the network.
+fn is_flannels(network: Subnet, rule: &str) -> bool {
     let mut named = rule.split(' ').filter_map(|word| word.parse().ok());
-    let is_flannels = |subnet| {
+    let has_rule = |subnet| {
         network.contains_subnet(subnet)
             && flannel_rules(network, subnet).any(|known| known.for_iptables() == rule)
     };
-    has_owner_comment(network, rule) || named.any(is_flannels)
+    named.any(has_rule)
+}
+
+/// Returns flannel's equivalent of one of our commented rules, if it has one.
+pub(super) fn flannels_equivalent(network: Subnet, rule: &str) -> Option<String> {
+    let comment = format!(" -m comment --comment {}", owner_comment(network));
+    let plain = rule.replace(&comment, "").replace(" --random-fully", "");
+    is_flannels(network, &plain).then_some(plain)
 }
 
 /// Returns whether a rule is one of [`FirewallConfig::ingress_rules`] for this network, whichever subnet and

@@ -20,7 +20,7 @@ mod resets;
 
 pub(super) use self::departures::{Leases, release_departed};
 pub(super) use self::policy::TimeoutPolicy;
-pub use self::policy::restore_timeouts;
+pub(crate) use self::policy::restore_conntrack;
 pub(super) use self::resets::ResetHandler;
 
 use super::FamilyConfig;

@@ -15,6 +15,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -33,6 +34,7 @@ use crate::host::kernel::nftables::table::{Element, Hook, NetlinkTable, SetKind,
 use crate::host::kernel::nftables::{TIMEOUTS, means_no_nftables};
 use crate::host::kernel::rule_effects::{self, RuleEffects};
 use crate::host::kernel::sysctl::{self, RAISED_TIMEOUTS, TcpTimeouts, Timeout};
+use crate::host::kernel::sysctl_record;
 use crate::problem::{log_info, log_warn};
 
 const POLICY: &str = "host";
@@ -356,11 +358,29 @@ fn extend_short_entries(selection: &Selection, own: &TcpTimeouts) -> io::Result<
     tcp::set_timeout(&keys, own[&Timeout::Established])
 }
 
-/// Resets conntrack's timeouts and removes the policy, for a host that leaves the network.
+/// Gives conntrack the host's own settings back and removes the policy, without harm to the open connections.
 ///
 /// # Errors
-/// Fails if a sysctl cannot be written, or a table cannot be deleted.
-pub fn restore_timeouts() -> io::Result<()> {
-    sysctl::reset_tcp_timeouts()?;
-    Family::ALL.into_iter().try_for_each(|family| NetlinkTable::remove_named(family, TIMEOUTS.to_owned()))
+/// Fails if the kernel refuses a change.
+pub(crate) fn restore_conntrack(subnet_file: &Path) -> io::Result<()> {
+    let record = sysctl_record::read(subnet_file);
+    let listed = Family::ALL
+        .into_iter()
+        .find_map(|family| NetlinkTable::open(family, TIMEOUTS.to_owned()).ok()?.timeout_policy().ok()?);
+
+    // Without either of them, it is the administrator who has raised the timeouts.
+    let has_left_traces = listed.is_some() || !record.is_empty();
+    if has_left_traces
+        && sysctl::are_tcp_timeouts_raised()
+        && let Some(sysctls) = sysctl::tcp_timeouts()
+    {
+        tcp::forget_windows()?;
+        sysctl::reset_tcp_timeouts(&own_timeouts(&sysctls, listed.as_ref(), None))?;
+    }
+    sysctl::undo(&record)?;
+
+    for family in Family::ALL {
+        NetlinkTable::remove_named(family, TIMEOUTS.to_owned())?;
+    }
+    sysctl_record::remove(subnet_file)
 }

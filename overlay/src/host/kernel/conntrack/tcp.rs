@@ -1,4 +1,4 @@
-//! Reads conntrack's entries for TCP connections, and changes their timeouts.
+//! Reads conntrack's entries for TCP connections, and changes their timeouts and flags.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,12 +7,12 @@ use netlink_sys::Socket;
 use overlay_types::{Family, Subnet};
 
 use super::{
-    CHANGE, CLOSE, ESTABLISHED, HAS_SEEN_REPLY, LIST, ORIGINAL, REPLY, STATUS, TIMEOUT, message, parse_tuple,
-    send, tcp_state, tuple,
+    CHANGE, CLOSE, ESTABLISHED, HAS_SEEN_REPLY, LIBERAL, LIST, ORIGINAL, REPLY, STATE, STATUS, TIMEOUT,
+    message, parse_tuple, send, tcp_state, tuple,
 };
 use crate::host::kernel::bulk::{REQUEST_ACK, query};
 use crate::host::kernel::nftables::PROTOCOL;
-use crate::host::kernel::nftables::batch::{attribute, number};
+use crate::host::kernel::nftables::batch::{attribute, nested, number};
 use crate::host::kernel::requests::family_code;
 use crate::host::kernel::responses;
 
@@ -107,6 +107,27 @@ pub(crate) fn set_timeout(keys: &[Key], seconds: u32) -> io::Result<()> {
         message(CHANGE, client.ip(), &[identify(key.ends[0], key.zone), number(TIMEOUT, seconds)])
     };
     send(&keys.iter().map(request).collect::<Vec<_>>())
+}
+
+/// Makes the current entries independent of the sysctls that the eBPF fast path raises. Each accepts packets
+/// outside its window from now on, and forgets which data it has seen acknowledged. Once packets have
+/// bypassed an entry, conntrack may never learn that again.
+///
+/// # Errors
+/// Fails if the entries cannot be listed, or the requests cannot be sent.
+pub(crate) fn forget_windows() -> io::Result<()> {
+    /// `IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED` and `IP_CT_TCP_FLAG_MAXACK_SET`.
+    const FORGOTTEN: u8 = 0x10 | 0x20;
+
+    // The flags of each direction are followed by their mask.
+    let flags = [4, 5].map(|direction| attribute(direction, &[LIBERAL, LIBERAL | FORGOTTEN]));
+    let change = nested(STATE, &[nested(1, &flags)]);
+    let request = |entry: &[u8]| {
+        let key = tcp_state(entry).and(parse_key(entry))?;
+        let [client, _] = key.ends[0];
+        Some(message(CHANGE, client.ip(), &[identify(key.ends[0], key.zone), change.clone()]))
+    };
+    send(&query(&Socket::new(PROTOCOL)?, LIST, 0, &[], request)?)
 }
 
 /// Encodes the attributes that select an entry.

@@ -71,6 +71,13 @@ pub(crate) fn tables(socket: &Socket) -> io::Result<Vec<Table>> {
     }))
 }
 
+/// Lists overlayd's own tables, without their contents.
+pub(crate) fn own_tables() -> io::Result<Vec<Table>> {
+    let mut tables = empty_without_nftables(Socket::new(PROTOCOL).and_then(|socket| tables(&socket)))?;
+    tables.retain(|table| table.name.starts_with(OWN_TABLES));
+    Ok(tables)
+}
+
 /// Passes each rule to `select`, with the names of its family, table and chain, and keeps only the results.
 /// `path` names a table, a table and a chain, or nothing. The family 0 stands for all families.
 pub(crate) fn rules<T>(
