@@ -1,6 +1,7 @@
 //! A differential test of the eBPF fast path. Two networks, one with `-datapath=kernel` and one with the fast
 //! path, get the same random mixture of firewall rules, qdiscs, filters, offloads and routes, and the same
-//! traffic. The same packets must arrive in both. `WEFT_FAULT_SEED` seeds the mixtures.
+//! traffic. The same packets must arrive in both, and observers such as captures must count as many.
+//! `WEFT_FAULT_SEED` seeds the mixtures.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -21,6 +22,8 @@ use weft_tests::testbed::{A, B, HOST_GW, KERNEL, RUST, VXLAN};
 use weft_tests::trips::{CHECKSUM_AT_SOURCE, CHECKSUM_ON_ARRIVAL, Family, Trip, Trips, with_both_families};
 use weft_tests::wait::{SOON, wait_for};
 
+use crate::fast_path_observers::{Kind, Observer};
+
 /// The number of changes in each mixture. The empty mixture uses the fast path whatever the seed.
 const MIXTURES: [usize; 5] = [0, 3, 4, 6, 8];
 /// The number of datagrams compared per flow. Sending them takes over a second, so each flow is revalidated.
@@ -31,17 +34,32 @@ const SIZES: [usize; 5] = [300, 1, 64, 701, 1350];
 
 #[test]
 fn fast_path_matches_the_kernel_with_vxlan() -> Result<()> {
-    compare(0, VXLAN, Ipv6::InOverlay)
+    compare(
+        0,
+        VXLAN,
+        Ipv6::InOverlay,
+        &[Kind::Capture(Some("docker0")), Kind::NftablesRule, Kind::ClassOfBridge("flannel.1")],
+    )
 }
 
 #[test]
 fn fast_path_matches_the_kernel_with_host_gw() -> Result<()> {
-    compare(2, HOST_GW, Ipv6::InOverlay)
+    compare(
+        2,
+        HOST_GW,
+        Ipv6::InOverlay,
+        &[Kind::CaptureOnPort, Kind::ConntrackAccounting, Kind::ClassOfBridge("eth0")],
+    )
 }
 
 #[test]
 fn fast_path_matches_the_kernel_with_ipv6_outside_the_overlay() -> Result<()> {
-    compare(3, VXLAN, Ipv6::Outside)
+    compare(
+        3,
+        VXLAN,
+        Ipv6::Outside,
+        &[Kind::Capture(None), Kind::Capture(Some("flannel.1")), Kind::IptablesRule],
+    )
 }
 
 /// Where the containers get their IPv6 addresses from.
@@ -51,7 +69,8 @@ enum Ipv6 {
     Outside,
 }
 
-fn compare(test: u64, backend: &str, ipv6: Ipv6) -> Result<()> {
+/// Tries the [`MIXTURES`], and then a small mixture beside each kind of observer.
+fn compare(test: u64, backend: &str, ipv6: Ipv6, observed: &[Kind]) -> Result<()> {
     let seed: u64 = std::env::var("WEFT_FAULT_SEED").map_or(Ok(1), |text| text.parse())?;
     let fabrics = [Fabric::new(&HOSTS[..2])?, Fabric::new(&HOSTS[..2])?];
     // The source ports of masqueraded flows are compared too.
@@ -67,15 +86,26 @@ fn compare(test: u64, backend: &str, ipv6: Ipv6) -> Result<()> {
     networks.iter().try_for_each(pin_neighbours)?;
     let mut rng = Rng::new(seed ^ (test << 56));
     let mut fast_path_counts = Vec::new();
-    for count in MIXTURES {
+    let beside_observers = observed.iter().map(|kind| (1, Some(*kind)));
+    for (count, kind) in MIXTURES.map(|count| (count, None)).into_iter().chain(beside_observers) {
+        let mut observers = Vec::new();
+        if let Some(kind) = kind {
+            for trips in &networks {
+                observers.push(Observer::start(kind, trips.host(), &trips.testbed.containers[A].port())?);
+            }
+        }
+
         let mixture_seed = rng.below(u64::MAX);
         let changes =
             networks.each_ref().map(|trips| mixture(trips, backend, ipv6, Rng::new(mixture_seed), count));
         let scripts: Vec<_> =
             changes[1].iter().map(|(ns, [add, _])| format!("{}: {add}", ns.name())).collect();
-        let count = try_mixture(&networks, &spares[1], &changes.concat(), &mut rng);
+        let count = try_mixture(&networks, &spares[1], &changes.concat(), &mut observers, &mut rng);
+        observers.into_iter().try_for_each(Observer::stop)?;
         fast_path_counts
-            .push(count.with_context(|| format!("WEFT_FAULT_SEED={seed}, with\n{}", scripts.join("\n")))?);
+            .push(count.with_context(|| {
+                format!("WEFT_FAULT_SEED={seed}, {kind:?}, with\n{}", scripts.join("\n"))
+            })?);
     }
     eprintln!("packets on the fast path in each mixture: {fast_path_counts:?}");
     ensure!(
@@ -136,12 +166,13 @@ fn catch_up(trips: &Trips<'_>, spares: &[Container], meanwhile: impl FnOnce() ->
     })
 }
 
-/// Applies `changes`, compares what arrives in the two networks, and undoes the changes. Returns how many
-/// packets took the fast path.
+/// Applies `changes`, compares what arrives in the two networks, and undoes the changes. `observers` has
+/// one for each network, or none. Returns how many packets took the fast path.
 fn try_mixture(
     networks: &[Trips<'_>; 2],
     spares: &[Container],
     changes: &[Change<'_>],
+    observers: &mut [Observer<'_>],
     rng: &mut Rng,
 ) -> Result<u64> {
     let mut flows = Vec::new();
@@ -161,6 +192,8 @@ fn try_mixture(
         catch_up(&networks[1], spares, || for_a_second(&mut run_half))?;
     }
 
+    let mut read_observers = || observers.iter_mut().map(Observer::packets).collect::<Result<Vec<u64>>>();
+    let observed_before = read_observers()?;
     let counts = counts_during(&networks[1].directions(Trip::Direct), || {
         for (round, bytes) in (1..=ROUNDS).zip(SIZES.iter().cycle()) {
             let mut datagram = vec![if round % 7 == 0 { payload_filter::BANNED } else { round }; *bytes];
@@ -170,6 +203,17 @@ fn try_mixture(
         }
         Ok(())
     })?;
+    let observed = read_observers()?;
+    if let ([kernel_before, rust_before], [kernel, rust]) = (&observed_before[..], &observed[..]) {
+        let [kernel, rust] = [kernel.saturating_sub(*kernel_before), rust.saturating_sub(*rust_before)];
+        eprintln!("an observer has counted {kernel} packets with kernel, and {rust} with rust");
+        // A few packets are in flight, or belong to overlayd's probes.
+        ensure!(
+            rust + u64::from(ROUNDS) / 2 >= kernel * 95 / 100,
+            "{rust} of {kernel} packets were observed"
+        );
+    }
+
     for [kernel, rust] in &mut flows {
         wait_for(&format!("the same datagrams of {}", rust.name), SOON, || {
             kernel.receive().and(rust.receive())?;

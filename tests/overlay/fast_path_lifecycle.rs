@@ -11,7 +11,7 @@ use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 use weft_tests::command;
 use weft_tests::fabric::{Fabric, HOSTS};
-use weft_tests::fast_path::has_programs;
+use weft_tests::fast_path::{add_witness, has_programs};
 use weft_tests::flows::connection::Connection;
 use weft_tests::flows::stamped::{FlowOptions, SAMPLE_SIZE, StampedFlow, wait_for_arrivals};
 use weft_tests::nodes::Node;
@@ -24,20 +24,11 @@ use weft_tests::wait::{SOON, wait_for};
 /// with the kernel's clock, and the test checks only later packets.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Adds an nftables counter for the datagrams that the host forwards. Without a verdict, the rule would keep
-/// them on the slow path.
-fn count_forwarded(host: &Namespace) -> Result<()> {
-    host.nft(
-        "table inet seen { chain forward { type filter hook forward priority -10; meta l4proto udp \
-         counter accept; }; }",
-    )
-}
-
-/// Checks, with the counter of [`count_forwarded`], that the flows take the slow path.
+/// Checks, with the counter of [`add_witness`], that the flows take the slow path.
 fn check_slow_path(host: &Namespace, flows: &[StampedFlow]) -> Result<()> {
-    let before = host.nft_packet_count("inet seen")?;
+    let before = host.nft_packet_count("inet witness")?;
     wait_for_arrivals(flows)?;
-    let seen = host.nft_packet_count("inet seen")? - before;
+    let seen = host.nft_packet_count("inet witness")? - before;
     let sent = flows.len() * SAMPLE_SIZE;
     ensure!(seen >= sent, "the host's rules have seen {seen} of {sent} datagrams");
     Ok(())
@@ -58,7 +49,7 @@ fn nothing_is_lost(backend: &str) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut testbed = Testbed::with_docker(&fabric, backend, &[RUST, RUST])?;
     let host = &fabric.hosts[A].ns;
-    count_forwarded(host)?;
+    add_witness(host, "meta l4proto udp")?;
     let connection = Connection::open(testbed.path(A, B))?;
     let flows = testbed.flows_on_the_fast_path(FlowOptions::default())?;
     let [stop, kill, start, freeze, thaw]: [Step; 5] = [
@@ -102,7 +93,7 @@ fn restart_without_the_fast_path_detaches_its_programs() -> Result<()> {
     let mut testbed = Testbed::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     let host = &fabric.hosts[A].ns;
     let port = testbed.containers[A].port();
-    count_forwarded(host)?;
+    add_witness(host, "meta l4proto udp")?;
     let flows = testbed.flows_on_the_fast_path(FlowOptions::default())?;
     for flags in [&["-datapath=rust", "-datapath-fast-path=false"], KERNEL] {
         for device in [&port, "eth0"] {

@@ -25,6 +25,7 @@ mod fast_path_devices;
 mod fast_path_external;
 mod fast_path_kube_proxy;
 mod fast_path_lifecycle;
+mod fast_path_observers;
 mod fast_path_ports;
 mod fast_path_rules;
 mod fast_path_services;

@@ -13,7 +13,7 @@ use overlay_api::containers::{List, Runtime, Text};
 use overlay_types::{Family, Subnet};
 use serde_json::{Value, json};
 use weft_tests::fabric::{Container, Fabric, HOSTS, NIC_LIKE_OFFLOADS, ROUTER};
-use weft_tests::fast_path::{sent_by, through};
+use weft_tests::fast_path::{add_witness, sent_by, through};
 use weft_tests::flows::connection::Connection;
 use weft_tests::flows::{Path, Ports, check_no_checksum_errors};
 use weft_tests::nodes::{Node, Overlay};
@@ -692,16 +692,15 @@ fn check_transit_on_the_slow_path(backend: &str) -> Result<()> {
     fixture.wait_for_rules(&[FAR])?;
 
     // These packets pass no container of the first host, so its status does not count them.
-    let rules = "table inet slow { chain c { type filter hook forward priority 0; counter accept; }; }";
-    fabric.hosts.iter().try_for_each(|host| host.ns.nft(rules))?;
+    fabric.hosts.iter().try_for_each(|host| add_witness(&host.ns, ""))?;
 
     for (target, _) in published()? {
         let path = Path { from: &fabric.outside, to: fixture.ns(FAR), address: fixture.address(FAR, target) };
         let connection = Connection::at(path, Ports { listening: 9000, dialled: Some(target), source: 0 })?;
         for host in &fabric.hosts {
-            let before = host.ns.nft_packet_count("inet slow")?;
+            let before = host.ns.nft_packet_count("inet witness")?;
             [1, 64, 1301, 100_000].repeat(25).into_iter().try_for_each(|bytes| connection.exchange(bytes))?;
-            let forwarded = host.ns.nft_packet_count("inet slow")? - before;
+            let forwarded = host.ns.nft_packet_count("inet witness")? - before;
             ensure!(
                 forwarded >= 200,
                 "{} saw {forwarded} packets of 100 exchanges with {target}",

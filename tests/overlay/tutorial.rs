@@ -11,6 +11,7 @@
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Server;
 use weft_tests::fabric::{Container, Fabric};
+use weft_tests::fast_path::add_witness;
 use weft_tests::flannel;
 use weft_tests::flows::Path;
 use weft_tests::flows::connection::Connection;
@@ -44,13 +45,9 @@ fn every_step_of_the_guide_works() -> Result<()> {
 fn packets_take_the_fast_path(setup: &TutorialHosts<'_>, [from, to]: &[Container; 2]) -> Result<()> {
     const ROUND_TRIPS: usize = 500;
     let hosts = &setup.hosts[1..];
-    // A rule that only counts would turn the fast path off.
-    for host in hosts {
-        let chain = "chain c { type filter hook forward priority -1; counter accept; }";
-        host.host.ns.nft(&format!("table ip witness {{ {chain}; }}"))?;
-    }
+    hosts.iter().try_for_each(|host| add_witness(&host.host.ns, ""))?;
     let forwarded =
-        || hosts.iter().map(|host| host.host.ns.nft_packet_count("ip witness")).sum::<Result<usize>>();
+        || hosts.iter().map(|host| host.host.ns.nft_packet_count("inet witness")).sum::<Result<usize>>();
 
     let connection = Connection::open(Path { from: &from.ns, to: &to.ns, address: to.address.into() })?;
     wait_for("packets to bypass the firewall", SOON, || {

@@ -37,6 +37,18 @@ pub fn for_a_second(mut traffic: impl FnMut() -> Result<()>) -> Result<()> {
     }
 }
 
+/// Adds the table `inet witness`, which counts the forwarded packets that match `condition` and take the slow
+/// path. Its chain also has a rule that drops, because one that only counts would turn the fast path off.
+///
+/// # Errors
+/// Fails if `nft` fails.
+pub fn add_witness(host: &Namespace, condition: &str) -> Result<()> {
+    host.nft(&format!(
+        "table inet witness {{ chain c {{ type filter hook forward priority -10; ip saddr 192.0.2.1 drop; \
+         {condition} counter accept; }}; }}"
+    ))
+}
+
 /// One direction of traffic through one host, which has its own packet counters.
 #[derive(Debug, Clone, Copy)]
 pub struct HostDirection<'a> {

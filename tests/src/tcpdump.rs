@@ -26,6 +26,8 @@ impl PacketCapture {
         let mut command = ns.command(programs::tool("tcpdump")?)?;
         // Without immediate mode, a capture that is stopped misses the packets of its last second.
         command.arg("--immediate-mode");
+        // That mode gives each packet a slot of this size in the buffer, which a burst would otherwise fill.
+        command.args(["-s", "2000"]);
         command.args(["-n", "-e", "-l", "-c", &count.to_string(), "-i", device, filter]);
         let mut process = Process::spawn("tcpdump", command, &dir.path().join("log"))?;
         process.wait_for_log("listening on", TIMEOUT)?;

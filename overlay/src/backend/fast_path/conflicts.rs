@@ -26,6 +26,8 @@ pub(super) struct ForeignConfig {
     /// The name of a disabled offload, by device index.
     pub(super) offloads_off: BTreeMap<u32, &'static str>,
     pub(super) rules: RuleEffects,
+    /// The program that captures packets, by device index. A capture on all devices has the index 0.
+    pub(super) captures: BTreeMap<u32, String>,
 }
 
 /// A feature of a device that must see every packet, so that bypassing the device would break it.
@@ -60,6 +62,12 @@ impl Conflict {
 }
 
 impl ForeignConfig {
+    /// Describes the capture on the device with this index and name, if there is one.
+    pub(super) fn capture_on(&self, index: u32, name: &str) -> Option<String> {
+        let program = self.captures.get(&index)?;
+        Some(format!("a capture is open on {name}, {program}: see `ss -0p`"))
+    }
+
     /// Returns the features that the device has beyond the kernel's defaults. `lower` are the devices to
     /// which it passes packets. GSO limits that it has inherited from them are not conflicts.
     pub(super) fn conflicts(&self, device: &LinkInfo, lower: &[&LinkInfo]) -> Vec<Conflict> {

@@ -5,6 +5,7 @@
 //!
 //! | file | purpose |
 //! |---|---|
+//! | `captures` | follows the packet captures of other programs |
 //! | `conflicts` | detects device settings and firewall rules that must not be bypassed |
 //! | `firewall` | finds the firewall rules that need every packet |
 //! | `permission` | decides from those rules which traffic may use the fast path |
@@ -15,6 +16,7 @@
 //! | `flow_cache` | measures how full the flow cache is |
 //! | `switch` | turns the fast path on and off, and reports its status |
 
+mod captures;
 mod conflicts;
 mod firewall;
 mod flow_cache;

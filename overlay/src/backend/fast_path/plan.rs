@@ -12,6 +12,7 @@ use overlay_datapath::kernel::fast_path::Program;
 
 use super::FamilyConfig;
 use super::conflicts::{Conflict, ForeignConfig};
+use crate::host::kernel::captures::CaptureSocket;
 use crate::host::kernel::topology::LinkInfo;
 use crate::host::kernel::traffic_control::TcHook;
 
@@ -62,13 +63,17 @@ pub(super) struct AttachPlan {
     pub(super) needs_route: bool,
     /// The reason why the fast path must be off entirely.
     pub(super) blocker: Option<String>,
+    /// The capture that needs all packets on the slow path. The programs stay attached, because most captures
+    /// are short.
+    pub(super) capture: Option<String>,
     /// The reasons why parts of the fast path are unavailable.
     pub(super) limitations: BTreeSet<String>,
 }
 
 impl AttachPlan {
     pub(super) fn new(devices: &[LinkInfo], inputs: &PlanInputs<'_>) -> Self {
-        let mut plan = Self::default();
+        let capture = inputs.foreign.capture_on(CaptureSocket::ALL_DEVICES, "all devices");
+        let mut plan = Self { capture, ..Self::default() };
         let named = |name: &str| devices.iter().find(|device| device.name == name);
         let is_ours = |bridge: &&LinkInfo| {
             let has_containers_of = |config: &FamilyConfig| {
@@ -86,6 +91,9 @@ impl AttachPlan {
             let ports: Vec<_> = devices.iter().filter(|port| port.master == Some(bridge.index)).collect();
             if let Some(conflict) = inputs.foreign.conflicts(bridge, &ports).first() {
                 plan.blocker = Some(format!("{} has {}", bridge.name, conflict.describe(&bridge.name)));
+            }
+            if let Some(capture) = inputs.foreign.capture_on(bridge.index, &bridge.name) {
+                plan.capture = Some(capture);
             }
             for port in ports {
                 plan.add_port(port, inputs);
@@ -120,6 +128,8 @@ impl AttachPlan {
                 device.name,
                 conflict.describe(&device.name)
             ));
+        } else if let Some(capture) = foreign.capture_on(device.index, &device.name) {
+            self.limitations.insert(format!("packets cannot bypass {}, because {capture}", device.name));
         } else {
             self.tunnel_device = Some(device.index);
         }
@@ -155,7 +165,12 @@ impl AttachPlan {
         let mode = if inputs.has_tcx { AttachMode::Tcx } else { AttachMode::Filter };
         // Older kernels omit packets delivered with `bpf_redirect_peer` from the container's counters, which
         // `docker stats` shows.
-        let may_skip_port = is_container && inputs.has_tcx && conflicts.is_empty();
+        let mut may_skip_port = is_container && inputs.has_tcx && conflicts.is_empty();
+        // A capture at the port sees all packets that do not skip it.
+        if let Some(capture) = inputs.foreign.capture_on(port.index, &port.name) {
+            self.limitations.insert(format!("packets cannot bypass {}, because {capture}", port.name));
+            may_skip_port = false;
+        }
         let egress = if may_skip_port { Program::ToContainer } else { Program::ToPort };
         self.programs.insert((port.index, TcHook::Ingress), (Program::FromContainer, mode));
         self.programs.insert((port.index, TcHook::Egress), (egress, mode));
@@ -189,6 +204,12 @@ impl AttachPlan {
         {
             self.limitations
                 .insert(format!("packets are not redirected to {name}, which has {}", chain.describe(name)));
+        } else if device.classifies_by_input {
+            // A redirected packet has arrived on its container's port instead of the bridge.
+            self.limitations.insert(format!(
+                "packets are not redirected to {name}, which has a tc filter that matches the incoming \
+                 device: see `tc filter show dev {name}`"
+            ));
         } else {
             self.programs.insert((device.index, TcHook::Egress), (egress, mode));
         }

@@ -220,3 +220,27 @@ fn tc_filters_wait_for_the_container_and_avoid_an_ingress_qdisc() {
     assert_eq!(programs_at(&running, UPLINK), [None, None]);
     assert_eq!(programs_at(&running, PORT)[1], Some((Program::ToPort, AttachMode::Filter)));
 }
+
+#[test]
+fn capture_changes_only_what_would_hide_packets_from_it() {
+    let captured = |device: usize| {
+        // The index 0 stands for all devices, so the devices get other indexes.
+        let foreign = ForeignConfig {
+            captures: [(u32::try_from(device).unwrap() + 100, "by tcpdump".to_owned())].into(),
+            ..ForeignConfig::default()
+        };
+        plan_for(true, &foreign, |devices| {
+            for device in devices {
+                device.index += 100;
+                device.master = device.master.map(|master| master + 100);
+            }
+        })
+    };
+    let other_bridge = captured(5);
+    assert!(other_bridge.capture.is_none() && other_bridge.limitations.is_empty(), "{other_bridge:?}");
+    assert_eq!(captured(UPLINK), other_bridge);
+    assert_eq!(captured(BRIDGE).capture.unwrap(), "a capture is open on docker0, by tcpdump: see `ss -0p`");
+    assert_eq!(captured(BRIDGE).programs, other_bridge.programs);
+    assert_eq!(captured(DEVICE).tunnel_device, None);
+    assert_eq!(programs_at(&captured(PORT), PORT + 100)[1], Some((Program::ToPort, AttachMode::Tcx)));
+}

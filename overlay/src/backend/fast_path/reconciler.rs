@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 
 use super::FamilyConfig;
+use super::captures::Captures;
 use super::conflicts::ForeignConfig;
 use super::firewall::{self, Traffic};
 use super::permission::{Permission, RULES_ARE_CHANGING};
@@ -60,6 +61,7 @@ type Attachment = (Program, Option<OwnedFd>);
 #[derive(Default)]
 pub(super) struct PolledState {
     foreign: ForeignConfig,
+    captures: Captures,
     /// The devices that are checked for other programs' TCX links.
     devices: Vec<u32>,
     /// The generation of the rules that were read last, and when they may be read again.
@@ -128,30 +130,37 @@ impl Reconciler {
         }
     }
 
-    /// Polls for other programs' TCX links and for firewall rules. Returns whether either has changed.
+    /// Polls for other programs' TCX links, captures and firewall rules. Returns whether any has changed.
     async fn poll(&mut self) -> io::Result<bool> {
         let points = self.polled.devices.iter().flat_map(|device| TcHook::BOTH.map(|hook| (*device, hook)));
         let is_ours = |point| matches!(self.attached.get(&point), Some((_, Some(_))));
         // Pair each attach point with the number of our own TCX links there.
         let ours: Vec<_> = points.map(|point| (point, u32::from(is_ours(point)))).collect();
+        let mut captures = std::mem::take(&mut self.polled.captures);
         // These queries block while any device is being reconfigured.
         let query = spawn_blocking(move || {
+            captures.refresh();
             let has_foreign_link = |((device, hook), ours): &((u32, TcHook), u32)| {
                 count_tcx_programs(*device, *hook == TcHook::Egress) > Some(*ours)
             };
             (
                 ours.into_iter().filter(has_foreign_link).map(|(point, _)| point).collect(),
+                captures,
                 rule_effects::generation(),
             )
         });
-        let (tcx_links, generation): (BTreeSet<_>, _) = query.await?;
-
-        let mut has_changed = self.polled.foreign.tcx_links != tcx_links;
-        self.polled.foreign.tcx_links = tcx_links;
+        let (tcx_links, captures, generation): (BTreeSet<_>, _, _) = query.await?;
+        let foreign = &mut self.polled.foreign;
+        let capturing = captures.by_device();
+        let mut has_changed = foreign.tcx_links != tcx_links || foreign.captures != capturing;
+        foreign.tcx_links = tcx_links;
+        foreign.captures = capturing;
+        self.polled.captures = captures;
 
         let before = self.permission.clone();
         let legacy_table = |config: &FamilyConfig| firewall::legacy_table(config.network.family());
         self.permission.legacy_table = self.families.iter().find_map(legacy_table);
+        self.permission.has_accounting = sysctl::has_conntrack_accounting();
 
         // A host without nftables has no generation either.
         self.polled.are_rules_current = generation == self.polled.generation && before.unsafe_rules.is_some();
@@ -359,6 +368,7 @@ impl Reconciler {
     /// Publishes the current settings to the programs and to the status report. This is also the heartbeat.
     fn publish(&mut self) {
         let mut limitations: Vec<String> = self.plan.limitations.iter().cloned().collect();
+        limitations.extend(self.polled.captures.failure.clone());
         let mut protocols = self.enable_protocols(&mut limitations);
         if !self.is_requested
             && let Some(blocker) = self.plan.blocker.clone()
@@ -368,8 +378,9 @@ impl Reconciler {
             return;
         }
 
-        let is_on = self.plan.blocker.is_none();
-        let mut reason = self.plan.blocker.clone().unwrap_or_else(|| limitations.join("; "));
+        let obstacle = self.plan.blocker.as_ref().or(self.plan.capture.as_ref()).cloned();
+        let is_on = obstacle.is_none();
+        let mut reason = obstacle.unwrap_or_else(|| limitations.join("; "));
         self.log_change(is_on, &reason);
         // This is not logged, because kube-proxy changes the rules all the time.
         if is_on && !self.polled.are_rules_current {

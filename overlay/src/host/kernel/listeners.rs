@@ -20,7 +20,7 @@ use super::bulk::{REQUEST_DUMP, request, send_query};
 use super::requests::family_code;
 use super::responses::attribute;
 
-const SOCK_DIAG_BY_FAMILY: u16 = 20;
+pub(super) const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_CGROUP_ID: u16 = 21;
 /// The offset of `sdiag_protocol` in a request.
 const PROTOCOL_OFFSET: usize = 17;

@@ -9,6 +9,7 @@
 //! | [`host`], [`arp`], [`neighbours`] | the host's own networks and addresses |
 //! | [`bridge`], [`cni_bridge`], [`topology`], [`device_counts`], [`stale_neighbours`] | the containers' bridges and ports |
 //! | [`traffic_control`], [`conntrack`], [`tcp_sockets`], [`offloads`], [`rule_effects`] | support for the eBPF fast path |
+//! | [`captures`], [`packet_filter`], [`ipsets`] | the programs and sets that observe packets |
 //! | [`nftables`], [`probe_table`], [`trace`] | nftables access, and tracing which rule drops a probe |
 //! | [`bridge_endpoints`], [`packet_queue`], [`container_sockets`] | support for network isolation |
 //! | [`service_routes`], [`listeners`], [`challenge`] | support for service addresses and published ports |
@@ -20,6 +21,7 @@ pub(crate) mod arp;
 pub(crate) mod bridge;
 pub(crate) mod bridge_endpoints;
 mod bulk;
+pub(crate) mod captures;
 pub(crate) mod challenge;
 pub(crate) mod cni_bridge;
 pub(crate) mod conntrack;
@@ -28,6 +30,7 @@ mod decode;
 pub(crate) mod device_counts;
 mod host;
 pub(crate) mod icmp;
+mod ipsets;
 pub(crate) mod listeners;
 pub(crate) mod neighbours;
 pub(crate) mod netlink;
@@ -35,6 +38,7 @@ pub(crate) mod nftables;
 pub(crate) mod notifications;
 pub(crate) mod offloads;
 pub(crate) mod own_routes;
+mod packet_filter;
 pub(crate) mod packet_queue;
 pub(crate) mod probe_table;
 mod requests;

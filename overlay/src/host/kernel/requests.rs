@@ -28,6 +28,7 @@ const NEW_NEXT_HOP: u16 = 104;
 const DELETE_NEXT_HOP: u16 = 105;
 const LIST_NEXT_HOPS: u16 = 106;
 const LIST_QDISCS: u16 = 38;
+const LIST_CLASSES: u16 = 42;
 const LIST_FILTERS: u16 = 46;
 const TABLE_MAIN: u8 = 254;
 const PROTOCOL_BOOT: u8 = 3;
@@ -70,6 +71,10 @@ pub(super) enum DumpKind {
     NextHops,
     /// The queueing disciplines of all devices.
     Qdiscs,
+    /// The tc classes of a device.
+    Classes {
+        device: u32,
+    },
     /// The tc filters of a device under this parent handle.
     Filters {
         device: u32,
@@ -94,6 +99,7 @@ impl DumpKind {
             Self::Fdb => (LIST_NEIGHBOURS, BRIDGE, &[0; 8]),
             Self::NextHops => (LIST_NEXT_HOPS, INET, &[0; 4]),
             Self::Qdiscs => (LIST_QDISCS, 0, &[0; 16]),
+            Self::Classes { device } => (LIST_CLASSES, 0, &[device, 0, 0, 0].map(u32::to_ne_bytes).concat()),
             Self::Filters { device, parent } => {
                 (LIST_FILTERS, 0, &[device, 0, parent, 0].map(u32::to_ne_bytes).concat())
             }

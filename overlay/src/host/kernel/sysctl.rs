@@ -245,6 +245,11 @@ pub(crate) fn undo(record: &Record) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns whether conntrack counts the packets and bytes of each connection.
+pub(crate) fn has_conntrack_accounting() -> bool {
+    read_number("/proc/sys/net/netfilter/nf_conntrack_acct").is_some_and(|value| value != 0)
+}
+
 /// Returns the number of conntrack's entries, and their maximum.
 pub(crate) fn conntrack_usage() -> Option<(u32, u32)> {
     let read = |name| read_number(&format!("/proc/sys/net/netfilter/nf_conntrack_{name}"));

@@ -34,6 +34,9 @@ pub struct LinkInfo {
     pub has_ingress_queue: bool,
     /// Whether the device has the `fq` qdisc, which identifies flows by their sockets.
     pub queues_by_socket: bool,
+    /// Whether a tc filter treats outgoing packets by the device on which they have arrived. This is not
+    /// determined for the containers' ports.
+    pub classifies_by_input: bool,
     pub has_xdp: bool,
     /// The device's GSO limits: the maximum size in bytes, and the maximum number of segments.
     pub gso_limits: [u32; 2],
@@ -55,9 +58,18 @@ impl Netlink {
             let own = addresses.iter().filter(|address| address.header.index == device.index);
             device.addresses = own.filter_map(local_address).map(|(address, _)| address).collect();
             let [ingress, clsact, fq] =
-                ["ingress", "clsact", "fq"].map(|kind| qdiscs.contains(&(device.index, kind.to_owned())));
+                ["ingress", "clsact", "fq"].map(|kind| qdiscs.contains_key(&(device.index, kind.to_owned())));
             device.has_ingress_queue = ingress;
             device.queues_by_socket = fq;
+            if device.kind != "veth" || device.master.is_none() {
+                let mut handles = Vec::new();
+                for ((index, kind), found) in &qdiscs {
+                    if *index == device.index && kind != "ingress" {
+                        handles.extend_from_slice(found);
+                    }
+                }
+                device.classifies_by_input = self.classifies_by_input(device.index, handles).await?;
+            }
             for hook in
                 TcHook::BOTH.into_iter().filter(|hook| clsact || (ingress && *hook == TcHook::Ingress))
             {

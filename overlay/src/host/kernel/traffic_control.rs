@@ -1,7 +1,7 @@
 //! Attaches eBPF programs to a device's tc ingress and egress hooks, like `tc filter`. The programs stay
 //! attached after overlayd exits, until they are removed or the device is deleted.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 
 use futures_util::StreamExt as _;
@@ -67,7 +67,23 @@ impl Slot {
 }
 
 /// `ETH_P_ALL`: every packet.
-const ETH_P_ALL: u16 = 3;
+pub(super) const ETH_P_ALL: u16 = 3;
+
+/// The handle of the qdiscs `clsact` and `ingress`.
+const CLSACT_HANDLE: u32 = 0xffff_0000;
+
+/// Returns whether a listed filter has the option `indev` or `fromif`.
+fn matches_input_device(filter: &[u8]) -> bool {
+    // The attribute numbers are from `linux/pkt_cls.h`.
+    let option = match attribute(filter, 20, 1).map_or_default(text).as_str() {
+        "flower" => 2,
+        "fw" => 3,
+        "route" => 4,
+        "u32" => 8,
+        _ => return false,
+    };
+    attribute(filter, 20, 2).is_some_and(|options| attribute(options, 0, option).is_some())
+}
 
 /// Builds a tc message for this device, parent, handle and kind.
 fn tc_message(device: u32, parent: TcHandle, handle: TcHandle, kind: &str) -> TcMessage {
@@ -80,7 +96,7 @@ fn tc_message(device: u32, parent: TcHandle, handle: TcHandle, kind: &str) -> Tc
 
 /// Builds the message that identifies the `clsact` qdisc, which holds filters and does not queue packets.
 fn clsact_qdisc(device: u32) -> TcMessage {
-    tc_message(device, TcHandle::CLSACT, TcHandle::new(0xffff, 0), "clsact")
+    tc_message(device, TcHandle::CLSACT, TcHandle::from(CLSACT_HANDLE), "clsact")
 }
 
 /// Builds the message that identifies one of our BPF filters.
@@ -114,7 +130,7 @@ impl Netlink {
         ingress: BorrowedFd<'_>,
     ) -> Result<(), NetlinkError> {
         // With an `ingress` qdisc, the kernel would attach both programs to the ingress hook.
-        if self.qdiscs().await?.contains(&(device, "ingress".to_owned())) {
+        if self.qdiscs().await?.contains_key(&(device, "ingress".to_owned())) {
             return Err(NetlinkError::Other {
                 what: "add filters to the device".to_owned(),
                 why: "its `ingress` qdisc has no egress hook: use `clsact`".to_owned(),
@@ -208,10 +224,43 @@ impl Netlink {
         Ok(self.bulk.list((list, self.family), slot).await?)
     }
 
-    /// Lists the qdiscs of all devices, as pairs of interface index and kind.
-    pub(super) async fn qdiscs(&self) -> Result<BTreeSet<(u32, String)>, NetlinkError> {
-        let parse_qdisc = |body: &[u8]| Some((read_u32(body, 4)?, text(attribute(body, 20, 1)?)));
-        Ok(self.bulk.list((DumpKind::Qdiscs, self.family), parse_qdisc).await?.into_iter().collect())
+    /// Lists the qdiscs of all devices: the handles for each pair of interface index and kind.
+    pub(super) async fn qdiscs(&self) -> Result<BTreeMap<(u32, String), Vec<u32>>, NetlinkError> {
+        let parse_qdisc =
+            |body: &[u8]| Some(((read_u32(body, 4)?, text(attribute(body, 20, 1)?)), read_u32(body, 8)?));
+        let mut qdiscs: BTreeMap<(u32, String), Vec<u32>> = BTreeMap::new();
+        for (key, handle) in self.bulk.list((DumpKind::Qdiscs, self.family), parse_qdisc).await? {
+            qdiscs.entry(key).or_default().push(handle);
+        }
+        Ok(qdiscs)
+    }
+
+    /// Returns whether a filter classifies a device's outgoing packets by the device on which they have
+    /// arrived. `qdiscs` are the handles of that device's qdiscs.
+    pub(super) async fn classifies_by_input(
+        &self,
+        device: u32,
+        qdiscs: Vec<u32>,
+    ) -> Result<bool, NetlinkError> {
+        // The kernel's default qdiscs have no handle and no filters. `clsact` has its filters at its hooks.
+        let with_filters =
+            |handle| if handle == CLSACT_HANDLE { TcHook::Egress.parent().into() } else { handle };
+        let mut parents: BTreeSet<u32> =
+            qdiscs.into_iter().filter(|handle| *handle != 0).map(with_filters).collect();
+        if parents.is_empty() {
+            return Ok(false);
+        }
+
+        // The filters of a class apply only if it has child classes.
+        let parent_class = |body: &[u8]| read_u32(body, 12).filter(|parent| ![0, u32::MAX].contains(parent));
+        parents.extend(self.bulk.list((DumpKind::Classes { device }, self.family), parent_class).await?);
+        for parent in parents {
+            let filters = (DumpKind::Filters { device, parent }, self.family);
+            if self.bulk.list(filters, |body| Some(matches_input_device(body))).await?.contains(&true) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     async fn send_tc_request(&self, message: RouteNetlinkMessage, flags: u16) -> Result<(), NetlinkError> {

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 
 use overlay_types::Family;
 
+use super::accounting;
 use super::packet::{Packet, Traffic};
 use super::rule::{self, Hazard};
 use crate::host::kernel::nftables::instruction::Verdict;
-use crate::host::kernel::nftables::ruleset::{BaseChain, Table};
+use crate::host::kernel::nftables::ruleset::{BaseChain, Rule, Table};
 use crate::host::kernel::nftables::{BRIDGE, INET, family_name, family_number};
 
 const PREROUTING: u32 = 0;
@@ -43,7 +44,7 @@ pub(super) fn check(table: &Table, family: Family, traffic: Traffic) -> Result<(
     }
 
     let is_bridged = table.family == BRIDGE;
-    for BaseChain { name, hook, priority } in &table.base_chains {
+    for BaseChain { name, hook, priority, .. } in &table.base_chains {
         if !hooks(traffic, is_bridged).contains(hook) {
             continue;
         }
@@ -86,21 +87,38 @@ impl Traversal<'_> {
         Ok(may_return)
     }
 
+    /// Returns the verdicts that a rule can give. `decides_nothing` describes its chain.
+    fn verdicts(&self, rule: &Rule, decides_nothing: bool) -> Result<Vec<Verdict>, Hazard> {
+        let verdicts = rule::verdicts(&rule.instructions, &self.table.sets, self.packet)?;
+        // A rule sees all packets that it drops, because those never take the fast path.
+        if verdicts.iter().all(|verdict| matches!(verdict, Verdict::Continue | Verdict::Drop)) {
+            return Ok(verdicts);
+        }
+
+        if accounting::uses_counting_ipset(self.table, rule) {
+            return Err(Hazard::StatefulSet);
+        }
+        if decides_nothing && accounting::is_counting(rule) {
+            return Err(Hazard::Counts);
+        }
+        Ok(verdicts)
+    }
+
     fn follow_rules(&mut self, chain: &str) -> Result<bool, UnsafeRule> {
         let table = self.table;
+        let decides_nothing = accounting::decides_nothing(table, chain);
         let mut may_return = false;
         for (position, rule) in (1..).zip(table.rules.get(chain).into_iter().flatten()) {
-            let verdicts =
-                rule::verdicts(&rule.instructions, &table.sets, self.packet).map_err(|hazard| {
-                    let chain =
-                        format!("{} {} {chain}", family_name(table.family).unwrap_or_default(), table.name);
-                    UnsafeRule { chain, position, handle: rule.handle, hazard, traffic: self.packet.traffic }
-                })?;
+            let verdicts = self.verdicts(rule, decides_nothing).map_err(|hazard| {
+                let chain =
+                    format!("{} {} {chain}", family_name(table.family).unwrap_or_default(), table.name);
+                UnsafeRule { chain, position, handle: rule.handle, hazard, traffic: self.packet.traffic }
+            })?;
 
             let mut may_continue = false;
             for verdict in verdicts {
                 match verdict {
-                    Verdict::Final => {}
+                    Verdict::Accept | Verdict::Drop => {}
                     Verdict::Continue => may_continue = true,
                     Verdict::Return => may_return = true,
                     Verdict::Jump(target) => may_continue |= self.may_return(&target)?,

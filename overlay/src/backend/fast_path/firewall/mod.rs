@@ -7,6 +7,7 @@
 //!
 //! A UDP flow counts as new until it is answered, so its packets can also reach the rules for new flows.
 
+mod accounting;
 mod chains;
 mod packet;
 mod rule;

@@ -43,7 +43,7 @@ pub(super) fn verdicts(
         return Err(Hazard::Inspects);
     }
 
-    // iptables gives every rule a counter, so only a rule that does nothing else is meant for accounting.
+    // iptables gives every rule a counter, so it counts only in a rule that does nothing else.
     let mut verdicts = evaluation.verdicts;
     if verdicts.is_empty() && instructions.iter().any(|step| matches!(step, Instruction::Count(_))) {
         return Err(Hazard::Counts);
@@ -100,7 +100,7 @@ impl Evaluation<'_> {
             Instruction::Count(_) => {}
             Instruction::Object(_) => return Err(Hazard::Uses("objref".to_owned())),
             Instruction::Verdict(verdict) => self.set_verdict(verdict.clone()),
-            Instruction::Target(name, _) if name == "REJECT" => self.set_verdict(Verdict::Final),
+            Instruction::Target(name, _) if name == "REJECT" => self.set_verdict(Verdict::Drop),
             Instruction::Target(name, _) if OBSERVABLE_TARGETS.contains(&name.as_str()) => {
                 self.set_verdict(Verdict::Continue);
             }

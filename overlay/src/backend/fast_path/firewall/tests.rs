@@ -121,12 +121,51 @@ fn every_kind_of_table_on_the_path_is_considered() {
 
 #[test]
 #[ignore = "needs root and ipset: tests/run"]
-fn ipset_is_safe_unless_a_rule_compares_its_counters() {
-    let cases = [("", "safe"), ("--bytes-gt 50000", "`set`"), ("--packets-lt 9", "`set`")];
-    check(&cases, |limit| {
+fn ipset_is_safe_unless_it_counts_packets_that_pass() {
+    let cases = [
+        ("counting src -j DROP", "safe"),
+        ("plain src -j ACCEPT", "safe"),
+        ("counting src -j ACCEPT", "a set with counters"),
+        ("counting src --bytes-gt 50000 -j DROP", "`set`"),
+        ("counting src --packets-lt 9 -j DROP", "`set`"),
+    ];
+    check(&cases, |rule| {
         format!(
-            "ipset create s hash:ip counters; iptables-nft -A FORWARD -m set --match-set s src {limit} -j \
-             DROP"
+            "ipset create plain hash:ip; ipset create counting hash:ip counters
+            iptables-nft -A FORWARD -m set --match-set {rule}"
+        )
+    });
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
+fn counter_beside_a_verdict_is_unsafe_only_in_a_chain_that_decides_nothing() {
+    let cases = [
+        ("-A c -s 192.0.2.1 -j RETURN; -A c -j RETURN", "rule 1 (handle "),
+        ("-A c -p tcp -j RETURN", "counts"),
+        ("-A c -p udp -j RETURN", "safe"),
+        ("-A c -m comment --comment end -j RETURN", "safe"),
+        ("-A c -s 192.0.2.1 -j RETURN; -A c -j DROP", "safe"),
+        ("-A c -j MARK --or-mark 1; -A c -m mark --mark 1 -j RETURN", "safe"),
+        ("-A c -s 192.0.2.1 -j ACCEPT", "safe"),
+        ("-F FORWARD; -A FORWARD -s 192.0.2.0/24 -j ACCEPT", "safe"),
+    ];
+    check(&cases, |rules| {
+        format!("iptables-nft -N c; -A FORWARD -j c; {rules}").replace(';', "; iptables-nft")
+    });
+
+    let cases = [
+        ("ip saddr 192.0.2.1 counter accept", "counts"),
+        ("ct state established counter accept; accept", "counts"),
+        ("ip saddr 192.0.2.1 accept", "safe"),
+        ("policy drop; ct state established counter accept", "safe"),
+        ("ct state established counter accept; tcp dport 23 drop", "safe"),
+        (r#"iifname vmap { "docker0" : jump outgoing }"#, "safe"),
+    ];
+    check(&cases, |rules| {
+        format!(
+            "nft 'table ip t {{ chain outgoing {{ ct state established counter accept; counter accept; }}
+                chain c {{ type filter hook forward priority 0; {rules}; }}; }}'"
         )
     });
 }

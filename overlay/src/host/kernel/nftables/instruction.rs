@@ -88,8 +88,9 @@ pub(crate) enum Operand {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// `accept`, `drop` or `reject`.
-    Final,
+    Accept,
+    /// `drop` or `reject`.
+    Drop,
     Continue,
     Return,
     Jump(String),
@@ -149,7 +150,7 @@ fn decode(name: &str, data: &[u8]) -> Option<Instruction> {
         }
         "counter" => Instruction::Count(u64::from_be_bytes(*raw(2)?.first_chunk()?)),
         "objref" => Instruction::Object(number(1)),
-        "reject" => Instruction::Verdict(Verdict::Final),
+        "reject" => Instruction::Verdict(Verdict::Drop),
         "match" => Instruction::Match { name: string(1)?, revision: number(2)?, info: raw(3)?.to_vec() },
         "target" => Instruction::Target(string(1)?, raw(3)?.to_vec()),
         _ => return None,
@@ -172,7 +173,8 @@ pub(super) fn decode_verdict(data: &[u8]) -> Option<Verdict> {
     let chain = attribute(verdict, 0, 2).map(text);
 
     match value(verdict, 1)?.cast_signed() {
-        0 | 1 => Some(Verdict::Final),
+        0 => Some(Verdict::Drop),
+        1 => Some(Verdict::Accept),
         -1 => Some(Verdict::Continue),
         -3 => chain.map(Verdict::Jump),
         -4 => chain.map(Verdict::Goto),

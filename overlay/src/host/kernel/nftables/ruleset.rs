@@ -2,7 +2,7 @@
 //!
 //! The attribute numbers are from `linux/netfilter/nf_tables.h`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use netlink_sys::Socket;
@@ -12,6 +12,7 @@ use super::{
     ARP, GET_CHAIN, GET_ELEMENTS, GET_RULE, GET_SET, GET_TABLE, NETDEV, PROTOCOL, REQUEST_DUMP, TABLE, batch,
     empty_without_nftables, family_name, list, query, text, value,
 };
+use crate::host::kernel::ipsets;
 use crate::host::kernel::responses::{attribute, attributes};
 
 /// The name prefix of overlayd's own tables.
@@ -34,6 +35,8 @@ pub(crate) struct Table {
     /// The rules of each chain that has any.
     pub rules: BTreeMap<String, Vec<Rule>>,
     pub sets: BTreeMap<String, Set>,
+    /// The indexes of the host's ipsets with counters, if this table uses any ipset.
+    pub counting_ipsets: BTreeSet<u16>,
 }
 
 #[derive(Debug, Clone)]
@@ -41,6 +44,8 @@ pub(crate) struct BaseChain {
     pub name: String,
     pub hook: u32,
     pub priority: i32,
+    /// Whether the chain's policy is `accept`.
+    pub accepts: bool,
 }
 
 #[derive(Debug)]
@@ -114,6 +119,10 @@ pub(crate) fn foreign_tables() -> io::Result<Vec<Table>> {
             table.rules.entry(chain).or_default().push(rule);
         }
 
+        let mut steps = table.rules.values().flatten().flat_map(|rule| &rule.instructions);
+        if steps.any(|step| matches!(step, Instruction::Match { name, .. } if name == "set")) {
+            table.counting_ipsets = ipsets::with_counters()?;
+        }
         let filter = batch::text(TABLE, &table.name);
         let copy = |message: &[u8]| message.get(HEADER_BYTES..).map(<[u8]>::to_vec);
         for set in query(&socket, [GET_SET, REQUEST_DUMP], table.family, &filter, copy)? {
@@ -133,8 +142,12 @@ fn decode_base_chain(message: &[u8]) -> Option<(u8, String, BaseChain)> {
         return None;
     }
 
-    let chain =
-        BaseChain { name: string(3)?, hook: value(hook, 1)?, priority: value(hook, 2)?.cast_signed() };
+    let chain = BaseChain {
+        name: string(3)?,
+        hook: value(hook, 1)?,
+        priority: value(hook, 2)?.cast_signed(),
+        accepts: value(message.get(HEADER_BYTES..)?, 5) == Some(1),
+    };
     Some((*message.first()?, string(TABLE)?, chain))
 }
 
