@@ -89,15 +89,17 @@ fn kernel_and_store_state_match_flannel() {
     // Check the firewall rules: host 0 masquerades, and host 1 does not.
     let nat = eventually("nat rules", SOON, || {
         let nat = hosts.exec(0, &["iptables", "-t", "nat", "-S", "POSTROUTING"]);
-        (nat.lines().count() == 6).then_some(nat)
+        (nat.lines().count() == 8).then_some(nat)
     });
     let comment = "-m comment --comment overlayd-172-17-0-0-16";
     let expected = format!(
         "-P POSTROUTING ACCEPT\n-A POSTROUTING -s 172.17.0.0/16 -d 172.17.0.0/16 {comment} -j RETURN\n\
-         -A POSTROUTING -s 172.17.0.0/16 ! -d 224.0.0.0/4 {comment} -j MASQUERADE --random-fully\n\
+         -A POSTROUTING -s 172.17.0.0/16 ! -d 224.0.0.0/4 -p udp {comment} -j MASQUERADE --random-fully\n\
+         -A POSTROUTING -s 172.17.0.0/16 ! -d 224.0.0.0/4 {comment} -j MASQUERADE\n\
          -A POSTROUTING ! -s 172.17.0.0/16 -d {a}/24 {comment} -j RETURN\n\
          -A POSTROUTING -d 172.17.0.0/16 -o flannel.1 -m mark --mark 0x4000/0x4000 {comment} -j RETURN\n\
-         -A POSTROUTING ! -s 172.17.0.0/16 -d 172.17.0.0/16 {comment} -j MASQUERADE --random-fully\n"
+         -A POSTROUTING ! -s 172.17.0.0/16 -d 172.17.0.0/16 -p udp {comment} -j MASQUERADE --random-fully\n\
+         -A POSTROUTING ! -s 172.17.0.0/16 -d 172.17.0.0/16 {comment} -j MASQUERADE\n"
     );
     assert_eq!(nat, expected);
     let forward =
@@ -483,16 +485,15 @@ fn random_source_ports_can_be_turned_on_and_off() {
     let hosts = Hosts::new(r#"{"Network":"172.17.0.0/16","Backend":{"Type":"vxlan"}}"#);
     let keep_ports = &["--ip-masq", "--ip-masq-fully-random-disable"][..];
 
-    for (args, target) in [
-        (keep_ports, "MASQUERADE"),
-        (&["--ip-masq"], "MASQUERADE --random-fully"),
-        (keep_ports, "MASQUERADE"),
-    ] {
+    let plain = &["MASQUERADE"][..];
+    let random_for_udp = &["MASQUERADE --random-fully", "MASQUERADE"][..];
+    for (args, masquerade) in [(keep_ports, plain), (&["--ip-masq"], random_for_udp), (keep_ports, plain)] {
+        let expected = [&["RETURN"][..], masquerade, &["RETURN", "RETURN"], masquerade].concat();
         let (mut daemon, _) = hosts.ready(0, args);
-        eventually(target, SOON, || {
+        eventually(masquerade[0], SOON, || {
             let nat = hosts.exec(0, &["iptables", "--wait", "-t", "nat", "-S", "POSTROUTING"]);
             let targets: Vec<_> = nat.lines().filter_map(|rule| Some(rule.split_once(" -j ")?.1)).collect();
-            (targets == ["RETURN", target, "RETURN", "RETURN", target]).then_some(())
+            (targets == expected).then_some(())
         });
         daemon.signal(Signal::SIGTERM).unwrap();
         assert_eq!(exit_code(&mut daemon), 0);

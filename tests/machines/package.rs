@@ -789,7 +789,7 @@ fn wait_for_firewall_rules(machine: &Machine) -> Result<()> {
         expect_output(
             &rules,
             "-A POSTROUTING ! -s 172.17.0.0/16 -d 172.17.0.0/16 -m comment --comment overlayd-172-17-0-0-16 \
-             -j MASQUERADE --random-fully",
+             -j MASQUERADE",
         )
     })
 }

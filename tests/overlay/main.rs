@@ -40,6 +40,7 @@ mod kube;
 mod kube_diagnosis;
 mod kube_install;
 mod leases;
+mod leaving_packets;
 mod mesh;
 mod mesh_backends;
 mod mesh_faults;

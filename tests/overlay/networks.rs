@@ -61,7 +61,7 @@ fn wait_for_rules_of(host: &Host, networks: &[&str]) -> Result<()> {
         let rules = rules(host)?;
         for network in networks {
             let count = rules.matches(&format!("-s {network}")).count();
-            let wanted = 5;
+            let wanted = 7;
             ensure!(count == wanted, "{count} rules name {network}, not {wanted}: {rules}");
         }
         Ok(())

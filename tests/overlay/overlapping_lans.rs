@@ -80,10 +80,12 @@ fn a_lan_inside_the_network_is_left_alone() -> Result<()> {
         rules(&["FORWARD -s 172.17.0.0/16 -j ACCEPT", "FORWARD -d 172.17.0.0/16 -j ACCEPT"]);
     let flannels_nat = marked(&[
         "POSTROUTING -s 172.17.0.0/16 -d 172.17.0.0/16 -j RETURN",
-        "POSTROUTING -s 172.17.0.0/16 ! -d 224.0.0.0/4 -j MASQUERADE --random-fully",
+        "POSTROUTING -s 172.17.0.0/16 ! -d 224.0.0.0/4 -p udp -j MASQUERADE --random-fully",
+        "POSTROUTING -s 172.17.0.0/16 ! -d 224.0.0.0/4 -j MASQUERADE",
         "POSTROUTING ! -s 172.17.0.0/16 -d <S> -j RETURN",
         "POSTROUTING -d 172.17.0.0/16 -o flannel.1 -m mark --mark 0x4000/0x4000 -j RETURN",
-        "POSTROUTING ! -s 172.17.0.0/16 -d 172.17.0.0/16 -j MASQUERADE --random-fully",
+        "POSTROUTING ! -s 172.17.0.0/16 -d 172.17.0.0/16 -p udp -j MASQUERADE --random-fully",
+        "POSTROUTING ! -s 172.17.0.0/16 -d 172.17.0.0/16 -j MASQUERADE",
     ]);
     let wait_for_flannel_rules = |host: &Host| {
         wait_for_rules(host, "iptables", "-S FORWARD", &flannel_forward)?;
@@ -105,9 +107,11 @@ fn a_lan_inside_the_network_is_left_alone() -> Result<()> {
     let mut expected = marked(&[
         "POSTROUTING -d <S> ! -o flannel.1 -j RETURN",
         "POSTROUTING -s <S> -d 172.17.0.0/16 -o flannel.1 -j RETURN",
-        "POSTROUTING -s <S> ! -d 224.0.0.0/4 -j MASQUERADE --random-fully",
+        "POSTROUTING -s <S> ! -d 224.0.0.0/4 -p udp -j MASQUERADE --random-fully",
+        "POSTROUTING -s <S> ! -d 224.0.0.0/4 -j MASQUERADE",
         "POSTROUTING -d 172.17.0.0/16 -o flannel.1 -m mark --mark 0x4000/0x4000 -j RETURN",
-        "POSTROUTING ! -s <S> -d 172.17.0.0/16 -o flannel.1 -j MASQUERADE --random-fully",
+        "POSTROUTING ! -s <S> -d 172.17.0.0/16 -o flannel.1 -p udp -j MASQUERADE --random-fully",
+        "POSTROUTING ! -s <S> -d 172.17.0.0/16 -o flannel.1 -j MASQUERADE",
     ]);
     expected.push(format!("-A {own}"));
     wait_for_rules(host, "iptables", "-t nat -S POSTROUTING", &expected)?;

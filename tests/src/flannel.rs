@@ -153,11 +153,13 @@ pub fn check_rules(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Result<()> 
     let comment = "-m comment --comment overlayd-172-17-0-0-16";
     let nat = [
         format!("-A POSTROUTING -s {network} -d {network} {comment} -j RETURN"),
-        format!("-A POSTROUTING -s {network} ! -d 224.0.0.0/4 {comment} -j MASQUERADE --random-fully"),
+        format!("-A POSTROUTING -s {network} ! -d 224.0.0.0/4 -p udp {comment} -j MASQUERADE --random-fully"),
+        format!("-A POSTROUTING -s {network} ! -d 224.0.0.0/4 {comment} -j MASQUERADE"),
         format!("-A POSTROUTING ! -s {network} -d {subnet} {comment} -j RETURN"),
         // Newer flannel releases also exempt packets with kube-proxy's mark.
         format!("-A POSTROUTING -d {network} -o flannel.1 -m mark --mark 0x4000/0x4000 {comment} -j RETURN"),
-        format!("-A POSTROUTING ! -s {network} -d {network} {comment} -j MASQUERADE --random-fully"),
+        format!("-A POSTROUTING ! -s {network} -d {network} -p udp {comment} -j MASQUERADE --random-fully"),
+        format!("-A POSTROUTING ! -s {network} -d {network} {comment} -j MASQUERADE"),
     ];
     let filter = [format!("-A FORWARD -s {network} -j ACCEPT"), format!("-A FORWARD -d {network} -j ACCEPT")];
     for (table, chain, expected) in

@@ -130,7 +130,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         "ip-masq-fully-random-disable",
         Kind::Bool,
         "false",
-        "keep source ports when masquerading, as NAT traversal in containers may need",
+        "also keep UDP source ports when masquerading, as NAT traversal in containers may need",
     ),
     flag(
         "subnet-file",

@@ -97,7 +97,7 @@ pub struct Config {
     pub public_ipv6: Option<IpAddr>,
     /// Whether to maintain masquerade rules.
     pub ip_masq: bool,
-    /// Whether masquerading chooses source ports at random.
+    /// Whether masquerading chooses the source ports of UDP at random.
     pub random_ports: bool,
     /// Whether to maintain FORWARD accept rules.
     pub forward_rules: bool,

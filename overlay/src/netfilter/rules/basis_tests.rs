@@ -35,6 +35,7 @@ fn verdict(rules: &[String], [from, input, to, output]: [&str; 4]) -> String {
                 "-d" => covers(value(), address(to)),
                 "-i" => interface_matches(value(), input),
                 "-o" => interface_matches(value(), output),
+                "-p" => value() == "tcp",
                 "-j" => return true,
                 "--mark" => value().is_empty(),
                 "-m" | "--comment" => !value().is_empty(),

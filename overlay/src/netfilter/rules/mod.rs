@@ -43,7 +43,7 @@
 //! as those of `ufw-docker`. In POSTROUTING they go before a container runtime's rules that masquerade S. A
 //! rule that replaces one of ours takes its position.
 //!
-//! By default, the MASQUERADE rules also have `--random-fully`, as in flannel 0.11 and later. All rules in
+//! By default, a copy with `-p udp` and `--random-fully` precedes each MASQUERADE rule. All rules in
 //! POSTROUTING then carry a comment that names N. flanneld ignores such rules, so it cannot move a RETURN
 //! behind the MASQUERADE rule that it must precede.
 //!
@@ -113,8 +113,11 @@ pub(crate) struct FirewallConfig {
     /// Which of the two rule sets to install.
     pub scope: RuleScope,
     pub ip_masq: bool,
-    /// Whether masquerading chooses source ports at random. Otherwise two containers that use the same port
-    /// at the same moment can get the same translation, and the kernel drops one of their packets.
+    /// Whether masquerading chooses UDP's source ports at random. Otherwise two containers that use the same
+    /// port at the same moment can get the same translation, and the kernel drops one of their packets.
+    ///
+    /// TCP repeats such a packet, and keeps its ports. A connection can then get the same translation again
+    /// after the kernel has flushed it, as it does when the uplink restarts.
     pub random_ports: bool,
     /// Whether to accept the overlay's traffic in FORWARD.
     pub forward: bool,

@@ -19,10 +19,12 @@ enum Condition {
     Input(String),
     Output(String),
     Port(&'static str, u16),
+    Udp,
     NotTcp,
     TcpAfterSyn,
     MarkBits(u32),
     Mark(u32),
+    NewTo(Subnet),
     TranslatedFrom(Subnet),
     TranslatedFromPort(Port),
     NftOnly(String),
@@ -112,12 +114,14 @@ impl Rule {
         Self { verdict: Some(Verdict::Masquerade), ..self }
     }
 
-    /// Makes a masquerading rule choose source ports at random. Any other rule stays as it is.
-    pub(crate) fn with_random_ports(mut self) -> Self {
-        if self.verdict == Some(Verdict::Masquerade) {
-            self.verdict = Some(Verdict::RandomMasquerade);
+    /// Precedes a masquerading rule with one that chooses the source ports of UDP at random. Any other rule
+    /// stays as it is.
+    pub(crate) fn with_random_udp_ports(self) -> Vec<Self> {
+        if self.verdict != Some(Verdict::Masquerade) {
+            return vec![self];
         }
-        self
+        let for_udp = self.clone().with(Condition::Udp, true);
+        vec![Self { verdict: Some(Verdict::RandomMasquerade), ..for_udp }, self]
     }
 
     /// Matches packets to this port of `udp` or `tcp`.
@@ -173,6 +177,7 @@ impl Rule {
                 Condition::Input(name) => format!("{not}-i {}", pattern(name)),
                 Condition::Output(name) => format!("{not}-o {}", pattern(name)),
                 Condition::Port(protocol, port) => format!("-p {protocol} -m {protocol} --dport {port}"),
+                Condition::Udp => "-p udp".to_owned(),
                 Condition::NotTcp => "! -p tcp".to_owned(),
                 Condition::TcpAfterSyn => "-p tcp -m tcp ! --tcp-flags SYN,ACK SYN".to_owned(),
                 Condition::MarkBits(bits) => format!("-m mark --mark {bits:#x}/{bits:#x}"),
@@ -209,6 +214,7 @@ impl Rule {
                 Condition::Input(name) => format!("iifname {not}\"{name}\""),
                 Condition::Output(name) => format!("oifname {not}\"{name}\""),
                 Condition::Port(protocol, port) => format!("{protocol} dport {port}"),
+                Condition::Udp => "meta l4proto udp".to_owned(),
                 Condition::NotTcp => "meta l4proto != tcp".to_owned(),
                 Condition::TcpAfterSyn => "tcp flags & (syn | ack) != syn".to_owned(),
                 Condition::MarkBits(bits) => format!("meta mark & {bits:#010x} == {bits:#010x}"),

@@ -70,7 +70,11 @@ impl FirewallConfig {
     /// Returns the rules for POSTROUTING, regardless of whether they are enabled.
     pub(super) fn masquerade(&self) -> Vec<Rule> {
         let rules = self.port_preserving_masquerade();
-        if self.random_ports { rules.into_iter().map(Rule::with_random_ports).collect() } else { rules }
+        if self.random_ports {
+            rules.into_iter().flat_map(Rule::with_random_udp_ports).collect()
+        } else {
+            rules
+        }
     }
 
     /// Like [`Self::masquerade`], but with the comments that the rules need in a shared chain.

@@ -48,9 +48,9 @@ impl Unmasqueraded {
         let random_ports = wanted.random_ports;
         sources.into_iter().flat_map(move |source| {
             let to = move |destination| Rule::new().source(source).destination(destination);
-            let to_hosts = self.hosts.iter().map(move |host| {
+            let to_hosts = self.hosts.iter().flat_map(move |host| {
                 let rule = to(Subnet::host(*host)).masquerade();
-                if random_ports { rule.with_random_ports() } else { rule }
+                if random_ports { rule.with_random_udp_ports() } else { vec![rule] }
             });
             to_hosts.chain(self.destinations.iter().map(move |destination| to(*destination).leave_chain()))
         })
