@@ -1,10 +1,12 @@
 //! Tests that the destinations in `NonMasqueradeCIDRs` see the containers' own addresses, and that a running
 //! overlayd follows the list.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, UdpSocket};
 
 use anyhow::{Context as _, Result, ensure};
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping, try_tcp_exchange};
+use weft_tests::flows::Path;
+use weft_tests::flows::udp::{UdpReceiver, datagrams};
 use weft_tests::nodes::Overlay;
 use weft_tests::wait::{TIMEOUT, wait_for};
 
@@ -31,11 +33,11 @@ fn check_exception(uses_nftables: bool) -> Result<()> {
     let host = &fabric.hosts[0].ns;
     // Docker forwards packets to a published port, even if it is published only on 127.0.0.1.
     if uses_nftables {
-        host.nft(&dockerd_29(container.address, "meta l4proto tcp accept"))?;
+        host.nft(&dockerd_29(container.address, "meta l4proto { tcp, udp } accept"))?;
     } else {
         host.sh("iptables -N DOCKER-USER")?;
         host.run_with_input("iptables-restore", &["--noflush"], &dockerd_28(container.address))?;
-        host.sh("iptables -I DOCKER -p tcp -j ACCEPT")?;
+        host.sh("iptables -I DOCKER -p tcp -j ACCEPT; iptables -I DOCKER -p udp -j ACCEPT")?;
     }
     fabric.outside.ip(&format!("route add {}/24 via {}", node.env.base, HOSTS[0]))?;
 
@@ -59,6 +61,18 @@ fn check_exception(uses_nftables: bool) -> Result<()> {
     wait_for("the router's reply to a ping", TIMEOUT, || ping(&container.ns, ROUTER, 56))?;
     let connect_directly = || try_tcp_exchange(&fabric.outside, &container.ns, container.address);
     ensure!(connect_directly().is_err(), "the router has reached a port that Docker protects");
+
+    let to_router = Path { from: &container.ns, to: &fabric.outside, address: ROUTER.into() };
+    datagrams(to_router, [100]).context("a UDP reply of the router")?;
+    let published = UdpReceiver::open(&container.ns, container.address)?;
+    let sender = fabric.outside.enter(|| UdpSocket::bind((ROUTER, 0)))??;
+    sender.send_to(b"direct", published.address()?)?;
+    ensure!(published.next()?.is_none(), "the router has reached a UDP port that Docker protects");
+
+    let dnat = format!("PREROUTING -p udp --dport 5353 -j DNAT --to {}", published.address()?);
+    host.sh(&format!("iptables -t nat -A {dnat}"))?;
+    sender.send_to(b"published", (HOSTS[0], 5353))?;
+    published.wait().context("a UDP port that is published on the host's address")?;
 
     let _other = overlay.node(1, &["FLANNELD_MONITOR_PATHS=false"])?;
     wait_for("the masquerading to the other host", TIMEOUT, || {

@@ -135,7 +135,7 @@ pub(super) fn raw_chains(subnet: Subnet) -> [(&'static str, i16, String); 2] {
 }
 
 /// Returns the devices on which overlay packets arrive, followed by the bridges that share the subnet.
-fn devices(wanted: &FirewallConfig) -> Vec<String> {
+pub(super) fn devices(wanted: &FirewallConfig) -> Vec<String> {
     let bridges = wanted.bridges().iter().map(ToString::to_string);
     wanted.ingress_devices().map(|device| device.to_string()).chain(bridges).collect()
 }

@@ -260,9 +260,14 @@ pub(crate) fn plan_changes(chain: &ChainRules, listing: &RuleListing<'_>) -> Vec
     };
     let first = listed.iter().position(|rule| is_ours(rule) || is_stale(rule));
     let end = limit.unwrap_or(listed.len());
-    // An ACCEPT is no reason to move, because it may belong to another network, which wants to be last too.
+    // An ACCEPT or a rule with overlayd's comment is no reason to move, because it may belong to another
+    // network, which wants to be last too.
     let may_drop = |rule: &&str| {
-        !is_ours(rule) && !is_stale(rule) && !rule.ends_with("-j ACCEPT") && !rule.ends_with("-j RETURN")
+        !is_ours(rule)
+            && !is_stale(rule)
+            && !rule.ends_with("-j ACCEPT")
+            && !rule.ends_with("-j RETURN")
+            && !rule.contains(" --comment overlayd-")
     };
     let hides_drop = matches!(chain.position, Position::BeforeReturn { .. })
         && listed[..end].iter().skip(first.unwrap_or(end)).any(may_drop);

@@ -101,9 +101,14 @@ impl Rule {
         Self { verdict: Some(Verdict::Drop), ..self }
     }
 
-    /// Drops the packets with exactly this mark. They are expected, so listings do not count them.
+    /// Drops packets that are expected, so listings do not count them.
+    pub(crate) fn drop_uncounted(self) -> Self {
+        Self { verdict: Some(Verdict::UncountedDrop), ..self }
+    }
+
+    /// Drops the packets with exactly this mark.
     pub(crate) fn drop_marked(self, mark: u32) -> Self {
-        Self { verdict: Some(Verdict::UncountedDrop), ..self.with(Condition::Mark(mark), true) }
+        self.with(Condition::Mark(mark), true).drop_uncounted()
     }
 
     pub(crate) fn leave_chain(self) -> Self {
@@ -141,6 +146,11 @@ impl Rule {
     /// Matches packets whose mark has all of these bits.
     pub(crate) fn mark_bits(self, bits: u32) -> Self {
         self.with(Condition::MarkBits(bits), true)
+    }
+
+    /// Matches new connections whose client has named one of these addresses, whatever DNAT has done.
+    pub(crate) fn new_to(self, addresses: Subnet) -> Self {
+        self.with(Condition::NewTo(addresses), true)
     }
 
     /// Matches connections to these addresses that DNAT has sent elsewhere.
@@ -182,6 +192,7 @@ impl Rule {
                 Condition::TcpAfterSyn => "-p tcp -m tcp ! --tcp-flags SYN,ACK SYN".to_owned(),
                 Condition::MarkBits(bits) => format!("-m mark --mark {bits:#x}/{bits:#x}"),
                 Condition::Mark(mark) => format!("-m mark --mark {mark:#x}"),
+                Condition::NewTo(addresses) => format!("-m conntrack --ctstate NEW --ctorigdst {addresses}"),
                 Condition::TranslatedFrom(addresses) => {
                     format!("-m conntrack --ctstate DNAT --ctorigdst {addresses}")
                 }
@@ -219,6 +230,9 @@ impl Rule {
                 Condition::TcpAfterSyn => "tcp flags & (syn | ack) != syn".to_owned(),
                 Condition::MarkBits(bits) => format!("meta mark & {bits:#010x} == {bits:#010x}"),
                 Condition::Mark(mark) => format!("meta mark {mark:#010x}"),
+                Condition::NewTo(addresses) => {
+                    format!("ct state new ct original {} daddr {addresses}", ip(addresses))
+                }
                 Condition::TranslatedFrom(addresses) => {
                     format!("ct status dnat ct original {} daddr {addresses}", ip(addresses))
                 }
