@@ -10,7 +10,9 @@ use tracing::warn;
 
 use crate::backend::{DeviceError, remove_devices};
 use crate::host::kernel::netlink::Netlink;
-use crate::netfilter::{Firewall, FirewallConfig, RuleScope, direct_routes, source_check, unpublished};
+use crate::netfilter::{
+    Firewall, FirewallConfig, RuleScope, direct_routes, source_check, unpublished, unused_addresses,
+};
 use crate::services::balancer;
 
 /// Removes the devices, routes and firewall rules of one address family. `previous_env` is the text of the
@@ -29,6 +31,7 @@ pub(super) fn remove<'a>(
         remove_source_check(family, vni);
         remove_direct_routing_rules(family, vni);
         open_unpublished_ports(family, vni);
+        remove_unused_address_rules(family, vni);
         balancer::remove(family, vni).await;
         let Previous { network, subnet } = Previous::parse_family(family, previous_env);
         let Some((network, subnet)) = network.zip(subnet) else { return Ok(()) };
@@ -75,5 +78,11 @@ pub(super) fn remove_direct_routing_rules(family: Family, vni: Vni) {
 pub(super) fn open_unpublished_ports(family: Family, vni: Vni) {
     if let Err(error) = unpublished::remove(family, vni) {
         warn!("cannot remove the rules of PublishedPortsOnly for {family}: {error}");
+    }
+}
+
+pub(super) fn remove_unused_address_rules(family: Family, vni: Vni) {
+    if let Err(error) = unused_addresses::remove(family, vni) {
+        warn!("cannot remove the rules for unused {family} addresses: {error}");
     }
 }

@@ -29,7 +29,9 @@ use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::sysctl;
 use crate::host::watch::HostWatch;
-use crate::netfilter::{Firewall, FirewallConfig, RuleScope, ScopeChoice, direct_routes, unpublished};
+use crate::netfilter::{
+    Firewall, FirewallConfig, RuleScope, ScopeChoice, direct_routes, unpublished, unused_addresses,
+};
 use crate::problem::log_only;
 
 /// The inputs that both families share.
@@ -83,6 +85,7 @@ impl StackSetup<'_> {
         let (targets, targets_rx) = watch::channel(None);
         let (rule_set, rule_set_rx) = watch::channel(ScopeChoice::for_host(host_watch.networks(), own));
         self.direct_routing_rules(&wanted, &host_watch, targets_rx.clone(), rule_set_rx.clone(), tasks)?;
+        self.unused_address_rules(&wanted, targets_rx.clone(), rule_set_rx.clone(), tasks)?;
         self.unpublished_port_rules(&wanted, &host_watch, targets_rx.clone(), rule_set_rx.clone(), tasks);
         let previous_network = Previous::parse_family(family, previous_env).network;
         if let Some(firewall) = Firewall::find(wanted, previous_network, network.nftables) {
@@ -202,6 +205,28 @@ impl StackSetup<'_> {
         let uplink = host_watch.endpoint().external.name.clone();
         let settings = unpublished::Settings { firewall: *firewall, uplink, scope, targets };
         tasks.spawn(unpublished::maintain(settings, self.config.iptables_resync).boxed());
+    }
+
+    /// Starts the task that drops the packets for unused addresses, or removes the rules of a previous run.
+    fn unused_address_rules(
+        &self,
+        firewall: &FirewallConfig,
+        targets: watch::Receiver<Option<Vec<ProbeTarget>>>,
+        scope: watch::Receiver<ScopeChoice>,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<(), DaemonError> {
+        let family = firewall.subnet.family();
+        let routing = self.network.backend.routing();
+        // The operator's routes may lead anywhere, and an encrypted network has a stricter filter.
+        if routing == Routing::Operator || self.network.backend.is_encrypted() {
+            leftovers::remove_unused_address_rules(family, firewall.vni);
+            return Ok(());
+        }
+
+        let netlink = Netlink::open()?.for_family(family);
+        let settings = unused_addresses::Settings { netlink, firewall: *firewall, routing, scope, targets };
+        tasks.spawn(unused_addresses::maintain(settings, self.config.iptables_resync).boxed());
+        Ok(())
     }
 
     /// Starts the eBPF fast path if it is enabled; otherwise cleans up after that of a previous run. Returns

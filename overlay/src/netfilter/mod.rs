@@ -11,6 +11,7 @@
 //! | [`source_check`] | drops VXLAN datagrams from unknown peers | |
 //! | [`direct_routes`] | checks and preserves the source addresses of directly routed packets | |
 //! | [`unpublished`] | closes the containers' unpublished ports to machines outside the overlay | |
+//! | [`unused_addresses`] | keeps packets for unused addresses from leaving by the default route | |
 //! | [`after_reboot`] | maintains the rules of `firewall` from a reboot until the store responds | |
 
 pub(crate) mod after_reboot;
@@ -21,6 +22,7 @@ pub(crate) mod rules;
 pub(crate) mod source_check;
 pub(crate) mod tunnel_filter;
 pub(crate) mod unpublished;
+pub(crate) mod unused_addresses;
 
 pub(crate) use self::firewall::Firewall;
 pub(crate) use self::rules::FirewallConfig;

@@ -40,7 +40,7 @@ use crate::host::kernel::sysctl;
 use crate::host::kernel::trace::TraceScope;
 use crate::host::kernel::traced::{RuleId, TraceEvent};
 use crate::netfilter::rules::sources::SPOOFED;
-use crate::netfilter::unpublished;
+use crate::netfilter::{unpublished, unused_addresses};
 use crate::problem;
 
 /// The timeout for answers.
@@ -144,6 +144,8 @@ impl Prober {
         drops.retain(|rule, _| !rule.table.starts_with(unpublished::TABLE_PREFIX) || is_lost);
         // Likewise, network isolation is meant to drop probes to containers.
         drops.retain(|rule, _| !rule.table.starts_with(ISOLATION));
+        // Without these rules, the packets would be lost for lack of a route.
+        drops.retain(|rule, _| !rule.table.starts_with(unused_addresses::TABLE_PREFIX));
         // The load balancer rejects only packets for services, which say nothing about the path.
         drops.retain(|rule, _| !rule.table.starts_with(SERVICES));
         let is_unprobed = endpoint.is_none() && !self.bridge(None).await.is_empty();

@@ -235,6 +235,19 @@ impl Netlink {
         if refused.is_empty() { Ok(()) } else { Err(rejected_routes_error(refused)) }
     }
 
+    /// Returns the gateway of the default route, if it has one.
+    ///
+    /// # Errors
+    /// Fails if a netlink request fails.
+    pub(crate) async fn default_gateway(&self) -> Result<Option<IpAddr>, NetlinkError> {
+        // A lookup is cheaper than a list of all routes. These addresses are reserved for documentation.
+        let unrouted = match self.family {
+            Family::V4 => IpAddr::from([203, 0, 113, 255]),
+            Family::V6 => IpAddr::from([0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1]),
+        };
+        Ok(self.lookup_route(unrouted).await?.and_then(|message| route(&message)?.gateway))
+    }
+
     /// Returns the output interface if `address` is on-link, that is, reachable without a gateway.
     ///
     /// # Errors

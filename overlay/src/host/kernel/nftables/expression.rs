@@ -63,6 +63,8 @@ pub(crate) enum Field {
     ReversePath,
     /// The destination of the connection's first packet, before DNAT.
     OriginalDestination(Family),
+    /// The gateway of the packet's route, or else its destination (`rt nexthop`).
+    NextHop(Family),
     /// A random number below this one (`numgen random`).
     Random(u32),
 }
@@ -77,6 +79,8 @@ enum Location {
     OriginalTuple(u32),
     /// A route lookup: its result (`NFT_FIB_RESULT_*`), and its inputs (`NFTA_FIB_F_*`).
     Fib(u32, u32),
+    /// An `NFT_RT_*` key.
+    Route(u32),
     Random(u32),
 }
 
@@ -190,6 +194,8 @@ impl Field {
             Self::ReversePath => (Location::Fib(1, 1 | 8), 4, 0),
             Self::OriginalDestination(Family::V4) => (Location::OriginalTuple(20), 4, 7),
             Self::OriginalDestination(Family::V6) => (Location::OriginalTuple(22), 16, 8),
+            Self::NextHop(Family::V4) => (Location::Route(1), 4, 7),
+            Self::NextHop(Family::V6) => (Location::Route(2), 16, 8),
             Self::Random(limit) => (Location::Random(limit), 4, 0),
         }
     }
@@ -397,6 +403,7 @@ fn load(fields: &[Field]) -> Vec<u8> {
             (Location::Fib(result, inputs), ..) => {
                 expression("fib", &[to, number(2, result), number(3, inputs)])
             }
+            (Location::Route(key), ..) => expression("rt", &[to, number(2, key)]),
             // Type 1 is `NFT_NG_RANDOM`.
             (Location::Random(limit), ..) => expression("numgen", &[to, number(2, limit), number(3, 1)]),
         });
