@@ -13,7 +13,7 @@ use super::pending::{Knowledge, PendingPackets};
 use crate::host::kernel::nftables::INET;
 use crate::host::kernel::nftables::expression::{Expression, Rate};
 use crate::host::kernel::nftables::table::try_rule;
-use crate::host::kernel::packet_queue::QueueSocket;
+use crate::host::kernel::packet_queue::{self, QueueSocket};
 use crate::host::system::async_fd;
 
 /// The queue's number is this plus the VNI modulo [`NUMBERS`]. Other programs usually count from zero.
@@ -31,6 +31,7 @@ pub(super) struct Queue {
 impl Queue {
     pub(super) fn open() -> io::Result<Self> {
         let socket = Arc::new(async_fd::register(QueueSocket::open()?, Interest::READABLE)?);
+        packet_queue::protect(&socket);
         Ok(Self { socket, binding: None, pending: PendingPackets::default() })
     }
 

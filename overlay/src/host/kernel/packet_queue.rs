@@ -3,10 +3,11 @@
 //!
 //! The queue fails closed: the kernel drops packets while it is full or has no reader.
 
-use std::io;
 use std::os::fd::{AsRawFd, RawFd};
-use std::sync::{Mutex, Weak};
+use std::os::unix::fs::MetadataExt as _;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
+use std::{fs, io};
 
 use netlink_sys::{Socket, SocketAddr};
 use nix::libc::MSG_PEEK;
@@ -155,6 +156,26 @@ fn parse(body: &[u8]) -> Option<QueuedPacket> {
 /// Tells whether packets of new containers wait in the queue. The default value stands for an empty queue.
 #[derive(Clone, Default)]
 pub(crate) struct QueueState(pub(crate) Weak<AsyncFd<QueueSocket>>);
+
+/// The queues of this process, each with its network namespace.
+static QUEUES: Mutex<Vec<(Option<u64>, QueueState)>> = Mutex::new(Vec::new());
+
+fn namespace() -> Option<u64> {
+    fs::metadata("/proc/thread-self/ns/net").ok().map(|file| file.ino())
+}
+
+/// Makes all changes of nftables tables spare the packets in this queue, for as long as it is open.
+pub(crate) fn protect(socket: &Arc<AsyncFd<QueueSocket>>) {
+    let mut queues = lock(&QUEUES);
+    queues.retain(|(_, queue)| queue.0.strong_count() > 0);
+    queues.push((namespace(), QueueState(Arc::downgrade(socket))));
+}
+
+/// Returns whether the deletion of a base chain would drop a packet in a [protected](protect) queue.
+pub(super) fn has_waiting_packets() -> bool {
+    let own = namespace();
+    lock(&QUEUES).iter().any(|(other, queue)| *other == own && !queue.may_delete_chains(Duration::ZERO))
+}
 
 impl QueueState {
     /// Returns whether no packet is queued, or the caller has `waited` long enough for that.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::packet_queue::{QueueSocket, QueueState, Verdict};
+use super::packet_queue::{QueueSocket, QueueState, Verdict, protect};
 use super::test_namespace::run;
 use crate::host::system::async_fd;
 
@@ -23,7 +23,9 @@ impl TestQueue {
 
         let rule = format!("-A INPUT -p udp --dport {QUEUED_PORT} -j NFQUEUE --queue-num {QUEUE}");
         run("iptables-nft", &rule.split(' ').collect::<Vec<_>>());
-        Self(Arc::new(async_fd::register(socket, Interest::READABLE).unwrap()))
+        let socket = Arc::new(async_fd::register(socket, Interest::READABLE).unwrap());
+        protect(&socket);
+        Self(socket)
     }
 
     pub(crate) fn socket(&self) -> &QueueSocket {

@@ -8,7 +8,7 @@ use tracing::debug;
 
 use super::Outcome;
 use super::program::{FirewallError, find, iptables_name, run};
-use crate::host::kernel::nftables::table::is_missing;
+use crate::host::kernel::nftables::table::NetlinkTable;
 use crate::netfilter::rules::nftables;
 use crate::netfilter::rules::table::{Table, TableListing};
 
@@ -152,6 +152,16 @@ impl Tool {
 
     /// Writes the table and reads it back.
     async fn write(&self, table: &Table) -> Result<TableListing, FirewallError> {
+        if matches!(self, Self::Nft(_))
+            && let Some(input) = table.rules_for_nft(&self.read(table).await)
+            && self.apply(input).await.is_ok()
+        {
+            let listed = self.read(table).await;
+            if table.matches(&listed, |_, _| true) {
+                return Ok(listed);
+            }
+        }
+
         // A firewall reload may remove the table before it is read back. Retry, rather than falling back to
         // the other tool.
         for _ in 0..3 {
@@ -169,11 +179,12 @@ impl Tool {
     }
 
     async fn remove(&self, table: &Table) -> Result<(), FirewallError> {
-        let input = match self {
-            Self::Nft(_) => (!is_missing(table.family, &table.name)).then(|| table.removal_from_nft()),
-            Self::Iptables { .. } => table.removal_from_iptables(&self.list(table).await?),
-        };
-        let Some(input) = input else { return Ok(()) };
+        if matches!(self, Self::Nft(_)) {
+            return NetlinkTable::remove_named(table.family, table.name.clone()).map_err(|error| {
+                FirewallError::Run { command: format!("delete table {table}"), why: error.to_string() }
+            });
+        }
+        let Some(input) = table.removal_from_iptables(&self.list(table).await?) else { return Ok(()) };
         self.apply(input).await
     }
 }

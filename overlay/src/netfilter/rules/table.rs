@@ -53,7 +53,20 @@ impl TableListing {
 impl Table {
     /// Returns `nft` input that replaces the table in one transaction.
     pub(crate) fn for_nft(&self) -> String {
-        let mut text = self.removal_from_nft();
+        format!("add table {self}\ndelete table {self}\n{}", self.definition())
+    }
+
+    /// Returns `nft` input that replaces only the rules, if the `listed` table has the same chains. Deleting
+    /// them would make the kernel drop all packets that wait in a netfilter queue.
+    pub(crate) fn rules_for_nft(&self, listed: &TableListing) -> Option<String> {
+        let has_same_chains = !self.chains.is_empty()
+            && listed.rules.len() == self.chains.len()
+            && self.chains.iter().all(|chain| listed.rules.contains_key(chain.name));
+        has_same_chains.then(|| format!("flush table {self}\n{}", self.definition()))
+    }
+
+    fn definition(&self) -> String {
+        let mut text = String::new();
         let _ = writeln!(text, "table {self} {{");
         for Chain { name, kind, hook, priority, rules, .. } in &self.chains {
             let hook = format!("type {kind} hook {hook} priority {priority}; policy accept;");
@@ -61,11 +74,6 @@ impl Table {
             let _ = writeln!(text, "\tchain {name} {{\n\t\t{hook}\n\t\t{}\n\t}}", rules.join("\n\t\t"));
         }
         text + "}\n"
-    }
-
-    /// Returns `nft` input that removes the table, and that also succeeds if it does not exist.
-    pub(crate) fn removal_from_nft(&self) -> String {
-        format!("add table {self}\ndelete table {self}\n")
     }
 
     /// Reads the output of `nft list table`.

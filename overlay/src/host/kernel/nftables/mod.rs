@@ -8,6 +8,7 @@
 //! ```
 
 pub(super) mod batch;
+mod contents;
 pub(crate) mod expression;
 pub(crate) mod instruction;
 pub(crate) mod intervals;

@@ -15,11 +15,13 @@ use super::batch::{
     DELETE_CHAIN, DELETE_ELEMENTS, DELETE_OBJECT, DELETE_RULES, DELETE_SET, DELETE_TABLE, NEW_CHAIN,
     NEW_ELEMENTS, NEW_OBJECT, NEW_RULE, NEW_SET, NEW_TABLE, attribute, commit, message, nested, number, text,
 };
+use super::contents::Contents;
 use super::expression::{Expression, Field, GOTO, counter, encode_rule, key_type, user_data, verdict};
 use super::{
     GET_ELEMENTS, GET_OBJECT, GET_RULE, GET_TABLE, INET, PROBE_TABLE_PREFIX, PROTOCOL, REQUEST_ACK,
     REQUEST_DUMP, TABLE, TIMEOUT_POLICY, means_no_nftables, query,
 };
+use crate::host::kernel::packet_queue::has_waiting_packets;
 use crate::host::kernel::responses::{self, attributes};
 use crate::host::kernel::sysctl::{TcpTimeouts, Timeout};
 use crate::host::kernel::traced::TCP;
@@ -64,7 +66,7 @@ pub(crate) enum SetKind {
 }
 
 /// An element of a set.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Element {
     pub key: Vec<u8>,
     /// The initial value of the element's counter, if it has one.
@@ -78,13 +80,14 @@ pub(crate) struct Element {
 }
 
 /// One operation in a transaction on a table.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) enum TableChange<'a> {
     /// Creates the table, unless it already exists.
     Create,
     /// Creates the table or adopts an orphaned one. While the socket is open, other processes can neither
     /// change nor flush the table. Afterwards it remains as an orphan. This requires Linux 6.9.
     CreateOwned,
+    /// Deletes the table, or [only its contents](super::contents) while packets wait in a queue.
     Delete,
     /// Creates a chain. With a hook and a priority, it is a base chain.
     Chain {
@@ -130,7 +133,7 @@ pub(crate) struct ListedRule {
 pub(crate) struct NetlinkTable {
     socket: Arc<Socket>,
     family: u8,
-    name: String,
+    pub(super) name: String,
 }
 
 /// Returns whether the kernel confirms that the table does not exist. A failure of `nft list` does not prove
@@ -197,6 +200,19 @@ impl NetlinkTable {
 
     /// Applies the changes in order, and in one transaction unless they exceed the socket's buffer.
     pub(crate) fn change(&self, changes: &[TableChange<'_>]) -> io::Result<()> {
+        // If the old base chains do not suit the new rules, the rules matter more than the packets.
+        if changes.iter().any(|change| matches!(change, TableChange::Delete))
+            && has_waiting_packets()
+            && let Ok(Some(contents)) = Contents::read(self)
+            && let Some(sparing) = contents.spare_base_chains(changes)
+            && self.apply(&sparing).is_ok()
+        {
+            return Ok(());
+        }
+        self.apply(changes)
+    }
+
+    fn apply(&self, changes: &[TableChange<'_>]) -> io::Result<()> {
         let limit = getsockopt(&self.socket, sockopt::SndBuf)?.saturating_sub(RESERVED_BYTES);
         self.transactions(changes, limit).iter().try_for_each(|batch| commit(&self.socket, batch))
     }
@@ -293,7 +309,7 @@ impl NetlinkTable {
     }
 
     /// Queries the table or one of its sets. Returns an empty list if the table or the set is missing.
-    fn query<T>(
+    pub(super) fn query<T>(
         &self,
         request: [u16; 2],
         set: Option<&str>,
@@ -322,7 +338,8 @@ impl NetlinkTable {
         !means_missing(&self.is_active())
     }
 
-    /// Deletes the table, if there is one.
+    /// Deletes the table, if there is one. While packets wait, its empty base chains stay until the next
+    /// call.
     pub(crate) fn remove(&self) -> io::Result<()> {
         // With the creation first, the transaction also succeeds if there was no table.
         if self.may_exist() { self.change(&[TableChange::Create, TableChange::Delete]) } else { Ok(()) }
