@@ -85,7 +85,7 @@ pub(crate) async fn record_baseline(session: &mut Session<'_>, accepts_errors: b
         return Ok(());
     }
     // The old replicas may be gone by now, so the baseline of the first attempt still counts.
-    if session.history.is_unfinished && session.history.baseline != Baseline::default() {
+    if session.history.phase.is_unfinished() && session.history.baseline != Baseline::default() {
         return Ok(());
     }
 

@@ -84,10 +84,12 @@ async fn lock<'a>(
 ) -> Result<Session<'a>> {
     ensure!(project.as_str() != INGRESS, "the project {INGRESS} is changed only with `cli ingress up`");
     let mut session = Session::lock(cluster, screen, project).await?;
-    if session.history.is_restoring && args.accept_data.iter().any(|name| !name.starts_with('/')) {
+    if session.history.phase.is_restoring() && args.accept_data.iter().any(|name| !name.starts_with('/')) {
+        session.history.phase.end_restore();
         // An unfinished history is saved even if no container changes.
-        session.history.is_restoring = false;
-        session.history.is_unfinished |= !args.rollback;
+        if !args.rollback {
+            session.history.phase.begin_deployment();
+        }
     }
     session.require_complete_restore()?;
     Ok(session)
@@ -248,7 +250,7 @@ pub(super) async fn deploy(
     let Planned { world, plan, merges } = planned;
     with_heartbeats(session, prepare::seed_data(session, project, &plan, &world)).await?;
 
-    session.history.is_unfinished = true;
+    session.history.phase.begin_deployment();
     let exit = roll_out(session, plan, &merges, &world, &settings).await?;
 
     let services = session.history.current.as_ref().map(|release| &release.services);

@@ -96,7 +96,7 @@ pub(super) async fn stop(ssh: &Ssh, screen: &Screen, args: &StopArgs) -> Result<
     let skipped = session.cluster.skipped.iter();
     let mut notes: Vec<String> =
         skipped.map(|host| format!("the replicas on {host} are not stopped")).collect();
-    if session.history.is_unfinished {
+    if session.history.phase.is_unfinished() {
         notes.push(
             "the last deployment is unfinished, so `cli start` refuses the services that it has changed"
                 .to_owned(),
@@ -195,7 +195,7 @@ pub(super) async fn start(ssh: &Ssh, screen: &Screen, args: &StartArgs) -> Resul
 /// Plans the start of these services, unless an interrupted command has changed them or their data.
 pub(super) fn plan_start(session: &Session<'_>, names: &Names, world: &World) -> Result<Plan, Refusal> {
     session.require_complete_restore()?;
-    if session.history.is_unfinished {
+    if session.history.phase.is_unfinished() {
         lifecycle::check_unchanged(names, world).map_err(Refusal)?;
     }
 
@@ -242,7 +242,7 @@ pub(super) async fn restart(ssh: &Ssh, screen: &Screen, args: &StartArgs) -> Res
         open(ssh, screen, &change.cluster, &change.skip, names, needed).await?;
 
     session.require_complete_restore()?;
-    if session.history.is_unfinished {
+    if session.history.phase.is_unfinished() {
         let project = &session.project;
         return Err(Refusal(vec![format!(
             "the last deployment is unfinished: deploy again, or run `cli deploy --rollback {project}`. \

@@ -222,7 +222,7 @@ pub(super) async fn finish_without_steps(
             || changes_ports
             || changes_routes
             || changes_pages
-            || session.history.is_unfinished
+            || session.history.phase.is_unfinished()
             || session.is_store_outdated(&release, world)
         {
             session.add_addresses(&release, world).await?;

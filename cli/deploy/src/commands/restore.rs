@@ -156,7 +156,7 @@ async fn record(session: &mut Session<'_>, plan: &Restore, failed: Failed<'_>) -
 
     ports::withdraw_unused(session, &running).await?;
     session.settle(&plan.left.keys().cloned().collect());
-    session.history.is_unfinished = !plan.left.is_empty();
+    session.history.record_failure(!plan.left.is_empty());
     session.save_history().await?;
     session.save_record(&running, &world, Vec::new()).await?;
     session.activate_instances(&running, &world).await

@@ -73,8 +73,9 @@ pub(super) async fn run(ssh: &Ssh, screen: &Screen, args: &UndeployArgs) -> Resu
 async fn remove(session: &mut Session<'_>, plan: &Plan, world: &World) -> Result<()> {
     // The record comes first. It would otherwise make an interrupted removal look like an accidental loss of
     // containers.
-    let History { generation, is_restoring, .. } = session.history;
-    session.history = History { generation, is_restoring, ..History::default() };
+    let History { generation, phase, .. } = session.history;
+    session.history = History { generation, phase, ..History::default() };
+    session.history.phase.end_deployment();
     session.save_history().await?;
     session.save_record(&plan.release, world, Vec::new()).await?;
 

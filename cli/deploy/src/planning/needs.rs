@@ -41,10 +41,10 @@ pub(crate) fn doubt(history: Option<&History>, world: &World) -> Option<&'static
     let Some(history) = history else {
         return Some("it may have the project's newest history");
     };
-    if history.is_unfinished {
+    if history.phase.is_unfinished() {
         return Some("the unfinished deployment may have changed it");
     }
-    if history.is_restoring {
+    if history.phase.is_restoring() {
         return Some("the interrupted restore may have changed it");
     }
     if world.record.generation == 0 && world.record.ledger.version == 0 {

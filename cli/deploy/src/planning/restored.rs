@@ -99,16 +99,17 @@ impl<'a> Restoring<'a> {
     /// Returns whether the containers are known to have the backup's images.
     fn runs_saved_images(self) -> bool {
         let both = self.saved.zip(self.history.current.as_ref());
-        !self.history.is_unfinished && both.is_some_and(|(saved, current)| has_same_images(saved, current))
+        !self.history.phase.is_unfinished()
+            && both.is_some_and(|(saved, current)| has_same_images(saved, current))
     }
 
     /// Returns the release of the history to which the restore would return.
     fn target(self) -> Option<&'a Release> {
         let saved = self.saved.filter(|_| !self.keeps_release)?;
-        let History { current, previous, is_unfinished, .. } = self.history;
+        let History { current, previous, phase, .. } = self.history;
         let candidates = current.iter().chain(previous).filter(|release| has_same_images(saved, release));
         let closest = candidates.min_by_key(|release| !has_same_jobs(saved, release))?;
-        (*is_unfinished || Some(closest) != current.as_ref()).then_some(closest)
+        (phase.is_unfinished() || Some(closest) != current.as_ref()).then_some(closest)
     }
 
     /// Returns whether this revision of a job had already run when the backup was made.
@@ -243,7 +244,7 @@ impl<'a> Restoring<'a> {
         let mut involved = current.clone();
         let covered = covered_services(items, world);
         involved.services.retain(|name, _| covered.contains(name));
-        !self.history.is_unfinished
+        !self.history.phase.is_unfinished()
             && !is_stopped
             && is_in_place
             && obstacle(&involved, items, world).is_none()

@@ -44,7 +44,7 @@ impl Knowledge {
             .filter(|copy| copy.generation >= generation);
         let has_history = newest.is_some();
         let mut history = newest.unwrap_or(History { generation, ..History::default() });
-        if !history.is_unfinished {
+        if !history.phase.is_unfinished() {
             // A baseline that an earlier command has left behind is outdated.
             history.baseline = Baseline::default();
         }
@@ -68,7 +68,7 @@ fn operator() -> String {
 
 pub(crate) fn require_complete_restore(history: &History) -> Result<()> {
     ensure!(
-        !history.is_restoring,
+        !history.phase.is_restoring(),
         "a restore was interrupted, so the data may be from different times: repeat `cli volume restore`, or \
          run `cli deploy` with --accept-data to go on with that data"
     );

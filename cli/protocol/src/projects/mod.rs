@@ -5,6 +5,7 @@
 //! | [`requests`] | Defines the requests and their responses | Yes |
 //! | `peer` | Checks the version of the other side | Yes |
 //! | [`release`] | Describes what a deployment has put on the hosts | Yes |
+//! | `phase` | Says whether a deployment or a restore is unfinished | Yes |
 //! | [`ingress`] | Describes the settings and the state of the entry hosts | Yes |
 //! | [`probes`] | Describes the responses of replicas | Yes |
 //! | [`mounts`] | Decides which mounts hold data | Yes |
@@ -29,6 +30,7 @@ pub mod listing;
 pub mod mounts;
 pub mod paths;
 mod peer;
+mod phase;
 pub mod probes;
 pub mod release;
 pub mod requests;
@@ -52,7 +54,7 @@ use pki::identity::KeyHash;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use self::{config::*, files::*, peer::Peer};
+pub use self::{config::*, files::*, peer::Peer, phase::Phase};
 use crate::projects::{
     image::Image,
     release::{Data, Mount, Ports, Revision},

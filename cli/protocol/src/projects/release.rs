@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     projects::{
-        LivePath,
+        LivePath, Phase,
         probes::{Baseline, Pages},
     },
     version,
@@ -43,10 +43,8 @@ pub struct History {
     /// The release of the last deployment that has completed.
     pub current: Option<Release>,
     pub previous: Option<Release>,
-    /// Whether a later deployment has begun, and has neither completed nor been undone.
-    pub is_unfinished: bool,
-    /// Whether a restore has begun to swap the data, which may therefore be from different times.
-    pub is_restoring: bool,
+    #[serde(flatten)]
+    pub phase: Phase,
     /// A copy of the store's ledger, in case the store is lost and returns from an older backup.
     pub ledger: Ledger,
     /// Set by each completed deployment. Without it, release 0.7.0 would compute other revisions.
@@ -415,14 +413,23 @@ impl History {
         }
         self.pages.retain(|page| release.services.values().any(|service| service.domains.contains_key(page)));
         self.current = Some(release);
-        self.is_unfinished = false;
+        self.phase.end_deployment();
         self.baseline = Baseline::default();
         self.has_followed_files = true;
     }
 
+    /// Records that a failed deployment has been undone. It stays unfinished if it `has_left_services`.
+    pub fn record_failure(&mut self, has_left_services: bool) {
+        if has_left_services {
+            self.phase.begin_deployment();
+        } else {
+            self.phase.end_deployment();
+        }
+    }
+
     /// Returns the release that `--rollback` restores.
     pub fn rollback_target(&self) -> Option<&Release> {
-        if self.is_unfinished { self.current.as_ref() } else { self.previous.as_ref() }
+        if self.phase.is_unfinished() { self.current.as_ref() } else { self.previous.as_ref() }
     }
 
     pub fn services(&self) -> impl Iterator<Item = (&String, &Service)> {
@@ -500,7 +507,7 @@ mod tests {
         }
         assert_eq!(history.rollback_target(), Some(&release("a")));
 
-        history.is_unfinished = true;
+        history.phase.begin_deployment();
         assert_eq!(history.rollback_target(), Some(&release("b")));
     }
 }

@@ -156,7 +156,7 @@ pub(super) fn describe(project: &Name, history: &History, world: &World) -> Resu
         time: String::new(),
         items,
         ledger: world.ledger.clone(),
-        release: world.current.clone().filter(|_| !history.is_unfinished),
+        release: world.current.clone().filter(|_| !history.phase.is_unfinished()),
         excluded: Vec::new(),
         policy: None,
     })

@@ -57,7 +57,7 @@ impl Deletions {
         session.require_complete_restore()?;
         volumes::require_adopted(world)?;
         ensure!(
-            !session.history.is_unfinished,
+            !session.history.phase.is_unfinished(),
             "the last deployment is unfinished, so it is not known which data is needed: deploy again, or \
              roll back"
         );

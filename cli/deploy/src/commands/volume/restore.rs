@@ -269,7 +269,7 @@ impl Restore {
         let running = self.users.active();
         with_heartbeats(session, running.suspend(session, false)).await?;
 
-        session.history.is_restoring = true;
+        session.history.phase.begin_restore();
         session.save_history().await?;
         session.screen.step("swapping the data");
 
@@ -290,10 +290,10 @@ impl Restore {
         // images that would convert that data.
         if let Sequel::Return(target) = &self.sequel {
             session.history.complete(target.clone());
-            session.history.is_unfinished = true;
+            session.history.phase.begin_deployment();
         }
         session.history.current.iter_mut().for_each(restored::mark_jobs_due);
-        session.history.is_restoring = false;
+        session.history.phase.end_restore();
         session
             .replace_ledger(volumes::record_restore(&self.items, &self.source.manifest.ledger, world))
             .await

@@ -101,7 +101,7 @@ impl<'a> Command<'a> {
                 self.hosts.create(host, path, upload.tree.root().is_file());
             }
         }
-        self.hosts.model.history.is_unfinished = true;
+        self.hosts.model.history.phase.begin_deployment();
         self.roll_out(plan, &world, &options.accept_data)
     }
 
@@ -239,7 +239,7 @@ impl<'a> Command<'a> {
         let world = self.hosts.survey();
         let kept = failed.release.services.clone().into_iter().filter(|(name, _)| left.contains_key(name));
         release.services.extend(kept);
-        self.hosts.model.history.is_unfinished = !left.is_empty();
+        self.hosts.model.history.record_failure(!left.is_empty());
         self.hosts.model.world.record = records::deployment(&release, &world, 0);
         self.save_ledger();
         Ok(())

@@ -321,7 +321,7 @@ impl<'a> Operator<'a> {
         let is_deployed = history.current.as_ref().is_some_and(|current| {
             current.services.values().all(|service| service.revision != Revision::Adopted)
         });
-        let is_settled = is_deployed && !history.is_unfinished && !self.has_lost_data;
+        let is_settled = is_deployed && !history.phase.is_unfinished() && !self.has_lost_data;
         let has_database = self.hosts.last_writes.get("/volume").is_some_and(|version| *version > 0);
 
         match self.random.random_range(0..20) {

@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use cli_protocol::projects::{Container, release::Release};
+use cli_protocol::projects::{Container, Phase, release::Release};
 use serde_json::{Value, from_value, json};
 
 use super::*;
@@ -64,8 +64,8 @@ fn every_host_is_needed_while_the_records_may_be_incomplete() {
     assert_eq!(doubt(Some(&history), &world), None);
 
     assert!(doubt(None, &world).unwrap().contains("newest history"));
-    assert!(doubt(Some(&History { is_unfinished: true, ..history.clone() }), &world).is_some());
-    assert!(doubt(Some(&History { is_restoring: true, ..history.clone() }), &world).is_some());
+    assert!(doubt(Some(&History { phase: Phase::Unfinished, ..history.clone() }), &world).is_some());
+    assert!(doubt(Some(&History { phase: Phase::Restoring, ..history.clone() }), &world).is_some());
     assert!(doubt(Some(&history), &World::default()).unwrap().contains("no record"));
 }
 

@@ -1,5 +1,6 @@
 //! Checks the sequel of a restore for each relation between the backup's release and the history.
 
+use cli_protocol::projects::Phase;
 use serde_json::{from_value, json};
 
 use super::*;
@@ -148,7 +149,7 @@ fn renamed_service_is_compared_with_its_predecessor() {
 
 #[test]
 fn restore_undoes_an_unfinished_deployment() {
-    let history = History { is_unfinished: true, ..history(release("one", ""), release("two", "")) };
+    let history = History { phase: Phase::Unfinished, ..history(release("one", ""), release("two", "")) };
     let saved = release("two", "");
     assert_eq!(decide(Some(&saved), &history, &world(&history)).0, Sequel::Return(saved.clone()));
 }
