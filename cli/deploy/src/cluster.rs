@@ -20,7 +20,7 @@ use cli_common::{
 use cli_protocol::{
     Call,
     projects::{DockerFacts, Facts, RegistryChange, requests, requests::Request},
-    version::Version,
+    version::{self, Version},
 };
 use cli_ssh::ssh::Ssh;
 use futures_util::future::join_all;
@@ -74,6 +74,11 @@ impl Host {
             self.name()
         );
         Ok(())
+    }
+
+    /// Fails if the host's Weft is older than this program, whose newest features it would need.
+    pub(crate) fn require_own_release(&self) -> Result<()> {
+        self.require_release(&version::own())
     }
 
     /// See [`Agent::request`].

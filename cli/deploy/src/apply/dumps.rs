@@ -2,12 +2,14 @@
 
 use anyhow::{Context as _, Result};
 use cli_protocol::projects::{Container, Secret, release::Release, requests};
+use cli_ssh::screen::Screen;
 
 use crate::{
     cluster::Host,
     planning::{
         World,
         dumps::{self, Pending},
+        trials::Trial,
     },
     session::Session,
 };
@@ -30,6 +32,19 @@ pub(super) async fn load(
         session.screen.step(&format!("{subject} has loaded its dump"));
     }
     Ok(())
+}
+
+/// Waits for the request that runs a trial, and reports on it.
+pub(crate) async fn follow_trial<T>(
+    screen: &Screen,
+    trial: &Trial,
+    request: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let (host, service) = (&trial.host, &trial.loader.service);
+    screen.progress(&format!("{host}: {service}: loading its dump in a temporary container"));
+    let response = request.await.with_context(|| format!("{service} cannot load its dump"))?;
+    screen.step(&format!("{host}: {service} has loaded its dump in a temporary container"));
+    Ok(response)
 }
 
 /// Deletes the dumps that a release cannot load. Its plan has them only with `--accept-data`.

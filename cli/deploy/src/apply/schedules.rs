@@ -7,13 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
 use cli_common::output::{to_line, with_causes};
-use cli_protocol::{
-    projects::{
-        backups::{Assignment, Versioned},
-        release::Release,
-        requests,
-    },
-    version::V0_8_0,
+use cli_protocol::projects::{
+    backups::{Assignment, Versioned},
+    release::{BackupMethod, Release},
+    requests,
 };
 use cli_ssh::screen::Screen;
 use futures_util::future::join_all;
@@ -144,10 +141,11 @@ pub(crate) async fn back_up_now(
     join_all(backups).await.into_iter().flatten().collect()
 }
 
-/// Fails if a host's agent would drop the release's `x-backup` from its history.
+/// Fails if a host's agent could not read the release's `x-backup`.
 pub(crate) fn require_methods(cluster: &Cluster, release: &Release) -> Result<()> {
-    if release.backup_methods().next().is_none() {
+    let is_new = |method: &BackupMethod| matches!(method, BackupMethod::Dump(commands) if commands.in_place);
+    if !release.backup_methods().any(|(_, _, method)| is_new(method)) {
         return Ok(());
     }
-    cluster.docker_hosts().try_for_each(|host| host.require_release(&V0_8_0))
+    cluster.docker_hosts().try_for_each(Host::require_own_release)
 }

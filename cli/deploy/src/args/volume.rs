@@ -46,17 +46,17 @@ changed")]
     /// List the snapshots of a project's scheduled backups
     #[command(after_help = "Exit codes: 0 success; 1 the repository or a snapshot cannot be read; 2 usage")]
     Snapshots(SnapshotsArgs),
-    /// Read a whole backup, and verify its checksums
+    /// Read a whole backup, verify its checksums, and try loading its dumps
     #[command(after_help = "\
 Examples:
   cli volume verify shop                              the newest scheduled backup
   cli volume verify shop --snapshot 4f2a9c1e
   cli volume verify shop shop.tar.gz
 
-No service stops, and nothing is written. No dump is loaded, so only a restore shows that the application \
-works with the data. A file needs no cluster.
+No service stops, and no data changes. Each dump is loaded in a temporary container, on the host of its \
+service. A file without a dump needs no cluster.
 
-Exit codes: 0 the checksums are correct; 1 the backup is damaged, incomplete or cannot be read; 2 usage")]
+Exit codes: 0 the backup has passed; 1 it is damaged or incomplete, or it cannot be read or loaded; 2 usage")]
     Verify(VerifyArgs),
     /// Replace a project's data with that of a backup
     #[command(after_help = "\
@@ -67,9 +67,9 @@ Examples:
   cli volume restore shop --missing --host web4       after the loss of a host
   cli volume restore shop --restic-env restic.env --host web2      in a new cluster
 
-The present data stays until all of the backup is unpacked and verified, and is then kept as an old copy. \
-If the images have changed since the backup, the project returns to its release, or the restore refuses. \
-See `cli help volumes`.
+The present data stays until all of the backup is unpacked and verified, and its dumps are loaded. It is \
+then kept as an old copy. If the images have changed since the backup, the project returns to its release, \
+or the restore refuses. See `cli help volumes`.
 
 Exit codes: 0 success; 1 incomplete, a dump is not loaded, or a restart has failed; 2 usage; 3 nothing was \
 changed")]
@@ -191,6 +191,9 @@ pub struct SnapshotsArgs {
 pub struct VerifyArgs {
     #[command(flatten)]
     pub(crate) source: SourceArgs,
+    /// Load no dump. A file then needs no cluster
+    #[arg(long)]
+    pub(crate) checksums_only: bool,
     #[command(flatten)]
     pub(crate) cluster: ClusterArgs,
 }

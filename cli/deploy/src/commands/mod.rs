@@ -68,7 +68,7 @@ async fn run_async(command: &Command) -> Result<ExitCode> {
             volume::repository::list(ssh, args).await.map(ExitCode::from)
         }
         Command::Volume(VolumeCommand::Verify(args)) => {
-            volume::verify::run(ssh, args).await.map(ExitCode::from)
+            Box::pin(volume::verify::run(ssh, args)).await.map(ExitCode::from)
         }
         Command::Volume(VolumeCommand::RunSchedule(args)) => {
             volume::scheduled::run(args).await.map(ExitCode::from)

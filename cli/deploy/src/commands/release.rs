@@ -48,6 +48,8 @@ pub(super) struct Settings {
     pub(super) accepted: BTreeSet<String>,
     /// The suspended containers whose data has been copied to other hosts.
     pub(super) moved: Users,
+    /// The services that the command has stopped before it has inspected the hosts for the rollout.
+    pub(super) stopped: BTreeSet<String>,
 }
 
 impl Settings {
@@ -108,7 +110,8 @@ pub(super) async fn roll_out(
                 print_job_note(session, session.history.current.as_ref(), &release);
             }
             let failed = Failed { release: &plan.release, touched: &touched, accepted: &settings.accepted };
-            restore(session, failed, world, timing).await;
+            let has_run = |name: &String| world.is_running(name) || settings.stopped.contains(name);
+            restore(session, failed, has_run, timing).await;
             return Ok(Exit::Failure);
         }
     };

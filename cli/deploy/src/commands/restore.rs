@@ -23,7 +23,13 @@ use crate::{
     session::Session,
 };
 
-pub(super) async fn restore(session: &mut Session<'_>, failed: Failed<'_>, before: &World, timing: Timing) {
+/// `has_run` says whether a service was running when the command began.
+pub(super) async fn restore(
+    session: &mut Session<'_>,
+    failed: Failed<'_>,
+    has_run: impl Fn(&String) -> bool,
+    timing: Timing,
+) {
     let (world, mut errors) = session.survey_responding(&BTreeSet::new(), &BTreeSet::new()).await;
     let plan = restore::plan(failed, &world);
 
@@ -49,7 +55,7 @@ pub(super) async fn restore(session: &mut Session<'_>, failed: Failed<'_>, befor
 
         if let Some(host) = service.replicas.keys().find(|host| world.skipped.contains(*host)) {
             session.screen.print(&format!("It is not known whether {name} runs on {host}."));
-        } else if before.is_running(name) {
+        } else if has_run(name) {
             session.screen.print(&format!("{name} has stopped during this command."));
         } else {
             session.screen.print(&format!("{name} is stopped, as it was before this command."));

@@ -44,11 +44,19 @@ pub(super) fn commands<'a>(service: &'a Service, target: &str) -> Option<&'a Dum
     }
 }
 
-/// Returns the service whose dump stands for all of this data, with its commands.
-pub(crate) fn dump_of<'a>(data: &DataKey, release: &'a Release) -> Option<(&'a String, &'a DumpCommands)> {
-    match writers_of(data, release).as_slice() {
-        [Writer { service, key, method: Some(BackupMethod::Dump(commands)), .. }] if key == data => {
-            Some((*service, commands))
+/// The entry of `x-backup` that gives some data a dump.
+pub(crate) struct Dump<'a> {
+    pub(crate) service: &'a String,
+    pub(crate) target: &'a String,
+    pub(crate) commands: &'a DumpCommands,
+}
+
+/// Returns the dump that stands for all of this data.
+pub(crate) fn dump_of<'a>(data: &DataKey, release: &'a Release) -> Option<Dump<'a>> {
+    let [only] = <[Writer<'_>; 1]>::try_from(writers_of(data, release)).ok()?;
+    match only {
+        Writer { service, target, key, method: Some(BackupMethod::Dump(commands)) } if key == *data => {
+            Some(Dump { service, target, commands })
         }
         _ => None,
     }
@@ -56,7 +64,7 @@ pub(crate) fn dump_of<'a>(data: &DataKey, release: &'a Release) -> Option<(&'a S
 
 /// Returns the container that makes the dump of an item, with its command.
 pub(crate) fn dumper<'a>(item: &Item, world: &'a World) -> Option<(&'a Container, &'a String)> {
-    let (service, commands) = dump_of(&item.key, world.current.as_ref()?)?;
+    let Dump { service, commands, .. } = dump_of(&item.key, world.current.as_ref()?)?;
     let users = volumes::users(std::slice::from_ref(item), world, false).into_iter();
     let mut replicas =
         users.map(|(_, container)| container).filter(|container| container.service == *service);

@@ -13,6 +13,7 @@
 //! | [`moves`], [`volumes`], [`item`] | Which data a move, a backup or a restore copies |
 //! | [`backups`] | How each piece of data is backed up, and whether a deployment begins with a backup |
 //! | [`dumps`] | Which service loads a restored dump, and that it does so first |
+//! | [`trials`] | Which temporary containers show that dumps can be loaded |
 //! | [`snapshots`], [`restored`] | Which snapshots a restore reads, and which release runs afterwards |
 //! | [`unused`] | Which data may be deleted |
 //! | [`stage`] | What a step can do to a container |
@@ -65,6 +66,7 @@ pub(crate) mod steps;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests;
+pub(crate) mod trials;
 pub(crate) mod unmet;
 pub(crate) mod unused;
 pub(crate) mod usage;

@@ -16,6 +16,7 @@ use super::{
     needs::Needs,
     rollback,
     steps::{self, Purpose},
+    trials,
     usage::Usage,
     volumes,
 };
@@ -145,7 +146,7 @@ impl<'a> Restoring<'a> {
             Some(target) => {
                 let Some(obstacle) = self.obstacle_to_return(target, items, world) else {
                     let notes = newer_data_notes(target, current, items, world);
-                    return Ok((Sequel::Return(target.clone()), notes));
+                    return Ok((Sequel::Return(trials::with_present_commands(target, current)), notes));
                 };
                 format!("The restore cannot return to it, because {obstacle}")
             }

@@ -5,12 +5,13 @@ use std::{
     fs::Metadata,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    time::UNIX_EPOCH,
+    time::{Duration, UNIX_EPOCH},
 };
 
+use overlay_api::containers::Name;
 use serde::{Deserialize, Serialize};
 
-use super::ROOT;
+use super::{ROOT, Secret, release::Revision};
 use crate::projects::listing::{Listing, Origin};
 
 /// The directory in which a project keeps the copies whose paths contain their hashes.
@@ -131,6 +132,27 @@ pub enum CopyMode {
     Offline,
     /// The files are copied while their writers run.
     Live,
+}
+
+/// A saved revision of a service, which loads dumps in a temporary container.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Loader {
+    pub project: Name,
+    pub service: String,
+    pub revision: Revision,
+    /// How long the container may take to listen on a port.
+    pub port_timeout: Duration,
+    pub loads: Vec<Load>,
+}
+
+/// The dump of one of a service's mounts.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Load {
+    pub parcel: Parcel,
+    /// The mount's path in the container.
+    pub target: String,
+    /// The service's `restore` command.
+    pub command: Secret,
 }
 
 /// The state of a restored dump that a host keeps until its service has read it.

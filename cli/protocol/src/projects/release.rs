@@ -162,6 +162,9 @@ pub enum BackupMethod {
 pub struct DumpCommands {
     pub dump: String,
     pub restore: String,
+    /// Whether only the service's own replica can load the dump, for example because it needs the network.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub in_place: bool,
 }
 
 /// A path inside data that follows the operator's files.

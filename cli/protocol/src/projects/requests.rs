@@ -15,8 +15,8 @@ use overlay_api::{
 };
 
 use super::{
-    ClusterState, Container, Definition, Facts, Hold, KeptCopy, Launch, LogLine, Measurement, Parcel, Peer,
-    Provenance, RegistryChange, Resolved, Secret,
+    ClusterState, Container, Definition, Facts, Hold, KeptCopy, Launch, Loader, LogLine, Measurement, Parcel,
+    Peer, Provenance, RegistryChange, Resolved, Secret,
     backups::{self, Assignment, Repository},
     blocks::Block,
     image::{Image, Logins},
@@ -73,6 +73,20 @@ requests! {
     AwaitBackup { project: Name, attempts: u64 } -> Status;
     /// Reads a whole snapshot, whose manifest has this number of `items`, and verifies its checksums.
     VerifySnapshot { project: Name, repository: Repository, snapshot: String, items: usize } -> ();
+    /// Reads this host's copy of a project's history, without the project's lock.
+    ReadHistory { project: Name } -> History;
+    /// Begins an incoming stream with the section of a dump, which is kept for [`TryDumps`].
+    ReceiveDump(Parcel) -> ();
+    /// Works like [`ReceiveDump`] for the item at this `position` of a snapshot's manifest.
+    FetchDump {
+        project: Name,
+        repository: Repository,
+        snapshot: String,
+        position: usize,
+        parcel: Parcel,
+    } -> ();
+    /// Loads the received dumps in a temporary container, and then deletes them and the result.
+    TryDumps(Loader) -> ();
     /// Shows that the operator is still there. See [`super::SILENCE_TIMEOUT`].
     Heartbeat -> ();
     /// Removes the container of this name and its anonymous volumes when the connection ends.
@@ -220,6 +234,9 @@ requests! {
     ImportData(Parcel) -> ();
     /// Works like [`ImportData`] for each section of a snapshot that has a parcel.
     ImportSnapshot { repository: Repository, snapshot: String, parcels: Vec<Option<Parcel>> } -> ();
+    /// Loads imported dumps in a temporary container. Returns whether the result has taken their place.
+    /// Otherwise they stay for [`LoadDump`].
+    LoadImportedDumps(Loader) -> bool;
     /// Replaces the data with all that was imported. Returns the paths at which previous data is kept.
     CommitData { keeps_previous: bool } -> Vec<String>;
     /// Deletes what was imported, spooled or replaced. The agent also does that when the connection ends.
@@ -248,6 +265,9 @@ impl Protocol for Request {
             | Self::AwaitBackup(_)
             | Self::VerifySnapshot(_)
             | Self::ImportSnapshot(_)
+            | Self::FetchDump(_)
+            | Self::TryDumps(_)
+            | Self::LoadImportedDumps(_)
             | Self::LoadDump(_) => 24 * 60,
             Self::Measure(_)
             | Self::KeptCopies(_)

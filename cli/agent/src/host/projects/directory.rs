@@ -71,7 +71,7 @@ fn revision_dir(project_dir: &Path, service: &str, revision: &Revision) -> Resul
     Ok(project_dir.join(REVISIONS).join(name))
 }
 
-fn create_private(path: &Path) -> Result<()> {
+pub(super) fn create_private(path: &Path) -> Result<()> {
     if path.starts_with(ROOT) {
         fs::create_dir_all(ROOT).context(ROOT)?;
         // The operator may have created the directory in order to restore data into it.
@@ -88,6 +88,28 @@ pub(super) fn transfer_file() -> Result<File> {
 
 fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
     serde_json::from_slice(&fs::read(path).ok()?).ok()
+}
+
+/// See [`Directory::read`].
+fn read_record<T: DeserializeOwned + Default>(path: &Path) -> Result<T> {
+    if !path.exists() {
+        return Ok(T::default());
+    }
+    read(path).with_context(|| format!("{} is unreadable: restore it, or delete it", path.display()))
+}
+
+/// Reads the history in a project's directory. That needs no lock, because the file is replaced as a whole.
+pub(super) fn read_history(project_dir: &Path) -> Result<History> {
+    #[derive(Default, serde::Deserialize)]
+    #[serde(default)]
+    struct Header {
+        format: u32,
+    }
+
+    // A later format may not parse, and must not be mistaken for a damaged file.
+    let path = project_dir.join(HISTORY);
+    require_known_format(read_record::<Header>(&path)?.format)?;
+    read_record(&path)
 }
 
 fn write(path: &Path, value: &impl Serialize) -> Result<()> {
@@ -138,11 +160,7 @@ impl Directory {
     /// Reads one of the project's records. A missing file is empty, but a damaged one is an error: with an
     /// empty history, the next deployment would delete the release that a rollback needs.
     pub(super) fn read<T: DeserializeOwned + Default>(&self, name: &str) -> Result<T> {
-        let path = self.path.join(name);
-        if !path.exists() {
-            return Ok(T::default());
-        }
-        read(&path).with_context(|| format!("{} is unreadable: restore it, or delete it", path.display()))
+        read_record(&self.path.join(name))
     }
 
     pub(super) fn write(&self, name: &str, value: &impl Serialize) -> Result<()> {
@@ -160,15 +178,7 @@ impl Directory {
     }
 
     pub(super) fn history(&self) -> Result<History> {
-        #[derive(Default, serde::Deserialize)]
-        #[serde(default)]
-        struct Header {
-            format: u32,
-        }
-
-        // A later format may not parse, and must not be mistaken for a damaged file.
-        require_known_format(self.read::<Header>(HISTORY)?.format)?;
-        self.read(HISTORY)
+        read_history(&self.path)
     }
 
     pub(super) fn save_history(&self, history: &History) -> Result<()> {

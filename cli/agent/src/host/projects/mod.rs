@@ -83,7 +83,10 @@ use self::{
     replicas::Replicas,
     suspension::Guard,
     transfers::Transfers,
-    volumes::{Spool, staging},
+    volumes::{
+        Spool, staging,
+        trials::{self, Samples},
+    },
 };
 pub(super) use self::{one_off::exec_compose, schedules::remove_backup_timers};
 use super::{greet, respond, send};
@@ -116,6 +119,7 @@ struct State {
     /// The log settings of the Docker daemon.
     log_settings: Option<Value>,
     spool: Spool,
+    samples: Samples,
     guard: Option<Guard>,
     early_checks: EarlyChecks,
     /// The container of `cli run`.
@@ -142,6 +146,10 @@ pub(super) async fn serve() -> Result<Exit> {
         // Compose has removed the container already, unless the command was interrupted.
         let _ = state.docker()?.post_and_wait(&format!("containers/{name}/stop"), None).await;
         let _ = state.docker()?.delete(&format!("containers/{name}?force=1&v=1")).await;
+    }
+    state.samples = Samples::default();
+    if let Some(docker) = &state.docker {
+        trials::sweep(docker).await;
     }
     if let Some(mut locked) = agent.locked() {
         locked.clean_up().await?;
@@ -208,6 +216,7 @@ impl Locked<'_> {
     async fn clean_up(&mut self) -> Result<()> {
         // This comes first, because containers cannot start on a full disk.
         self.state.spool = Spool::default();
+        trials::sweep(self.state.docker()?).await;
         let settled = staging::settle(self.state.docker()?, self.directory, &self.state.warnings).await;
         let resumed = self.replicas()?.end_suspensions().await;
 

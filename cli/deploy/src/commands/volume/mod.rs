@@ -20,10 +20,10 @@ use anyhow::{Context as _, Result, ensure};
 use cli_common::output::shell_word;
 use cli_protocol::projects::{
     CopyMode,
-    backups::{Contents, Retention, Schedule, TimeOfDay},
+    backups::{Contents, Repository, Retention, Schedule, Snapshot, TimeOfDay},
     project_dir,
     release::Release,
-    section,
+    requests, section,
 };
 use overlay_api::{
     containers::Name,
@@ -124,6 +124,22 @@ impl Manifest {
             manifest.project
         );
         Ok(manifest)
+    }
+
+    /// Returns the request with which a host reads the dump at this `position` from this manifest's snapshot.
+    fn fetch_dump(
+        &self,
+        position: usize,
+        repository: &Repository,
+        snapshot: &Snapshot,
+    ) -> requests::FetchDump {
+        requests::FetchDump {
+            project: self.project.clone(),
+            repository: repository.clone(),
+            snapshot: snapshot.id.clone(),
+            position,
+            parcel: self.items[position].parcel(),
+        }
     }
 
     fn time_s(&self) -> Option<i64> {

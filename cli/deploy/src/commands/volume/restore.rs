@@ -2,8 +2,11 @@
 //!
 //! The hosts unpack and verify everything while the services still run. Those stop only for the swap. If the
 //! swap is interrupted, they stay stopped, because the hosts may then have data from different times.
-//! [`restored`] decides which release starts afterwards. Data with a dump is swapped for an empty directory,
-//! and the rollout of that release loads the dump.
+//! [`restored`] decides which release starts afterwards.
+//!
+//! A dump is loaded before the swap too, in a temporary container of that release. If there is no such
+//! release, or if the host cannot keep the result, the data is swapped for an empty directory, and the next
+//! rollout loads the dump.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,10 +15,7 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{exit::Exit, output::with_causes, section::english_list, shortfall::Shortfall};
-use cli_protocol::{
-    projects::{CopyMode, format_size, release::Release, requests},
-    version::V0_8_0,
-};
+use cli_protocol::projects::{CopyMode, format_size, release::Release, requests};
 use cli_ssh::{screen::Screen, ssh::Ssh};
 
 use super::{
@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     apply::{
-        data,
+        data, dumps,
         merges::Merges,
         schedules,
         suspension::{Users, with_heartbeats},
@@ -42,6 +42,7 @@ use crate::{
         item::Item,
         needs,
         restored::{self, Restoring, Sequel},
+        trials::{self, Trial},
         volumes,
     },
     session::{Refusal, Session, ask_to_continue},
@@ -56,6 +57,7 @@ struct Restore {
     /// The places of the `saved` items, in the same order.
     items: Vec<Item>,
     sequel: Sequel,
+    trials: Vec<Trial>,
     /// The containers that are stopped for the swap.
     users: Users,
     /// Those of them that are stopped for the unpacking too, because it happens inside their data.
@@ -98,13 +100,16 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Resul
         return Ok(Exit::Unchanged);
     }
 
-    if let Err(error) = with_heartbeats(&session, restore.stage(&session)).await {
-        data::discard(&session).await;
-        if let Err(error) = restore.early.resume(&session).await {
-            screen.fail(&with_causes(&error));
+    let has_unloaded_dump = match with_heartbeats(&session, restore.stage(&session)).await {
+        Ok(has_unloaded_dump) => has_unloaded_dump,
+        Err(error) => {
+            data::discard(&session).await;
+            if let Err(error) = restore.early.resume(&session).await {
+                screen.fail(&with_causes(&error));
+            }
+            return Err(error.context("no data was replaced").into());
         }
-        return Err(error.context("no data was replaced").into());
-    }
+    };
 
     if let Err(error) = restore.swap(&mut session, &world).await {
         screen.fail(&format!(
@@ -114,7 +119,7 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Resul
         return Ok(Exit::Failure);
     }
     let project = &args.source.project;
-    screen.step(&match (restored::has_dump(&restore.items), restore.sequel.release(&world)) {
+    screen.step(&match (has_unloaded_dump, restore.sequel.release(&world)) {
         (false, _) => format!("the data of {project} is restored"),
         (true, Some(_)) => format!("the files of {project} are restored, and its dumps are loaded next"),
         (true, None) => format!("the files of {project} are restored. Run `cli deploy` to load its dumps"),
@@ -195,7 +200,15 @@ impl Restore {
         let hosts = || session.cluster.docker_hosts();
         source.check_hosts(hosts().filter(|host| items.iter().any(|item| item.host == host.name())))?;
         let (sequel, mut notes) = restoring(session, &source.manifest, args).decide(&items, world)?;
-        check_dumps(session, &source.manifest, &items, sequel.release(world))?;
+        let mut trials = Vec::new();
+        if let Some(release) = sequel.release(world) {
+            check_dumps(&source.manifest, &items, release)?;
+            trials = trials::plan(&session.project, &items, release, args.timing.port_timeout);
+        }
+        for trial in &trials {
+            session.cluster.host(&trial.host)?.require_own_release()?;
+        }
+
         let users = Users::new(sequel.users(&items, world), world);
         users.check_others(session, &items, false).await?;
         data::check_room(session, &items).await?;
@@ -221,7 +234,7 @@ impl Restore {
         notes.extend(source.notes.iter().cloned());
         notes.extend(data_notes(&source.manifest, &items, world));
         notes.extend(remainder::notes(&source.manifest, &find_present(session).await?));
-        Ok(Self { source, saved, items, sequel, users, early, notes })
+        Ok(Self { source, saved, items, sequel, trials, users, early, notes })
     }
 
     fn describe(&self, session: &Session<'_>, world: &World) -> Result<String> {
@@ -241,12 +254,16 @@ impl Restore {
                 format_size(item.measurement.bytes)
             )?;
         }
+        for Trial { host, loader, .. } in &self.trials {
+            let service = &loader.service;
+            writeln!(text, "  first load the dump of {service} in a temporary container on {host}")?;
+        }
         if replaces {
             writeln!(text, "  keep the replaced data until you run `cli volume prune {}`", session.project)?;
         }
 
         let running = self.users.active().services();
-        if !running.is_empty() && restored::has_dump(&self.items) {
+        if !running.is_empty() && self.has_dump_outside(&self.trials.iter().collect::<Vec<_>>()) {
             writeln!(text, "  stop {} until the dump is loaded", english_list(running))?;
         } else if !running.is_empty() {
             writeln!(text, "  restart {}", english_list(running))?;
@@ -254,7 +271,14 @@ impl Restore {
         Ok(text + &self.sequel.describe(session.project.as_str(), world))
     }
 
-    async fn stage(&self, session: &Session<'_>) -> Result<()> {
+    /// Returns whether a dump is restored that none of these trials loads.
+    fn has_dump_outside(&self, trials: &[&Trial]) -> bool {
+        let mut dumps = self.items.iter().filter(|item| item.mode == CopyMode::Dump);
+        dumps.any(|item| !trials.iter().any(|trial| trial.loads(item)))
+    }
+
+    /// Prepares the swap. Returns whether a dump remains to be loaded after it.
+    async fn stage(&self, session: &Session<'_>) -> Result<bool> {
         self.early.suspend(session, false).await?;
         self.source.stage(session, &self.saved.iter().zip(&self.items).collect::<Vec<_>>()).await?;
 
@@ -262,7 +286,18 @@ impl Restore {
         let dumped: Vec<Item> =
             self.items.iter().filter(|item| item.mode == CopyMode::Dump).cloned().collect();
         data::check_room(session, &dumped).await?;
-        self.users.active().check_others(session, &self.items, false).await
+
+        let mut complete = Vec::new();
+        for trial in &self.trials {
+            let host = session.cluster.host(&trial.host)?;
+            let loaded = host.request(requests::LoadImportedDumps(trial.loader.clone()));
+            if dumps::follow_trial(session.screen, trial, loaded).await? {
+                complete.push(trial);
+            }
+        }
+
+        self.users.active().check_others(session, &self.items, false).await?;
+        Ok(self.has_dump_outside(&complete))
     }
 
     async fn swap(&self, session: &mut Session<'_>, world: &World) -> Result<()> {
@@ -320,24 +355,19 @@ impl Restore {
             Sequel::Return(_) => Merges::new(&plan.release, None, &world)?,
             Sequel::Restart | Sequel::RunJobs | Sequel::AwaitDeployment => Merges::default(),
         };
-        let settings = Settings { timing, is_rollback: true, ..Settings::default() };
+        let stopped = self.users.active().services();
+        let settings = Settings { timing, is_rollback: true, stopped, ..Settings::default() };
         roll_out(session, plan, &merges, &world, &settings)
             .await
             .map_err(|Refusal(problems)| refused(problems))
     }
 }
 
-/// Fails if a dump could not be loaded by its host, or by the `release` that the restore starts.
-fn check_dumps(
-    session: &Session<'_>,
-    manifest: &Manifest,
-    items: &[Item],
-    release: Option<&Release>,
-) -> Result<()> {
+/// Fails if the `release` that the restore starts could not load a dump.
+fn check_dumps(manifest: &Manifest, items: &[Item], release: &Release) -> Result<()> {
     for item in items.iter().filter(|item| item.mode == CopyMode::Dump) {
-        session.cluster.host(&item.host)?.require_release(&V0_8_0)?;
         ensure!(
-            release.is_none_or(|release| backups::dump_of(&item.key, release).is_some()),
+            backups::dump_of(&item.key, release).is_some(),
             "the backup has a dump of {}, but no service has a restore command for it. Add that to x-backup, \
              and deploy the project first",
             manifest.shown(item)

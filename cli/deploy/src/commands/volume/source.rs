@@ -32,6 +32,7 @@ use crate::{
         item::Item,
         restored,
         snapshots::{self, Wanted},
+        trials::Trial,
         volumes,
     },
     session::Session,
@@ -158,25 +159,63 @@ impl Source {
         Ok(Self { manifest, notes, gaps, contents: Contents::Snapshots(reader.repository.clone(), parts) })
     }
 
-    /// Reads the rest of the backup, and verifies its checksums. Snapshots need their `reader`.
-    pub(super) async fn verify(&self, reader: Option<&Reader<'_>>, screen: &Screen) -> Result<()> {
+    /// Reads the rest of the backup, and verifies its checksums. Snapshots need their `reader`. The hosts of
+    /// the `trials` get their dumps.
+    pub(super) async fn verify(
+        &self,
+        reader: Option<&Reader<'_>>,
+        trials: &[(Trial, &Host)],
+        screen: &Screen,
+    ) -> Result<()> {
+        let receiver =
+            |item: &Item| trials.iter().find(|(trial, _)| trial.loads(item)).map(|(_, host)| *host);
         match &self.contents {
             Contents::Archive(input) => {
-                screen.progress("reading the archive");
-                let input = &mut *input.lock().await;
-                self.manifest.items.iter().try_for_each(|_| section::skip(input))?;
-                section::read_end(input)
+                for item in &self.manifest.items {
+                    let Some(host) = receiver(item) else {
+                        screen.progress("reading the archive");
+                        section::skip(&mut *input.lock().await)?;
+                        continue;
+                    };
+                    host.request(requests::ReceiveDump(item.parcel())).await?;
+                    self.send_section(input, item, host, screen).await?;
+                }
+                section::read_end(&mut *input.lock().await)
             }
-            Contents::Snapshots(_, parts) => {
+            Contents::Snapshots(repository, parts) => {
                 let reader = reader.context("no host reads the repository")?;
-                for Part { snapshot, manifest, .. } in parts {
+                for Part { snapshot, manifest, taken } in parts {
                     let host = reader.host.name();
                     screen.progress(&format!("{host} is reading the snapshot {}", snapshot.short_id()));
                     reader.verify(snapshot, manifest.items.len()).await?;
+
+                    for (position, item) in manifest.items.iter().enumerate() {
+                        if let Some(host) = receiver(item)
+                            && taken.iter().any(|taken| taken.name == item.name)
+                        {
+                            host.request(manifest.fetch_dump(position, repository, snapshot)).await?;
+                        }
+                    }
                 }
                 Ok(())
             }
         }
+    }
+
+    /// Passes the archive's next section, which is that of `item`, to a host whose incoming stream has begun.
+    async fn send_section(
+        &self,
+        input: &Arc<Mutex<Input>>,
+        item: &Item,
+        host: &Host,
+        screen: &Screen,
+    ) -> Result<()> {
+        let mut input = Arc::clone(input).lock_owned().await;
+        let chunks = Chunks::spawn(move |out| section::read(&mut *input, out, |_| Ok(())));
+
+        let shown = self.manifest.shown(item);
+        Sender::Local(chunks).send(&[host], Meter::new(screen, &shown, Some(item.measurement.bytes))).await?;
+        host.request(requests::EndStream).await
     }
 
     /// Names the time at which an item was saved, and its snapshot.
@@ -215,8 +254,8 @@ impl Source {
         placed: &Placed<'_>,
     ) -> Result<()> {
         for original in &self.manifest.items {
-            let mut input = Arc::clone(input).lock_owned().await;
             let Some(item) = place_of(original, placed) else {
+                let mut input = Arc::clone(input).lock_owned().await;
                 // Hosts may be waiting for heartbeats meanwhile.
                 tokio::task::spawn_blocking(move || section::skip(&mut *input)).await??;
                 continue;
@@ -224,11 +263,7 @@ impl Source {
 
             let (host, shown) = (session.cluster.host(&item.host)?, self.manifest.shown(item));
             host.request(requests::ImportData(original.parcel_as(&item.name))).await?;
-            let chunks = Chunks::spawn(move |out| section::read(&mut *input, out, |_| Ok(())));
-            Sender::Local(chunks)
-                .send(&[host], Meter::new(session.screen, &shown, Some(item.measurement.bytes)))
-                .await?;
-            host.request(requests::EndStream).await?;
+            self.send_section(input, item, host, session.screen).await?;
             session.screen.step(&format!("{} has unpacked and verified {shown}", item.host));
         }
         section::read_end(&mut *input.lock().await)

@@ -3,6 +3,7 @@
 //! The schedules are below `/etc/weft`, so a host that leaves its cluster stops making backups.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, DirBuilder},
     io::ErrorKind,
     os::unix::fs::DirBuilderExt as _,
@@ -82,8 +83,24 @@ pub fn read_public_statuses() -> Statuses {
 
 pub fn write_status(project: &Name, status: Option<&Status>) -> Result<()> {
     let path = status_path(project);
-    let Some(status) = status else { return remove(&path) };
+    let Some(status) = status else { return remove(&trials_path(project)).and(remove(&path)) };
     write_durably(&path, 0o600, &serde_json::to_vec(status)?).context(STATUSES)
+}
+
+fn trials_path(project: &Name) -> PathBuf {
+    format!("{STATUSES}/{project}.trials").into()
+}
+
+/// Returns the hashes of the images and commands whose dumps a backup of this host has loaded.
+pub fn read_passed_trials(project: &Name) -> BTreeSet<String> {
+    fs::read(trials_path(project))
+        .ok()
+        .and_then(|json| serde_json::from_slice(&json).ok())
+        .unwrap_or_default()
+}
+
+pub fn write_passed_trials(project: &Name, hashes: &BTreeSet<String>) -> Result<()> {
+    write_durably(&trials_path(project), 0o600, &serde_json::to_vec(hashes)?).context(STATUSES)
 }
 
 fn remove(path: &Path) -> Result<()> {

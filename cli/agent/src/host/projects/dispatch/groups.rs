@@ -49,9 +49,10 @@ groups! {
             ProbeReplica;
         Backup(BackupRequest): ReadSchedule, ListSnapshots, CreateRepository, ReadManifest, VerifySnapshot,
             BackUpNow, AwaitBackup;
+        Trial(TrialRequest): ReadHistory, ReceiveDump, FetchDump, TryDumps;
         Ingress(IngressRequest): ReadIngress, CreateAuthority, DeactivateAccount, ReadCertificate,
             ConfigureIngress, HasOutdatedProxy, SyncRoutes, CheckDomains, ProbeProxy;
-        Stream(StreamRequest): ReadChunk, WriteChunk;
+        Stream(StreamRequest): ReadChunk, WriteChunk, EndStream;
         ImageStore(ImageStoreRequest): Tag, FindImage, SharedLayers, ExportImage;
         Disk(DiskRequest): Measure, IsMounted, KeptCopies, DeleteKept, CheckRoom, Spool, ExportData,
             ExportDump;
@@ -60,11 +61,11 @@ groups! {
     /// A request about the project that the connection has locked.
     Project(ProjectRequest) {
         Record(RecordRequest): Survey, SaveHistory, Define, Assign, Clean;
-        File(FileRequest): Assemble, KeepBlocks, EndStream, Unpack, Merge, Base, Link;
+        File(FileRequest): Assemble, KeepBlocks, Unpack, Merge, Base, Link;
         Image(ImageRequest): Pull, Build, EndBuilds, ImportImage;
         Replica(ReplicaRequest): Start, Admit, Drain, Introduce, Stop, Remove, Halt, Suspend, Resume,
             EndDrains;
-        Data(DataRequest): CheckUnused, LoadDump, DeleteDump, ImportData, ImportSnapshot, CommitData,
-            DiscardData, DeleteData;
+        Data(DataRequest): CheckUnused, LoadDump, DeleteDump, ImportData, ImportSnapshot, LoadImportedDumps,
+            CommitData, DiscardData, DeleteData;
     }
 }

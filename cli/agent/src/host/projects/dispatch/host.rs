@@ -5,14 +5,16 @@ use std::{io::Write as _, path::Path};
 use anyhow::{Context as _, Result};
 use cli_protocol::{
     Call as _,
-    projects::{Container, backups, image::export, release::History, requests::Lock, stream::Chunks},
+    projects::{
+        Container, backups, image::export, project_dir, release::History, requests::Lock, stream::Chunks,
+    },
 };
 use serde_json::Value;
 use tempfile::NamedTempFile;
 
 use super::groups::{
     BackupRequest, ConnectionRequest, DiskRequest, HostRequest, ImageStoreRequest, IngressRequest,
-    InspectionRequest, RegistryRequest, StreamRequest,
+    InspectionRequest, RegistryRequest, StreamRequest, TrialRequest,
 };
 use crate::{
     host::{
@@ -21,7 +23,7 @@ use crate::{
             Agent, Locked, NO_DOCKER,
             compose::Compose,
             containers,
-            directory::Directory,
+            directory::{self, Directory},
             domains,
             drains::{self, Drains},
             facts, images, logs, probes, registry, schedules,
@@ -39,6 +41,7 @@ impl Agent {
             HostRequest::Registry(request) => Self::registry_request(request).await,
             HostRequest::Inspection(request) => self.inspection_request(request).await,
             HostRequest::Backup(request) => Self::backup_request(request).await,
+            HostRequest::Trial(request) => self.trial_request(request).await,
             HostRequest::Ingress(request) => self.ingress_request(request).await,
             HostRequest::Stream(request) => self.stream_request(request, input).await,
             HostRequest::ImageStore(request) => self.image_store_request(request).await,
@@ -128,6 +131,28 @@ impl Agent {
         }
     }
 
+    /// Finds out whether dumps can be loaded.
+    async fn trial_request(&mut self, request: TrialRequest) -> Result<Value> {
+        let docker = self.state.docker.as_ref().context(NO_DOCKER)?;
+        match request {
+            TrialRequest::ReadHistory(call) => {
+                call.respond(directory::read_history(Path::new(&project_dir(&call.project)))?)
+            }
+            TrialRequest::ReceiveDump(call) => {
+                let fill = self.state.samples.begin(docker, &call.0).await?;
+                self.state.transfers.receive(fill);
+                call.respond(())
+            }
+            TrialRequest::FetchDump(call) => {
+                call.respond(snapshots::fetch_dump(docker, &mut self.state.samples, &call).await?)
+            }
+            TrialRequest::TryDumps(call) => {
+                let compose = self.state.compose()?;
+                call.respond(self.state.samples.try_loading(docker, compose, &call.0).await?)
+            }
+        }
+    }
+
     /// Configures and checks an entry host.
     async fn ingress_request(&self, request: IngressRequest) -> Result<Value> {
         match request {
@@ -157,6 +182,15 @@ impl Agent {
             StreamRequest::ReadChunk(call) => call.respond(self.state.transfers.read_chunk().await?),
             StreamRequest::WriteChunk(call) => {
                 call.respond(self.state.transfers.write_chunk(call.size, input).await?)
+            }
+            StreamRequest::EndStream(call) => {
+                self.state.transfers.end_stream().await?;
+                if let Some(arrival) = self.state.arrival.take()
+                    && let Some((directory, _)) = &self.project
+                {
+                    arrival.record(self.state.docker()?, directory).await?;
+                }
+                call.respond(())
             }
         }
     }

@@ -14,7 +14,7 @@ use crate::host::projects::{
     schedules, survey,
     suspension::Guard,
     unpack,
-    volumes::{self, Spool, dumps, kept, snapshots, staging},
+    volumes::{self, Spool, dumps, kept, snapshots, staging, trials},
 };
 
 impl Locked<'_> {
@@ -53,13 +53,6 @@ impl Locked<'_> {
             }
             FileRequest::KeepBlocks(call) => {
                 call.respond(self.state.transfers.blocks.keep(self.directory, &call.sources)?)
-            }
-            FileRequest::EndStream(call) => {
-                self.state.transfers.end_stream().await?;
-                if let Some(arrival) = self.state.arrival.take() {
-                    arrival.record(self.state.docker()?, self.directory).await?;
-                }
-                call.respond(())
             }
             FileRequest::Unpack(call) => {
                 let (archive, path) = (self.state.transfers.take_file()?, Path::new(&call.path));
@@ -135,6 +128,10 @@ impl Locked<'_> {
             }
             DataRequest::ImportSnapshot(call) => {
                 call.respond(snapshots::import(self.state.docker()?, self.directory, &call).await?)
+            }
+            DataRequest::LoadImportedDumps(call) => {
+                let (docker, compose) = (self.state.docker()?, self.state.compose()?);
+                call.respond(trials::load_imported(docker, compose, self.directory, &call.0).await?)
             }
             DataRequest::CommitData(call) => {
                 call.respond(staging::commit(self.directory, call.keeps_previous)?)

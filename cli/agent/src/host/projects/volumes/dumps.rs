@@ -44,7 +44,7 @@ pub(super) const PARTS: &str = ".weft-dump";
 /// This file among the parts says that the service has begun to read them.
 const BEGUN: &str = "begun";
 const PART_BYTES: usize = 16 << 20;
-/// The number of the last lines of a command's messages that an error has.
+/// An error has this number of the last lines of a program's messages, and as many of its last errors.
 const ERROR_LINES: usize = 3;
 /// A database may quote a whole row in a message.
 const MAX_LINE_CHARACTERS: usize = 300;
@@ -115,6 +115,28 @@ pub(in crate::host::projects) fn load(directory: &Directory, call: &LoadDump) ->
     File::create(path.join(BEGUN)).and_then(|_| File::open(&path)?.sync_all())?;
     shell.restore(&call.command.0, &path)?;
     delete(directory, &call.name)
+}
+
+/// Feeds the parts in a directory to a command in a container.
+pub(super) fn feed(container: &str, command: &str, parts: &Path) -> Result<()> {
+    Shell::of_container(container)?.restore(command, parts)
+}
+
+/// Returns an error that says `what` has happened, with the essence of a program's `messages`. A database
+/// names its error first, and several lines of context follow.
+pub(super) fn with_messages(what: &str, messages: &str) -> anyhow::Error {
+    let lines: Vec<&str> = messages.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    let (earlier, last) = lines.split_at(lines.len().saturating_sub(ERROR_LINES));
+
+    let is_error = |line: &&str| ["error", "fatal"].iter().any(|word| line.to_lowercase().contains(word));
+    let errors: Vec<&str> = earlier.iter().copied().filter(is_error).collect();
+    let shown = errors[errors.len().saturating_sub(ERROR_LINES)..].iter().chain(last);
+    let shown: Vec<String> = shown.map(|line| line.chars().take(MAX_LINE_CHARACTERS).collect()).collect();
+
+    if shown.is_empty() {
+        return anyhow!("{what}");
+    }
+    anyhow!("{what}{BEFORE_MESSAGES}{}", shown.join("; "))
 }
 
 /// Returns the directory for the parts of the restored dump of some data.
@@ -260,14 +282,7 @@ impl Script {
         if bytes.is_empty() && output.starts_with(b"OCI runtime exec failed") {
             bytes = output.to_vec();
         }
-        let messages = String::from_utf8_lossy(&bytes);
-
-        let lines = messages.lines().map(str::trim).filter(|line| !line.is_empty());
-        let lines: Vec<String> = lines.map(|line| line.chars().take(MAX_LINE_CHARACTERS).collect()).collect();
-        match lines[lines.len().saturating_sub(ERROR_LINES)..].join("; ").as_str() {
-            "" => anyhow!("the {kind} command {how}"),
-            last => anyhow!("the {kind} command {how}{BEFORE_MESSAGES}{last}"),
-        }
+        with_messages(&format!("the {kind} command {how}"), &String::from_utf8_lossy(&bytes))
     }
 }
 
@@ -354,6 +369,12 @@ mod tests {
             ("true", "", "cat", "has written nothing"),
             ("echo rows", "</dev/null | head -c 20", "cat", "dump command was cut short"),
             ("echo rows", "", "cat; false", "restore command has exited with 1"),
+            (
+                "echo rows",
+                "",
+                "printf '%s\\n' NOTICE 'ERROR: no function' 'LINE 1' ^ HINT QUERY CONTEXT >&2; exit 3",
+                "printed: ERROR: no function; HINT; QUERY; CONTEXT",
+            ),
             ("echo rows", "", "true", "has not read all of its input"),
             (
                 "head -c 999999 /dev/zero",

@@ -114,7 +114,7 @@ fn move_entries(from: &Path, to: &Path, holes: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-fn copy_attributes(from: &Path, metadata: &Metadata, to: &Path) -> Result<()> {
+pub(super) fn copy_attributes(from: &Path, metadata: &Metadata, to: &Path) -> Result<()> {
     lchown(to, Some(metadata.uid()), Some(metadata.gid()))?;
     attributes::clear(to)?;
     attributes::write(to, &attributes::read(attributes::Source::Path(from))?)?;

@@ -7,6 +7,7 @@
 //! | `sparse` | Writes a file with holes |
 //! | `attributes` | Converts between extended attributes and their records |
 //! | [`dumps`] | Runs the commands that write and read a dump |
+//! | [`trials`] | Loads dumps in a temporary container |
 //! | [`staging`] | Keeps new data beside the old until all of it is complete |
 //! | `in_place` | Swaps data that is or contains a mount point |
 //! | [`kept`] | Finds and deletes replaced and unused data |
@@ -26,6 +27,7 @@ pub(super) mod staging;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests;
+pub(super) mod trials;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -11,14 +11,14 @@ use anyhow::Result;
 use cli_common::output::with_causes;
 use cli_protocol::projects::{
     backups::{Listing, Repository, files},
-    requests::{CreateRepository, ImportSnapshot, ListSnapshots, ReadManifest, VerifySnapshot},
+    requests::{CreateRepository, FetchDump, ImportSnapshot, ListSnapshots, ReadManifest, VerifySnapshot},
     section,
 };
 use cli_restic::Restic;
 use nix::errno::Errno;
 use overlay_api::{backups::Status, containers::Name};
 
-use super::staging;
+use super::{staging, trials::Samples};
 use crate::{host::projects::directory::Directory, runtime_api::docker::Docker};
 
 pub(in crate::host::projects) fn list(call: &ListSnapshots) -> Result<Listing> {
@@ -93,5 +93,19 @@ pub(in crate::host::projects) async fn import(
             }
         }
         section::read_end(input)
+    })
+}
+
+pub(in crate::host::projects) async fn fetch_dump(
+    docker: &Docker<'_>,
+    samples: &mut Samples,
+    call: &FetchDump,
+) -> Result<()> {
+    let restic = Restic::new(&call.repository, &call.project)?;
+    let fill = samples.begin(docker, &call.parcel).await?;
+    read(&restic, &call.snapshot, |input| {
+        section::read_manifest(input)?;
+        (0..call.position).try_for_each(|_| section::skip(input))?;
+        fill(input)
     })
 }

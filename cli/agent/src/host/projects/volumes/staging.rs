@@ -61,7 +61,7 @@ pub(super) struct Swap {
 }
 
 /// Returns the innermost directory around a path that exists.
-fn existing_parent(path: &Path) -> Result<PathBuf> {
+pub(super) fn existing_parent(path: &Path) -> Result<PathBuf> {
     let parent = path.ancestors().skip(1).find_map(|parent| parent.canonicalize().ok());
     parent.with_context(|| format!("{} cannot be replaced", path.display()))
 }
@@ -116,9 +116,7 @@ pub(in crate::host::projects) async fn begin(
         docker.post("volumes/create", Some(&json!({"Name": name, "Labels": measurement.labels}))).await?;
     }
 
-    let live = locate(docker, &name).await?.with_context(|| format!("{name} is gone"))?;
-    let is_foreign = name.starts_with('/') && !Path::new(&name).starts_with(directory.path());
-    let swaps = plan_swaps(&live, &hash::of_json(&json!([directory.project(), name])), is_foreign)?;
+    let swaps = swaps_of(docker, directory, &name).await?;
     if swaps.iter().any(|swap| swap.holes.is_some()) {
         // A container that could change the staging directory could redirect our writes to any path.
         let writers = CheckUnused { names: vec![name.clone()], allows_readers: true, except: Vec::new() };
@@ -137,6 +135,18 @@ pub(in crate::host::projects) async fn begin(
     Ok(move |input: &mut dyn Read| fill(input, Path::new(&prefix), &swaps, dump.as_ref()))
 }
 
+/// Returns the swaps that replace some data. See [`plan_swaps`].
+pub(super) async fn swaps_of(docker: &Docker<'_>, directory: &Directory, name: &str) -> Result<Vec<Swap>> {
+    let live = locate(docker, name).await?.with_context(|| format!("{name} is gone"))?;
+    let is_foreign = name.starts_with('/') && !Path::new(name).starts_with(directory.path());
+    plan_swaps(&live, &hash::of_json(&json!([directory.project(), name])), is_foreign)
+}
+
+/// Returns the staging directory of the data's dump.
+pub(super) fn dump_staging(directory: &Directory, name: &str) -> PathBuf {
+    dumps::path(directory, name).with_extension("staging")
+}
+
 /// Returns the swap of the data's dump, if it has one or gets one.
 fn plan_dump(directory: &Directory, name: &str, mode: CopyMode) -> Result<Option<Swap>> {
     if mode != CopyMode::Dump && dumps::state(directory, name).is_none() {
@@ -145,7 +155,7 @@ fn plan_dump(directory: &Directory, name: &str, mode: CopyMode) -> Result<Option
 
     let live = dumps::path(directory, name);
     directory.create_parent(&live)?;
-    let staging = live.with_extension("staging");
+    let staging = dump_staging(directory, name);
     Ok(Some(Swap { live, staging, is_foreign: false, kept_as: None, holes: None }))
 }
 

@@ -3,6 +3,7 @@
 //!
 //! This module performs the steps that [`phases`] chooses, and records their results for `cli health`.
 
+mod load;
 mod phases;
 mod save;
 
@@ -22,6 +23,7 @@ use time::OffsetDateTime;
 use tokio::time::sleep;
 
 use self::phases::{Action, Outcome, Phase, Report, Times};
+use super::Manifest;
 use crate::{args::RunScheduleArgs, planning::snapshots};
 
 /// Hosts that have begun in the same instant wait for different times.
@@ -38,6 +40,8 @@ struct Run<'a> {
     data_hosts: BTreeSet<String>,
     /// The time of the first new snapshot. It counts only when the repository has passed its check.
     saved_s: Option<i64>,
+    /// The manifest of that snapshot, which has the dumps.
+    manifest: Option<Manifest>,
     /// The reason why a service does not work after the backup, or why that is incomplete.
     fault: Option<String>,
 }
@@ -119,6 +123,7 @@ pub(crate) async fn run(args: &RunScheduleArgs) -> Result<Exit> {
         leaders: BTreeSet::new(),
         data_hosts: BTreeSet::new(),
         saved_s: None,
+        manifest: None,
         fault: None,
     };
     while let Some((host, schedule)) = read_schedule(project)? {
@@ -175,6 +180,11 @@ impl Run<'_> {
                 return self.save(&restic, host, schedule, Some(follows_s)).await;
             }
             (Phase::Checking, _) => return Ok(self.check(&restic, schedule)?),
+            (Phase::Loading, _) => {
+                let Some(manifest) = &self.manifest else { return Ok(()) };
+                let tried = load::try_new_dumps(&restic, self.screen, host, schedule, manifest).await;
+                return Ok(tried.context("the snapshot is saved, but a restore may fail")?);
+            }
             (_, None) => {}
             (Phase::MakingRoom, Some(retention)) => restic.make_room(host, retention)?,
             (Phase::Forgetting | Phase::ForgettingLater, Some(retention)) => {
@@ -215,6 +225,7 @@ impl Run<'_> {
             Ok(saved_s) => {
                 self.screen.step("the snapshot is saved");
                 self.saved_s = self.saved_s.or(saved_s);
+                self.manifest = self.manifest.take().or(attempt.manifest);
                 Ok(())
             }
             Err(error) => {

@@ -6,7 +6,8 @@
 //! | `Saving` | `Following` | Is repeated for an hour, unless services were stopped | Waits for an hour |
 //! | `Following` | `SavingLive` | Is repeated for an hour, then `SavingLive` | The same, also while other hosts lag |
 //! | `SavingLive` | `Checking` | Is repeated until two hours have passed | The same |
-//! | `Checking` | `Forgetting` | Ends | Waits for 12 hours, or until the next backup |
+//! | `Checking` | `Loading` | Ends | Waits for 12 hours, or until the next backup |
+//! | `Loading` | `Forgetting` | Ends | Needs no lock |
 //! | `Forgetting` | Ends | Ends | `ForgettingLater`, and the backup counts as complete |
 //! | `ForgettingLater` | Ends | Ends | Waits for 12 hours, or until the next backup |
 
@@ -29,6 +30,8 @@ pub(super) enum Phase {
     Following,
     SavingLive,
     Checking,
+    /// The dumps of new images and commands are tried. While that fails, the earlier snapshots stay.
+    Loading,
     Forgetting,
     /// The backup has been reported, and the deletion of old snapshots waits for the other hosts' uploads.
     ForgettingLater,
@@ -75,7 +78,7 @@ pub(super) fn next(phase: Phase, outcome: Outcome, times: Times) -> (Report, Act
     use self::{
         Action::{End, Enter, Retry},
         Outcome::{Done, Failed, FailedAfterOutage, Locked},
-        Phase::{Checking, Following, Forgetting, ForgettingLater, MakingRoom, Saving, SavingLive},
+        Phase::{Checking, Following, Forgetting, ForgettingLater, Loading, MakingRoom, Saving, SavingLive},
         Report::{Failure, Nothing, Success, Waiting},
     };
 
@@ -98,7 +101,8 @@ pub(super) fn next(phase: Phase, outcome: Outcome, times: Times) -> (Report, Act
         (Following, _) => (Nothing, Enter(SavingLive)),
         (SavingLive, Done) => (Nothing, Enter(Checking)),
 
-        (Checking, Done) => (Nothing, Enter(Forgetting)),
+        (Checking, Done) => (Nothing, Enter(Loading)),
+        (Loading, Done) => (Nothing, Enter(Forgetting)),
         (Checking | ForgettingLater, Locked) if may_wait => (Waiting, Retry(phase, backoff_s)),
 
         (Forgetting, Done) => (Success, End),
@@ -148,12 +152,14 @@ mod tests {
                 _ => Outcome::Done,
             });
 
-            let (mut outages, mut is_checked, mut last_report) = (0, false, None);
+            let (mut outages, mut is_checked, mut is_loaded, mut last_report) = (0, false, false, None);
             for &(_, phase, outcome, report) in &steps {
                 if phase == Phase::Saving && matches!(outcome, Outcome::Done | Outcome::FailedAfterOutage) {
                     outages += 1;
                 }
                 is_checked |= (phase, outcome) == (Phase::Checking, Outcome::Done);
+                is_loaded |= (phase, outcome) == (Phase::Loading, Outcome::Done);
+                assert!(phase != Phase::Forgetting || is_loaded, "{steps:?}");
                 assert!(report != Report::Success || is_checked, "{steps:?}");
                 if matches!(report, Report::Success | Report::Failure) {
                     last_report = Some(report);

@@ -36,6 +36,7 @@ const TURN_LOCK: &str = "/run/weft-volume-backup.lock";
 pub(super) struct Attempt {
     /// The time of the snapshot if there was anything to save, or the reason why there is none.
     pub(super) saved_s: Result<Option<i64>>,
+    pub(super) manifest: Option<Manifest>,
     pub(super) has_stopped_services: bool,
     /// Whether the services work again, and the snapshot has all data. Neither is a reason to repeat it.
     pub(super) aftermath: Result<()>,
@@ -87,6 +88,7 @@ pub(super) async fn save(
     if items.is_empty() {
         return Ok(Attempt {
             saved_s: Ok(None),
+            manifest: None,
             has_stopped_services: false,
             aftermath: complete,
             data_hosts,
@@ -124,7 +126,8 @@ pub(super) async fn save(
     };
 
     let saved_s = saved.map(|()| manifest.time_s());
-    Ok(Attempt { saved_s, has_stopped_services, aftermath: restarted.and(complete), data_hosts, leaders })
+    let (manifest, aftermath) = (Some(manifest), restarted.and(complete));
+    Ok(Attempt { saved_s, manifest, has_stopped_services, aftermath, data_hosts, leaders })
 }
 
 async fn lock_and_survey(agent: &Agent, project: &Name) -> Result<(History, World)> {
