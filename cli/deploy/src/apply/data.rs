@@ -40,10 +40,10 @@ pub(crate) async fn check_room(session: &Session<'_>, items: &[Item]) -> Result<
     all(session.cluster.docker_hosts().map(check)).await.map(drop)
 }
 
-/// Replaces the hosts' data with what they have imported.
-pub(crate) async fn commit(session: &Session<'_>, keeps_previous: bool) -> Result<()> {
+/// Replaces the hosts' data with what they have imported. A restore that can be undone passes its time.
+pub(crate) async fn commit(session: &Session<'_>, restore_s: Option<i64>) -> Result<()> {
     let commits = session.cluster.docker_hosts().map(async |host| {
-        for path in host.request(requests::CommitData { keeps_previous }).await? {
+        for path in host.request(requests::CommitData { keeps_previous: true, restore_s }).await? {
             session.print_notes(&[format!(
                 "{} keeps its previous data as {path}, until you run `cli volume prune {}`",
                 host.name(),
@@ -87,7 +87,7 @@ pub(crate) async fn copy_moved(session: &mut Session<'_>, plan: &Plan, world: &W
             copy(session, source, session.cluster.host(&target.host)?, world).await?;
         }
         writers.check_others(session, &sources, true).await?;
-        commit(session, true).await
+        commit(session, None).await
     };
     if let Err(error) = with_heartbeats(session, copied).await {
         if let Err(error) = writers.resume(session).await {

@@ -64,6 +64,7 @@ Examples:
   cli volume restore shop                             the newest scheduled backup
   cli volume restore shop --snapshot 4f2a9c1e
   cli volume restore shop shop.tar.gz
+  cli volume restore shop --undo                      the data from before the last restore
   cli volume restore shop --missing --host web4       after the loss of a host
   cli volume restore shop --restic-env restic.env --host web2      in a new cluster
 
@@ -121,6 +122,9 @@ pub struct RestoreArgs {
     /// Restore only the data that the project has lost, for the next `cli deploy`
     #[arg(long)]
     pub(crate) missing: bool,
+    /// Return to the data and the release from before the last restore
+    #[arg(long, conflicts_with_all = ["file", "snapshot", "restic_env", "missing", "host", "exclude"])]
+    pub(crate) undo: bool,
     /// Keep the present release, even if the backup is from another one
     #[arg(long)]
     pub(crate) keep_release: bool,

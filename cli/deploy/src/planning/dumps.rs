@@ -63,8 +63,9 @@ pub(crate) fn check(release: &Release, world: &World, accepted: &BTreeSet<String
         let why = match dump.state {
             _ if dump.is_loadable() || accepted.contains(name) => continue,
             DumpState::Failed => format!(
-                "it has read only a part of its restored dump on {host}. Repeat the restore. To change its \
-                 restore command, run `cli stop` before that, and `cli deploy` after it"
+                "it has read only a part of its restored dump on {host}. Repeat the restore, or undo it with \
+                 `cli volume restore --undo`. To change its restore command, run `cli stop` before the \
+                 restore, and `cli deploy` after it"
             ),
             DumpState::Waiting if !dump.has_data => format!(
                 "{host} has a restored dump of {target}, but no longer has {}. Bring that back, or repeat \

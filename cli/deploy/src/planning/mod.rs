@@ -15,6 +15,7 @@
 //! | [`dumps`] | Which service loads a restored dump, and that it does so first |
 //! | [`trials`] | Which temporary containers show that dumps can be loaded |
 //! | [`snapshots`], [`restored`] | Which snapshots a restore reads, and which release runs afterwards |
+//! | [`undo`] | Which data and which release were there before the last restore |
 //! | [`unused`] | Which data may be deleted |
 //! | [`stage`] | What a step can do to a container |
 //! | [`steps`] | Which containers start and stop, and in which order |
@@ -67,6 +68,7 @@ pub(crate) mod steps;
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests;
 pub(crate) mod trials;
+pub(crate) mod undo;
 pub(crate) mod unmet;
 pub(crate) mod unused;
 pub(crate) mod usage;

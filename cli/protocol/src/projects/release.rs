@@ -56,6 +56,19 @@ pub struct History {
     /// Unlike the baseline, these outlast `cli stop`, and a release that has lost a page.
     #[serde(skip_serializing_if = "Pages::is_empty")]
     pub pages: Pages,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_restore: Option<LastRestore>,
+}
+
+/// The state to which `cli volume restore --undo` returns.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastRestore {
+    /// The time of the restore, in seconds since 1970. The hosts know its old copies by that.
+    pub time_s: i64,
+    /// The release that ran before it. It is unknown during an unfinished deployment.
+    pub release: Option<Release>,
+    /// The data that it has replaced: each host, with the name of a volume or a path there.
+    pub replaced: BTreeSet<(String, String)>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

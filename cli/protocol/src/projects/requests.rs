@@ -234,11 +234,19 @@ requests! {
     ImportData(Parcel) -> ();
     /// Works like [`ImportData`] for each section of a snapshot that has a parcel.
     ImportSnapshot { repository: Repository, snapshot: String, parcels: Vec<Option<Parcel>> } -> ();
+    /// Works like [`ImportData`] for the old copy that the restore of this time has kept. Returns `false` if
+    /// that restore is not the last swap of the data.
+    ImportReplaced { name: String, restore_s: i64 } -> bool;
     /// Loads imported dumps in a temporary container. Returns whether the result has taken their place.
     /// Otherwise they stay for [`LoadDump`].
     LoadImportedDumps(Loader) -> bool;
     /// Replaces the data with all that was imported. Returns the paths at which previous data is kept.
-    CommitData { keeps_previous: bool } -> Vec<String>;
+    CommitData {
+        keeps_previous: bool,
+        /// The time of the restore that this is, for [`ImportReplaced`].
+        #[serde(default)]
+        restore_s: Option<i64>,
+    } -> Vec<String>;
     /// Deletes what was imported, spooled or replaced. The agent also does that when the connection ends.
     DiscardData -> ();
     /// Deletes one of the copies that [`KeptCopies`] has found.

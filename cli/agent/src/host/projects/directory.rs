@@ -5,6 +5,7 @@
 //! | `history.json` | The current and the previous release |
 //! | `drains.json` | The containers that the agent has drained |
 //! | `suspended.json`, `staging.json` | The stopped containers and the new data, during a backup, restore or move |
+//! | `replaced.json` | The old copies that the last restore has kept |
 //! | `revisions/SERVICE@REVISION/` | A definition: `compose.json`, and the variables for its secrets |
 //! | `files/HASH/content` | A copy of one of the operator's files or directories |
 //! | `builds/` | The inputs of the builds of the running command |

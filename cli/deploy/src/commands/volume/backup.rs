@@ -36,7 +36,7 @@ use tempfile::TempPath;
 use time::OffsetDateTime;
 use tokio::time::timeout;
 
-use super::{BUFFER_BYTES, FORMAT, FORMAT_WITH_DUMPS, Manifest, format_time};
+use super::{BUFFER_BYTES, FORMAT_WITH_DUMPS, Manifest, format_time};
 use crate::{
     apply::{
         data,
@@ -150,16 +150,8 @@ pub(super) fn describe(project: &Name, history: &History, world: &World) -> Resu
     volumes::require_adopted(world)?;
     let mut items = volumes::items(&world.ledger);
     backups::choose_modes(&mut items, world);
-    Ok(Manifest {
-        format: FORMAT,
-        project: project.clone(),
-        time: String::new(),
-        items,
-        ledger: world.ledger.clone(),
-        release: world.current.clone().filter(|_| !history.phase.is_unfinished()),
-        excluded: Vec::new(),
-        policy: None,
-    })
+    let release = world.current.clone().filter(|_| !history.phase.is_unfinished());
+    Ok(Manifest { items, release, ..Manifest::empty(project, world) })
 }
 
 /// Completes the manifest, unless the backup could lack something.

@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-use crate::planning::{item::Item, volumes};
+use crate::planning::{World, item::Item, volumes};
 
 const FORMAT: u64 = 1;
 /// The format of a backup with a dump, which release 0.7.0 would restore as if it were the data's files.
@@ -92,6 +92,19 @@ fn format_time(seconds: i64) -> String {
 }
 
 impl Manifest {
+    fn empty(project: &Name, world: &World) -> Self {
+        Self {
+            format: FORMAT,
+            project: project.clone(),
+            time: String::new(),
+            items: Vec::new(),
+            ledger: world.ledger.clone(),
+            release: None,
+            excluded: Vec::new(),
+            policy: None,
+        }
+    }
+
     /// Returns the first section of the archive.
     fn to_section(&self) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();

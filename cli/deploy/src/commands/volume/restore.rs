@@ -17,6 +17,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{exit::Exit, output::with_causes, section::english_list, shortfall::Shortfall};
 use cli_protocol::projects::{CopyMode, format_size, release::Release, requests};
 use cli_ssh::{screen::Screen, ssh::Ssh};
+use time::OffsetDateTime;
 
 use super::{
     Manifest,
@@ -43,9 +44,9 @@ use crate::{
         needs,
         restored::{self, Restoring, Sequel},
         trials::{self, Trial},
-        volumes,
+        undo, volumes,
     },
-    session::{Refusal, Session, ask_to_continue},
+    session::{Refusal, Session, ask_to_continue, require_whole_cluster},
 };
 
 /// The hosts of `--host`. See [`volumes::destinations`].
@@ -53,6 +54,8 @@ type Targets = BTreeMap<Option<String>, String>;
 
 struct Restore {
     source: Source,
+    /// Whether the source is the data from before the last restore, which has no dumps to load.
+    is_undo: bool,
     saved: Vec<Item>,
     /// The places of the `saved` items, in the same order.
     items: Vec<Item>,
@@ -66,6 +69,10 @@ struct Restore {
 }
 
 pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Result<Exit, Refusal> {
+    if args.undo {
+        return Box::pin(undo_last(ssh, screen, args)).await;
+    }
+
     let open = |path: &std::path::PathBuf| {
         Source::from_archive(path, &args.source.project).with_context(|| path.display().to_string())
     };
@@ -92,11 +99,32 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Resul
         needs.extend(needs::of_restore(&saved, &targets, world));
         Ok(needs)
     };
-    let (mut session, world) =
-        access::lock(ssh, cluster, screen, &args.source.project, &names, needed).await?;
+    let (session, world) = access::lock(ssh, cluster, screen, &args.source.project, &names, needed).await?;
 
     let restore = Restore::plan(&session, source, saved, &targets, args, &world).await?;
-    if !session.confirm(&args.change, &restore.describe(&session, &world)?, &restore.notes)? {
+    Box::pin(carry_out(session, &restore, args, &world)).await
+}
+
+async fn undo_last(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Result<Exit, Refusal> {
+    let cluster = Cluster::connect(ssh, &args.change.cluster, None, &args.change.skip).await?;
+    require_whole_cluster(&cluster)?;
+    let session = Session::lock(cluster, screen, args.source.project.clone()).await?;
+    let world = session.survey(&BTreeSet::new(), &BTreeSet::new()).await?;
+
+    let source = Source::from_last_restore(&session, &world)?;
+    let saved = source.manifest.items.clone();
+    let restore = Restore::plan(&session, source, saved, &Targets::new(), args, &world).await?;
+    Box::pin(carry_out(session, &restore, args, &world)).await
+}
+
+async fn carry_out(
+    mut session: Session<'_>,
+    restore: &Restore,
+    args: &RestoreArgs,
+    world: &World,
+) -> Result<Exit, Refusal> {
+    let screen = session.screen;
+    if !session.confirm(&args.change, &restore.describe(&session, world)?, &restore.notes)? {
         return Ok(Exit::Unchanged);
     }
 
@@ -111,7 +139,7 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Resul
         }
     };
 
-    if let Err(error) = restore.swap(&mut session, &world).await {
+    if let Err(error) = restore.swap(&mut session, world).await {
         screen.fail(&format!(
             "{}. The services may be stopped until you run the same command again",
             with_causes(&error)
@@ -119,7 +147,7 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Resul
         return Ok(Exit::Failure);
     }
     let project = &args.source.project;
-    screen.step(&match (has_unloaded_dump, restore.sequel.release(&world)) {
+    screen.step(&match (has_unloaded_dump, restore.sequel.release(world)) {
         (false, _) => format!("the data of {project} is restored"),
         (true, Some(_)) => format!("the files of {project} are restored, and its dumps are loaded next"),
         (true, None) => format!("the files of {project} are restored. Run `cli deploy` to load its dumps"),
@@ -130,6 +158,12 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &RestoreArgs) -> Resul
         Exit::Failure
     });
     schedules::follow(&session, None).await;
+
+    if session.history.last_restore.as_ref().is_some_and(|last| !last.replaced.is_empty()) {
+        screen.print(&format!(
+            "To return to the data from before this restore, run `cli volume restore {project} --undo`."
+        ));
+    }
     Ok(exit)
 }
 
@@ -201,7 +235,9 @@ impl Restore {
         source.check_hosts(hosts().filter(|host| items.iter().any(|item| item.host == host.name())))?;
         let (sequel, mut notes) = restoring(session, &source.manifest, args).decide(&items, world)?;
         let mut trials = Vec::new();
-        if let Some(release) = sequel.release(world) {
+        if let Some(release) = sequel.release(world)
+            && !args.undo
+        {
             check_dumps(&source.manifest, &items, release)?;
             trials = trials::plan(&session.project, &items, release, args.timing.port_timeout);
         }
@@ -226,7 +262,7 @@ impl Restore {
         let gaps = source.gaps.iter().map(|gap| Shortfall::new("missing-data", gap));
         notes.extend(shortfalls.require_accepted(gaps)?);
         // `--missing` is the step before the deployment that gives the services their new host.
-        if sequel == Sequel::AwaitDeployment && !args.missing {
+        if sequel == Sequel::AwaitDeployment && !args.missing && !args.undo {
             let text = "the dumps are not loaded, and all services stay stopped, until you run `cli deploy`";
             notes.push(shortfalls.note(Shortfall::new("unloaded-dump", text)));
         }
@@ -234,7 +270,7 @@ impl Restore {
         notes.extend(source.notes.iter().cloned());
         notes.extend(data_notes(&source.manifest, &items, world));
         notes.extend(remainder::notes(&source.manifest, &find_present(session).await?));
-        Ok(Self { source, saved, items, sequel, trials, users, early, notes })
+        Ok(Self { source, is_undo: args.undo, saved, items, sequel, trials, users, early, notes })
     }
 
     fn describe(&self, session: &Session<'_>, world: &World) -> Result<String> {
@@ -243,6 +279,15 @@ impl Restore {
         for (saved, item) in self.saved.iter().zip(&self.items) {
             let exists = world.hosts[&item.host].survey.data.contains(&item.name);
             replaces |= exists;
+            if self.is_undo {
+                let (shown, time) = (self.source.manifest.shown(item), self.source.origin(saved));
+                writeln!(
+                    text,
+                    "  replace {shown} on {} with its data from before the restore of {time}",
+                    item.host
+                )?;
+                continue;
+            }
             writeln!(
                 text,
                 "  {} {} on {} with the {} of {} ({})",
@@ -274,7 +319,7 @@ impl Restore {
     /// Returns whether a dump is restored that none of these trials loads.
     fn has_dump_outside(&self, trials: &[&Trial]) -> bool {
         let mut dumps = self.items.iter().filter(|item| item.mode == CopyMode::Dump);
-        dumps.any(|item| !trials.iter().any(|trial| trial.loads(item)))
+        !self.is_undo && dumps.any(|item| !trials.iter().any(|trial| trial.loads(item)))
     }
 
     /// Prepares the swap. Returns whether a dump remains to be loaded after it.
@@ -304,6 +349,14 @@ impl Restore {
         let running = self.users.active();
         with_heartbeats(session, running.suspend(session, false)).await?;
 
+        // An undo keeps the record until its end, so that it can be repeated after an interruption.
+        let mut restore_s = None;
+        if !self.is_undo {
+            let now_s = OffsetDateTime::now_utc().unix_timestamp();
+            let record = undo::record(&session.history, &self.items, world, now_s);
+            restore_s = Some(record.time_s);
+            session.history.last_restore = Some(record);
+        }
         session.history.phase.begin_restore();
         session.save_history().await?;
         session.screen.step("swapping the data");
@@ -311,7 +364,7 @@ impl Restore {
         let release = self.sequel.release(world).or(world.current.as_ref());
         let swapped = async {
             running.suspend(session, true).await?;
-            data::commit(session, true).await?;
+            data::commit(session, restore_s).await?;
             data::discard(session).await;
 
             // The deployed files inside the data belong to the release, and not to the time of the backup.
@@ -329,6 +382,9 @@ impl Restore {
         }
         session.history.current.iter_mut().for_each(restored::mark_jobs_due);
         session.history.phase.end_restore();
+        if self.is_undo {
+            session.history.last_restore = None;
+        }
         session
             .replace_ledger(volumes::record_restore(&self.items, &self.source.manifest.ledger, world))
             .await

@@ -1,4 +1,5 @@
-//! The backup that a restore reads: an archive, or the snapshots that the hosts have made.
+//! The backup that a restore reads: an archive, the snapshots that the hosts have made, or the old copies
+//! of the last restore.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,7 +10,7 @@ use std::{
     sync::Arc,
 };
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use cli_protocol::projects::{
     Parcel,
     backups::{Repository, Snapshot},
@@ -22,18 +23,19 @@ use overlay_api::{backups::format_age, containers::Name};
 use tokio::sync::Mutex;
 
 use super::{
-    BUFFER_BYTES, Manifest,
+    BUFFER_BYTES, Manifest, format_time,
     repository::{Reader, require_restic},
 };
 use crate::{
     apply::transfer::{Meter, Sender},
     cluster::Host,
     planning::{
+        World,
         item::Item,
         restored,
         snapshots::{self, Wanted},
         trials::Trial,
-        volumes,
+        undo, volumes,
     },
     session::Session,
 };
@@ -56,6 +58,8 @@ enum Contents {
     /// The rest of an archive, after its manifest.
     Archive(Arc<Mutex<Input>>),
     Snapshots(Repository, Vec<Part>),
+    /// The old copies that the restore of this time has kept.
+    Replaced(i64),
 }
 
 struct Part {
@@ -104,6 +108,25 @@ impl Source {
         let manifest = Manifest::parse(&section::read_manifest(&mut input)?, project)?;
         let contents = Contents::Archive(Arc::new(Mutex::new(input)));
         Ok(Self { manifest, notes: Vec::new(), gaps: Vec::new(), contents })
+    }
+
+    /// Treats the data from before the last restore as a backup.
+    pub(super) fn from_last_restore(session: &Session<'_>, world: &World) -> Result<Self> {
+        let project = &session.project;
+        let last = session.history.last_restore.as_ref().filter(|last| !last.replaced.is_empty());
+        let last = last.with_context(|| {
+            format!(
+                "no restore of {project} can be undone. `cli volume list` shows the old copies of its data"
+            )
+        })?;
+
+        let manifest = Manifest {
+            time: format_time(last.time_s),
+            items: undo::items(last, world)?,
+            release: last.release.clone(),
+            ..Manifest::empty(project, world)
+        };
+        Ok(Self { manifest, notes: Vec::new(), gaps: Vec::new(), contents: Contents::Replaced(last.time_s) })
     }
 
     /// Finds the snapshot `id` or the newest one, and the other hosts' parts of the same backup.
@@ -199,6 +222,7 @@ impl Source {
                 }
                 Ok(())
             }
+            Contents::Replaced(_) => bail!("an old copy has no checksums"),
         }
     }
 
@@ -230,6 +254,7 @@ impl Source {
     pub(super) fn check_hosts<'a>(&self, mut hosts: impl Iterator<Item = &'a Host>) -> Result<()> {
         match self.contents {
             Contents::Archive(_) => Ok(()),
+            Contents::Replaced(_) => hosts.try_for_each(Host::require_own_release),
             Contents::Snapshots(..) => hosts.try_for_each(require_restic),
         }
     }
@@ -241,6 +266,20 @@ impl Source {
             Contents::Snapshots(repository, parts) => {
                 for part in parts {
                     stage_snapshot(session, repository, part, placed).await?;
+                }
+                Ok(())
+            }
+            Contents::Replaced(restore_s) => {
+                for (_, item) in placed {
+                    let request = requests::ImportReplaced { name: item.name.clone(), restore_s: *restore_s };
+                    // After an interruption, a host may have the earlier data in its place.
+                    ensure!(
+                        session.cluster.host(&item.host)?.request(request).await?
+                            || session.history.phase.is_restoring(),
+                        "{} does not know the old copy of {}, or that data has moved since the restore",
+                        item.host,
+                        self.manifest.shown(item)
+                    );
                 }
                 Ok(())
             }

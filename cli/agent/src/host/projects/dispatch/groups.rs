@@ -65,7 +65,7 @@ groups! {
         Image(ImageRequest): Pull, Build, EndBuilds, ImportImage;
         Replica(ReplicaRequest): Start, Admit, Drain, Introduce, Stop, Remove, Halt, Suspend, Resume,
             EndDrains;
-        Data(DataRequest): CheckUnused, LoadDump, DeleteDump, ImportData, ImportSnapshot, LoadImportedDumps,
-            CommitData, DiscardData, DeleteData;
+        Data(DataRequest): CheckUnused, LoadDump, DeleteDump, ImportData, ImportSnapshot, ImportReplaced,
+            LoadImportedDumps, CommitData, DiscardData, DeleteData;
     }
 }

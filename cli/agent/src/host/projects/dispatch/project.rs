@@ -14,7 +14,7 @@ use crate::host::projects::{
     schedules, survey,
     suspension::Guard,
     unpack,
-    volumes::{self, Spool, dumps, kept, snapshots, staging, trials},
+    volumes::{self, Spool, dumps, kept, replaced, snapshots, staging, trials},
 };
 
 impl Locked<'_> {
@@ -129,13 +129,14 @@ impl Locked<'_> {
             DataRequest::ImportSnapshot(call) => {
                 call.respond(snapshots::import(self.state.docker()?, self.directory, &call).await?)
             }
+            DataRequest::ImportReplaced(call) => {
+                call.respond(replaced::import(self.state.docker()?, self.directory, &call).await?)
+            }
             DataRequest::LoadImportedDumps(call) => {
                 let (docker, compose) = (self.state.docker()?, self.state.compose()?);
                 call.respond(trials::load_imported(docker, compose, self.directory, &call.0).await?)
             }
-            DataRequest::CommitData(call) => {
-                call.respond(staging::commit(self.directory, call.keeps_previous)?)
-            }
+            DataRequest::CommitData(call) => call.respond(staging::commit(self.directory, &call)?),
             DataRequest::DiscardData(call) => {
                 self.state.transfers.abort().await;
                 self.state.spool = Spool::default();

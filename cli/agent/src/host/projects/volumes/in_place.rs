@@ -75,6 +75,16 @@ pub(super) fn complete_frame(new: &Path, live: &Path, holes: &[PathBuf]) -> Resu
     Ok(())
 }
 
+/// Makes a kept copy fit for a swap. Its directories around the holes have only served to hold its entries.
+pub(super) fn restore_frame(copy: &Path, live: &Path, holes: &[PathBuf]) -> Result<()> {
+    complete_frame(copy, live, holes)?;
+    for directory in frame(holes) {
+        let present = join(live, &directory);
+        copy_attributes(&present, &present.metadata()?, &join(copy, &directory))?;
+    }
+    Ok(())
+}
+
 /// Moves the entries of `live` to `aside`, and those of `new` to `live`. This can be repeated after an
 /// interruption at any point.
 pub(super) fn swap(live: &Path, holes: &[PathBuf], new: &Path, aside: &Path) -> Result<()> {

@@ -11,6 +11,7 @@
 //! | [`staging`] | Keeps new data beside the old until all of it is complete |
 //! | `in_place` | Swaps data that is or contains a mount point |
 //! | [`kept`] | Finds and deletes replaced and unused data |
+//! | [`replaced`] | Brings back the data that the last restore has replaced |
 //! | `reserved` | Names the staging directories and the kept copies |
 //! | [`snapshots`] | Reads the snapshots of scheduled backups |
 
@@ -20,6 +21,7 @@ mod extract;
 mod in_place;
 pub(super) mod kept;
 mod pack;
+pub(super) mod replaced;
 mod reserved;
 pub(super) mod snapshots;
 mod sparse;

@@ -16,7 +16,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use cli_protocol::projects::{
     CopyMode, Parcel, format_size, hash, is_copy,
     listing::Content,
-    requests::CheckUnused,
+    requests::{CheckUnused, CommitData},
     tree::{self, Tree},
 };
 use nix::unistd::syncfs;
@@ -26,7 +26,7 @@ use serde_json::json;
 use super::{
     RESERVE_BYTES, check_unused, dumps,
     extract::{Elsewhere, extract},
-    free_bytes, in_place, locate, reserved,
+    free_bytes, in_place, locate, replaced, reserved,
 };
 use crate::{
     host::projects::{directory::Directory, received::Received},
@@ -46,9 +46,12 @@ struct Journal {
     #[serde(default)]
     dumps: Vec<Swap>,
     created_volumes: Vec<String>,
+    /// See [`CommitData::restore_s`].
+    #[serde(default)]
+    restore_s: Option<i64>,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Swap {
     pub(super) live: PathBuf,
     pub(super) staging: PathBuf,
@@ -58,6 +61,10 @@ pub(super) struct Swap {
     /// For a swap [in place](in_place), the mount points inside `live`, which have swaps of their own.
     #[serde(default)]
     pub(super) holes: Option<Vec<PathBuf>>,
+    /// The old copy that is the new data. It stays where it is until the commit, because a staging directory
+    /// is deleted after an interruption.
+    #[serde(default)]
+    pub(super) returning: Option<PathBuf>,
 }
 
 /// Returns the innermost directory around a path that exists.
@@ -109,20 +116,34 @@ pub(in crate::host::projects) async fn begin(
     parcel: &Parcel,
 ) -> Result<impl FnOnce(&mut dyn Read) -> Result<()> + use<>> {
     let Parcel { name, prefix, measurement, mode } = parcel.clone();
-    let mut journal: Journal = directory.read(FILE)?;
     if locate(docker, &name).await?.is_none() {
+        let mut journal: Journal = directory.read(FILE)?;
         journal.created_volumes.push(name.clone());
         directory.write(FILE, &journal)?;
         docker.post("volumes/create", Some(&json!({"Name": name, "Labels": measurement.labels}))).await?;
     }
 
     let swaps = swaps_of(docker, directory, &name).await?;
+    let dump = prepare_all(docker, directory, &name, mode, &swaps).await?;
+    Ok(move |input: &mut dyn Read| fill(input, Path::new(&prefix), &swaps, dump.as_ref()))
+}
+
+/// Adds the swaps of some data to the journal, and creates their staging directories. Returns the swap of the
+/// dump that the data gets.
+pub(super) async fn prepare_all(
+    docker: &Docker<'_>,
+    directory: &Directory,
+    name: &str,
+    mode: CopyMode,
+    swaps: &[Swap],
+) -> Result<Option<Swap>> {
     if swaps.iter().any(|swap| swap.holes.is_some()) {
         // A container that could change the staging directory could redirect our writes to any path.
-        let writers = CheckUnused { names: vec![name.clone()], allows_readers: true, except: Vec::new() };
+        let writers = CheckUnused { names: vec![name.to_owned()], allows_readers: true, except: Vec::new() };
         check_unused(docker, &writers).await?;
     }
-    let mut dump = plan_dump(directory, &name, mode)?;
+    let mut dump = plan_dump(directory, name, mode)?;
+    let mut journal: Journal = directory.read(FILE)?;
     journal.swaps.extend(swaps.iter().cloned());
     journal.dumps.extend(dump.clone());
     directory.write(FILE, &journal)?;
@@ -132,7 +153,7 @@ pub(in crate::host::projects) async fn begin(
         fs::create_dir(outdated.staging.join(NEW))?;
         File::open(&outdated.staging)?.sync_all()?;
     }
-    Ok(move |input: &mut dyn Read| fill(input, Path::new(&prefix), &swaps, dump.as_ref()))
+    Ok(dump)
 }
 
 /// Returns the swaps that replace some data. See [`plan_swaps`].
@@ -156,7 +177,7 @@ fn plan_dump(directory: &Directory, name: &str, mode: CopyMode) -> Result<Option
     let live = dumps::path(directory, name);
     directory.create_parent(&live)?;
     let staging = dump_staging(directory, name);
-    Ok(Some(Swap { live, staging, is_foreign: false, kept_as: None, holes: None }))
+    Ok(Some(Swap { live, staging, ..Swap::default() }))
 }
 
 /// Returns the swap of some data, followed by those of the disks that are mounted inside it.
@@ -164,14 +185,14 @@ pub(super) fn plan_swaps(live: &Path, id: &str, is_foreign: bool) -> Result<Vec<
     let roots = in_place::roots(live)?;
     if roots.is_empty() {
         let staging = existing_parent(live)?.join(format!(".weft-{id}"));
-        return Ok(vec![Swap { live: live.to_owned(), staging, is_foreign, kept_as: None, holes: None }]);
+        return Ok(vec![Swap { live: live.to_owned(), staging, is_foreign, ..Swap::default() }]);
     }
 
     let swap = |root: &PathBuf| {
         let inner = roots.iter().filter(|other| *other != root);
         let holes = inner.filter_map(|other| Some(other.strip_prefix(root).ok()?.to_owned())).collect();
         let staging = root.join(format!("{}{id}", reserved::STAGING_PREFIX));
-        Swap { live: root.clone(), staging, is_foreign, kept_as: None, holes: Some(holes) }
+        Swap { live: root.clone(), staging, is_foreign, holes: Some(holes), ..Swap::default() }
     };
     Ok(roots.iter().map(swap).collect())
 }
@@ -246,7 +267,7 @@ fn delete_staging(staging: &Path) -> Result<()> {
 
 /// Swaps all staged data in. Returns the paths at which previous data is kept. [`settle`] deletes the rest of
 /// it.
-pub(in crate::host::projects) fn commit(directory: &Directory, keeps_previous: bool) -> Result<Vec<String>> {
+pub(in crate::host::projects) fn commit(directory: &Directory, call: &CommitData) -> Result<Vec<String>> {
     let mut journal: Journal = directory.read(FILE)?;
     let mut kept = Vec::new();
     for swap in &mut journal.swaps {
@@ -257,28 +278,29 @@ pub(in crate::host::projects) fn commit(directory: &Directory, keeps_previous: b
             mark_written(directory, swap)?;
         }
 
-        if has_contents && (keeps_previous || swap.is_foreign) {
+        if has_contents && (call.keeps_previous || swap.is_foreign) {
             swap.kept_as = reserved::free_path(&swap.live, swap.holes.is_some());
             kept.extend(swap.kept_as.iter().map(|path| path.display().to_string()));
         }
     }
 
     journal.is_committed = true;
+    journal.restore_s = call.restore_s;
     directory.write(FILE, &journal)?;
-    complete_all(&journal)?;
+    complete_all(directory, &journal)?;
     Ok(kept)
 }
 
-fn complete_all(journal: &Journal) -> Result<()> {
+fn complete_all(directory: &Directory, journal: &Journal) -> Result<()> {
     for swap in journal.swaps.iter().chain(&journal.dumps) {
         swap.complete().with_context(|| cannot_replace(&swap.live))?;
     }
-    Ok(())
+    replaced::record(directory, journal.restore_s, &journal.swaps)
 }
 
 /// Makes a file count as data on a host that has never received the operator's version of it.
 fn mark_written(directory: &Directory, swap: &Swap) -> Result<()> {
-    let new = swap.staging.join(NEW);
+    let new = swap.returning.clone().unwrap_or_else(|| swap.staging.join(NEW));
     let mut entry = tree::entry(&new, &new.symlink_metadata()?)?;
     entry.content = Content::File { size: 0, hash: String::new() };
 
@@ -295,7 +317,7 @@ pub(in crate::host::projects) async fn settle(
 ) -> Result<()> {
     let journal: Journal = directory.read(FILE)?;
     if journal.is_committed {
-        complete_all(&journal)?;
+        complete_all(directory, &journal)?;
     }
 
     // What is left only takes disk space, so it must not block the project's other commands.
@@ -344,6 +366,9 @@ impl Swap {
     /// Puts the new data in its place. This can be repeated after an interruption at any point.
     pub(super) fn complete(&self) -> Result<()> {
         let new = self.staging.join(NEW);
+        if let Some(copy) = self.returning.as_ref().filter(|copy| copy.exists()) {
+            fs::rename(copy, &new)?;
+        }
         if !new.exists() {
             return Ok(());
         }

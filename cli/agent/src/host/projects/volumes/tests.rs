@@ -192,7 +192,7 @@ fn swap_completes_after_an_interruption_at_any_point() {
         shell(root.path(), &format!("mkdir -p live/a staging/{NEW}/b; {progress}"));
 
         let [live, staging, kept] = ["live", "staging", "kept"].map(|name| root.path().join(name));
-        Swap { live, staging, is_foreign: false, kept_as: Some(kept), holes: None }.complete().unwrap();
+        Swap { live, staging, kept_as: Some(kept), ..Swap::default() }.complete().unwrap();
         assert_eq!(shell(root.path(), "echo */*"), "kept/a live/b\n", "{progress}");
     }
 }
@@ -218,7 +218,7 @@ fn swap_in_place_completes_after_an_interruption_at_any_point() {
         let live = root.path().join("live");
         let [staging, kept] = [".weft-staging-1", ".weft-old1"].map(|name| live.join(name));
         let holes = Some(vec!["pg/wal".into()]);
-        Swap { live, staging, is_foreign: false, kept_as: Some(kept), holes }.complete().unwrap();
+        Swap { live, staging, kept_as: Some(kept), holes, ..Swap::default() }.complete().unwrap();
 
         let after = shell(root.path(), "cd live; stat -c %a .; grep -r . | LC_ALL=C sort | xargs");
         assert_eq!(after, "750\n.weft-old1/a:old .weft-old1/pg/b:old a:new pg/c:new pg/wal/d:old\n");
