@@ -143,7 +143,11 @@ pub(crate) async fn back_up_now(
 
 /// Fails if a host's agent could not read the release's `x-backup`.
 pub(crate) fn require_methods(cluster: &Cluster, release: &Release) -> Result<()> {
-    let is_new = |method: &BackupMethod| matches!(method, BackupMethod::Dump(commands) if commands.in_place);
+    let is_new = |method: &BackupMethod| match method {
+        BackupMethod::Live => false,
+        BackupMethod::Dump(commands) => commands.in_place,
+        BackupMethod::Skip => true,
+    };
     if !release.backup_methods().any(|(_, _, method)| is_new(method)) {
         return Ok(());
     }

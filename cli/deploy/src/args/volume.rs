@@ -24,8 +24,8 @@ Examples:
   cli volume backup shop shop.tar
   cli volume backup shop --yes | gzip >shop.tar.gz
 
-The services that write to the data stop while their hosts copy it, unless their x-backup names a dump or a \
-live copy. See `cli help volumes`.
+The services that write to the data stop while their hosts copy it, unless they have x-backup. \
+See `cli help volumes`.
 
 Exit codes: 0 success; 1 the backup or a restart has failed; 2 usage; 3 nothing was saved or stopped")]
     Backup(BackupArgs),

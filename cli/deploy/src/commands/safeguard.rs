@@ -47,11 +47,12 @@ impl Safeguard {
 
         let stopped = backups::stopped_services(&items, world);
         if !stopped.is_empty() {
-            return impossible(format!(
-                "that would stop {}. `cli volume schedule {}` makes one, and x-backup avoids the outage",
-                english_list(stopped),
-                session.project
-            ));
+            let (stopped, project) = (english_list(stopped), &session.project);
+            let mut why = format!("that would stop {stopped}. `cli volume schedule {project}` makes one");
+            if let Some(note) = backups::outage_note(&items, world) {
+                why = format!("{why}, and {note}");
+            }
+            return impossible(why);
         }
 
         let hosts: BTreeSet<String> = items.into_iter().map(|item| item.host).collect();

@@ -6,11 +6,12 @@ use std::collections::BTreeSet;
 use cli_common::section::english_list;
 use cli_protocol::projects::{
     Container, CopyMode,
-    release::{BackupMethod, DumpCommands, Release, Service},
+    release::{ALL_MOUNTS, BackupMethod, DumpCommands, Release, Service},
 };
 use overlay_api::services::deployment::DataKey;
 
 use super::{Plan, Problems, World, item::Item, steps, usage, volumes};
+use crate::project::backup::word_for;
 
 /// A writable mount of a service that keeps running.
 struct Writer<'a> {
@@ -31,7 +32,7 @@ fn all_writers(release: &Release) -> impl Iterator<Item = Writer<'_>> {
     running.flat_map(|(name, service)| {
         let writable = service.mounts.iter().chain(&service.copies).filter(|mount| mount.is_writable);
         writable.filter_map(move |mount| {
-            let (key, method) = (usage::key(name, mount)?, service.backup.get(&mount.target));
+            let (key, method) = (usage::key(name, mount)?, service.backup_method(&mount.target));
             Some(Writer { service: name, target: &mount.target, key, method })
         })
     })
@@ -40,7 +41,7 @@ fn all_writers(release: &Release) -> impl Iterator<Item = Writer<'_>> {
 pub(super) fn commands<'a>(service: &'a Service, target: &str) -> Option<&'a DumpCommands> {
     match service.backup.get(target)? {
         BackupMethod::Dump(commands) => Some(commands),
-        BackupMethod::Live => None,
+        BackupMethod::Live | BackupMethod::Skip => None,
     }
 }
 
@@ -73,14 +74,16 @@ pub(crate) fn dumper<'a>(item: &Item, world: &'a World) -> Option<(&'a Container
 
 /// Gives each item its mode, and sorts them into the order of a backup. The files of a stopped database are
 /// copied, because it cannot make a dump.
-pub(crate) fn choose_modes(items: &mut [Item], world: &World) {
+fn choose_modes(items: &mut [Item], world: &World) {
+    let allows_live_copy =
+        |method: &Option<&BackupMethod>| matches!(method, Some(BackupMethod::Live | BackupMethod::Skip));
     for item in items.iter_mut() {
         let writers = world.current.iter().flat_map(|release| writers_of(&item.key, release));
         let methods: Vec<_> = writers.map(|writer| writer.method).collect();
 
         item.mode = if dumper(item, world).is_some() {
             CopyMode::Dump
-        } else if !methods.is_empty() && methods.iter().all(|method| *method == Some(&BackupMethod::Live)) {
+        } else if !methods.is_empty() && methods.iter().all(allows_live_copy) {
             CopyMode::Live
         } else {
             CopyMode::Offline
@@ -94,9 +97,18 @@ pub(crate) fn offline(items: &[Item]) -> Vec<Item> {
     items.iter().filter(|item| item.mode.is_offline()).cloned().collect()
 }
 
-/// Returns the items that a schedule saves, with their modes.
+/// Returns whether all services that write to this data leave it out of the backups.
+pub(crate) fn is_skipped(data: &DataKey, release: Option<&Release>) -> bool {
+    let writers = release.map_or_default(|release| writers_of(data, release));
+    // A job may write to the rest of a directory, of which only a part is skipped.
+    writers.iter().any(|writer| writer.key == *data)
+        && writers.iter().all(|writer| writer.method == Some(&BackupMethod::Skip))
+}
+
+/// Returns the items that a backup saves, with their modes.
 pub(crate) fn scheduled_items(excluded: &[String], world: &World) -> Vec<Item> {
     let mut items = volumes::items(&world.ledger);
+    items.retain(|item| !is_skipped(&item.key, world.current.as_ref()));
     items.retain(|item| !excluded.contains(&volumes::shown(&item.key, &world.ledger, &world.project_dir)));
     choose_modes(&mut items, world);
     items
@@ -142,17 +154,22 @@ fn without_method<'a>(items: &[Item], world: &'a World) -> Vec<Writer<'a>> {
 
 /// Names the mounts for which a backup of these items stops services, and the alternatives.
 pub(crate) fn outage_note(items: &[Item], world: &World) -> Option<String> {
-    let lacking = without_method(items, world).into_iter();
-    let mounts: BTreeSet<String> =
-        lacking.map(|writer| format!("{} of {}", writer.target, writer.service)).collect();
-    if mounts.is_empty() {
+    let (mut fixes, mut mounts) = (BTreeSet::new(), BTreeSet::new());
+    for Writer { service, target, .. } in without_method(items, world) {
+        match world.current_service(service).and_then(|own| word_for(&own.image.name, target)) {
+            Some(word) => fixes.insert(format!("add `x-backup: {word}` to {service}")),
+            None => mounts.insert(format!("{target} of {service}")),
+        };
+    }
+    if !mounts.is_empty() {
+        let mounts = english_list(mounts);
+        fixes.insert(format!("use x-backup to give {mounts} a dump or a live copy, or to skip a cache"));
+    }
+    if fixes.is_empty() {
         return None;
     }
 
-    Some(format!(
-        "to stop no service, use x-backup to give {} a dump or a live copy. See `cli help volumes`",
-        english_list(mounts)
-    ))
+    Some(format!("to stop no service, {}. See `cli help volumes`", Vec::from_iter(fixes).join(", and ")))
 }
 
 /// Refuses the entries of `x-backup` that would have no effect, or whose dump would leave data out.
@@ -164,7 +181,8 @@ pub(super) fn check(plan: &Plan) -> Problems {
 
         // An image that has yet to be fetched may bring a volume.
         let is_known = plan.images.get(name).is_some_and(|image| image.image.is_some());
-        if is_known && !service.is_job && writable().all(|mount| mount.target != *target) {
+        let is_for_one = target != ALL_MOUNTS;
+        if is_known && is_for_one && !service.is_job && writable().all(|mount| mount.target != *target) {
             let targets: BTreeSet<&String> = writable().map(|mount| &mount.target).collect();
             let fix = if targets.is_empty() {
                 "It has no data, so remove the key".to_owned()

@@ -8,7 +8,7 @@
 //! | [`document`] | Reads the resolved project, and splits it into one definition for each service | Yes |
 //! | `keys` | Decides which of Compose's keys work, and which are named or refused | Yes |
 //! | `access` | Finds the services that a `weft.allow` label shuts out | Yes |
-//! | `settings`, `domains` | Read what the planner must know of a service | Yes |
+//! | `settings`, `domains`, [`backup`] | Read what the planner must know of a service | Yes |
 //! | `source` | Reads what the project means, with the modules above | |
 //! | `existing` | Describes what the hosts have of the project | Yes |
 //! | `layout` | Decides which paths are data | |
@@ -17,6 +17,7 @@
 //! | `missing` | Refuses a checkout that lacks deployed files | |
 
 mod access;
+pub(crate) mod backup;
 mod build;
 mod copies;
 #[cfg(test)]

@@ -1,24 +1,18 @@
 //! Reads the settings of a service that matter for planning. This module performs no I/O.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-    slice,
-};
+use std::{collections::BTreeSet, path::Path, slice};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use cli_common::{json::fields, output};
 use cli_protocol::projects::{
     ROOT, is_copy,
     mounts::{holds_data, volume_data},
-    release::{BackupMethod, Data, Dependency, DumpCommands, Exclusive, Mount, Service},
+    release::{Data, Dependency, Exclusive, Mount, Service},
 };
 use overlay_api::{containers::NETWORK, services::ports::PortMapping};
-use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::{
-    domains,
+    backup, domains,
     view::{self, Condition, MountKind, Order},
 };
 
@@ -111,6 +105,7 @@ pub(super) fn service(project: &view::Project, own: &view::Project, name: &str) 
         .chain(mounted_secrets(own, name))
         .partition(|mount| mount.data.local_name().is_some_and(is_copy));
 
+    let targets: Vec<&str> = settings.volumes.iter().map(|mount| mount.target.as_str()).collect();
     let entries = domains::read(&settings.domains)?;
     let update = &settings.deploy.update_config;
     let mut service = Service {
@@ -118,7 +113,7 @@ pub(super) fn service(project: &view::Project, own: &view::Project, name: &str) 
         joins: settings.joined(),
         mounts,
         copies,
-        backup: backup(&settings.backup)?,
+        backup: backup::read(&settings.backup, &targets)?,
         host_ports: host_ports.collect(),
         published: published(&settings.publish)?,
         domains: entries.ports,
@@ -142,30 +137,6 @@ pub(super) fn service(project: &view::Project, own: &view::Project, name: &str) 
          service, move the key there"
     );
     Ok(service)
-}
-
-fn backup(setting: &Value) -> Result<BTreeMap<String, BackupMethod>> {
-    const FORMAT: &str = "write the path of a mount in the container, with either `live` or the two strings \
-                          `dump` and `restore`, such as `x-backup: {/uploads: live}`. See `cli help volumes`";
-    ensure!(setting.is_null() || setting.is_object(), "its x-backup is invalid: {FORMAT}");
-
-    let mut methods = BTreeMap::new();
-    for (target, entry) in fields(setting) {
-        let is_complete = |commands: &DumpCommands| {
-            entry.is_object() && !commands.dump.trim().is_empty() && !commands.restore.trim().is_empty()
-        };
-        let method = match DumpCommands::deserialize(entry).ok().filter(is_complete) {
-            None if entry == "live" => Some(BackupMethod::Live),
-            commands => commands.map(BackupMethod::Dump),
-        };
-
-        // The entry itself is left out, because a command may contain a secret.
-        let method = method.filter(|_| target.starts_with('/'));
-        let method = method
-            .with_context(|| format!("its x-backup for {} is invalid: {FORMAT}", output::name(target)))?;
-        methods.insert(target.trim_end_matches('/').to_owned(), method);
-    }
-    Ok(methods)
 }
 
 fn published(setting: &Value) -> Result<BTreeSet<PortMapping>> {
@@ -252,31 +223,4 @@ fn mount(project: &view::Project, mount: &view::Mount) -> Option<Mount> {
         MountKind::Bind | MountKind::WithoutData => return None,
     };
     Some(Mount { target: mount.target.trim_end_matches('/').to_owned(), data, is_writable: !mount.read_only })
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn invalid_backup_method_is_refused_without_showing_its_commands() {
-        for setting in [
-            json!("live"),
-            json!(["/data"]),
-            json!({"data": "live"}),
-            json!({"/data": "Live"}),
-            json!({"/data": null}),
-            json!({"/data": ["hunter2", "hunter2"]}),
-            json!({"dump": "hunter2", "restore": "hunter2"}),
-            json!({"/data": {"dump": "hunter2"}}),
-            json!({"/data": {"dump": "hunter2", "restore": " "}}),
-            json!({"/data": {"dump": ["hunter2"], "restore": "a"}}),
-            json!({"/data": {"dump": "hunter2", "restore": "a", "user": "root"}}),
-        ] {
-            let error = backup(&setting).err().map_or_default(|error| error.to_string());
-            assert!(error.contains("is invalid: write") && !error.contains("hunter2"), "{setting}: {error}");
-        }
-    }
 }

@@ -30,6 +30,9 @@ const ADOPTED: &str = "adopted";
 /// then refuses the project.
 pub const FORMAT: u32 = 1;
 
+/// The key in [`Service::backup`] that stands for every mount.
+pub const ALL_MOUNTS: &str = "*";
+
 /// Published ports, each with its service, such as `web.shop`.
 pub type Ports = BTreeSet<(Name, PortMapping)>;
 
@@ -94,7 +97,7 @@ pub struct Service {
     /// The mounted copies of the operator's files. One that has been written to is also in `mounts`.
     pub copies: Vec<Mount>,
     pub followed: Vec<Followed>,
-    /// The entries of `x-backup`, by the targets of their mounts.
+    /// The entries of `x-backup`, by the targets of their mounts, or by [`ALL_MOUNTS`].
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub backup: BTreeMap<String, BackupMethod>,
     /// The published ports, such as `80/tcp`.
@@ -161,12 +164,14 @@ pub struct PinnedImage {
     pub base_images: Option<BTreeMap<String, String>>,
 }
 
-/// A way to back up a mount while its service keeps running.
+/// A way to treat a mount in a backup, for which its service keeps running.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackupMethod {
     Live,
     Dump(DumpCommands),
+    /// No backup has the data, as befits a cache.
+    Skip,
 }
 
 /// The shell commands that write a dump to standard output, and that read it from standard input.
@@ -299,6 +304,10 @@ impl Exclusive {
 impl Service {
     pub fn total_replicas(&self) -> u32 {
         self.replicas.values().sum()
+    }
+
+    pub fn backup_method(&self, target: &str) -> Option<&BackupMethod> {
+        self.backup.get(target).or_else(|| self.backup.get(ALL_MOUNTS))
     }
 
     pub fn written_data(&self) -> impl Iterator<Item = &Data> {

@@ -148,10 +148,14 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &BackupArgs) -> Result
 pub(super) fn describe(project: &Name, history: &History, world: &World) -> Result<Manifest> {
     require_complete_restore(history)?;
     volumes::require_adopted(world)?;
-    let mut items = volumes::items(&world.ledger);
-    backups::choose_modes(&mut items, world);
+    let empty = Manifest::empty(project, world);
+    let all = volumes::items(&world.ledger);
+    let skipped = all.iter().filter(|item| backups::is_skipped(&item.key, world.current.as_ref()));
+    let skipped = skipped.map(|item| empty.shown(item)).collect();
+
+    let items = backups::scheduled_items(&[], world);
     let release = world.current.clone().filter(|_| !history.phase.is_unfinished());
-    Ok(Manifest { items, release, ..Manifest::empty(project, world) })
+    Ok(Manifest { items, release, skipped, ..empty })
 }
 
 /// Completes the manifest, unless the backup could lack something.

@@ -28,9 +28,9 @@ use time::OffsetDateTime;
 
 use crate::{
     args::PsArgs,
-    cluster::Cluster,
+    cluster::{Cluster, Host},
     commands::replicas,
-    planning::{World, migration, unused, usage::Usage, volumes},
+    planning::{World, backups, item::Item, migration, unused, usage::Usage, volumes},
 };
 
 const HEADING: [&str; 6] = ["PROJECT", "DATA", "HOST", "SIZE", "USED BY", "BACKUP"];
@@ -228,7 +228,8 @@ async fn inspect(cluster: &Cluster, row: &mut Row<'_>) -> Result<()> {
     row.backup = "none";
     let (assignment, status) = host.request(requests::ReadSchedule { project: row.project.parse()? }).await?;
     let schedule = assignment.filter(|own| own.has_data).and_then(|own| own.versioned.schedule);
-    if schedule.is_some_and(|schedule| !schedule.excluded.contains(&row.data)) {
+    if schedule.is_some_and(|schedule| !schedule.excluded.contains(&row.data)) && !is_skipped(host, row).await
+    {
         let (status, now_s) = (status.unwrap_or_default(), OffsetDateTime::now_utc().unix_timestamp());
         row.backup_age_s = status.saved_s.map(|saved_s| now_s.saturating_sub(saved_s).max(0));
         row.backup = match status.problem(now_s) {
@@ -238,6 +239,16 @@ async fn inspect(cluster: &Cluster, row: &mut Row<'_>) -> Result<()> {
         };
     }
     Ok(())
+}
+
+/// Returns whether `x-backup` leaves a row's data out. A host that cannot tell has no such setting.
+async fn is_skipped(host: &Host, row: &Row<'_>) -> bool {
+    let Ok(project) = row.project.parse::<Name>() else { return false };
+    let Ok(history) = host.request(requests::ReadHistory { project }).await else { return false };
+
+    let is_row = |item: &&Item| item.host == row.host && item.name == row.name;
+    let items = volumes::items(&history.ledger);
+    items.iter().find(is_row).is_some_and(|item| backups::is_skipped(&item.key, history.current.as_ref()))
 }
 
 impl Row<'_> {

@@ -55,6 +55,9 @@ struct Manifest {
     /// The data that the schedule leaves out on every host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     excluded: Vec<String>,
+    /// The data that `x-backup` leaves out. Unlike `excluded`, a new schedule does not take it over.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    skipped: BTreeSet<String>,
     /// The schedule that has made the backup. Release 0.7.0 has not recorded it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     policy: Option<Policy>,
@@ -101,6 +104,7 @@ impl Manifest {
             ledger: world.ledger.clone(),
             release: None,
             excluded: Vec::new(),
+            skipped: BTreeSet::new(),
             policy: None,
         }
     }
@@ -155,6 +159,11 @@ impl Manifest {
         }
     }
 
+    /// Returns the data that the backup lacks on purpose.
+    fn left_out(&self) -> BTreeSet<&String> {
+        self.excluded.iter().chain(&self.skipped).collect()
+    }
+
     fn time_s(&self) -> Option<i64> {
         OffsetDateTime::parse(&self.time, &Rfc3339).ok().map(OffsetDateTime::unix_timestamp)
     }
@@ -182,7 +191,7 @@ impl Manifest {
         let mut items = self.items.clone();
         for name in excluded {
             ensure!(
-                self.items.iter().any(|item| self.shown(item) == *name),
+                self.items.iter().any(|item| self.shown(item) == *name) || self.skipped.contains(name),
                 "there is no data called {name}: see `cli volume list`"
             );
             items.retain(|item| self.shown(item) != *name);

@@ -24,8 +24,8 @@ pub(super) fn notes(manifest: &Manifest, present: &Present<'_>) -> Vec<String> {
                 .to_owned(),
         );
         notes.extend(manifest.release.iter().flat_map(|release| of_release(release, present)));
-        if !manifest.excluded.is_empty() {
-            notes.push(format!("the schedule has left out {}", english_list(&manifest.excluded)));
+        if !manifest.left_out().is_empty() {
+            notes.push(format!("the backup has left out {}", english_list(manifest.left_out())));
         }
     }
 

@@ -148,7 +148,7 @@ impl Source {
         let first = reader.manifest(selected).await?;
 
         let expected = volumes::items(&first.ledger).into_iter();
-        let mut wanted = Wanted::new(expected.filter(|item| !first.excluded.contains(&first.shown(item))));
+        let mut wanted = Wanted::new(expected.filter(|item| !first.left_out().contains(&first.shown(item))));
         let mut manifest = Manifest { items: Vec::new(), ..first.clone() };
         let mut parts = Vec::new();
         for snapshot in wanted.candidates(selected, &all) {

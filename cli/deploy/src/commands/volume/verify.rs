@@ -135,8 +135,8 @@ fn unchecked(manifest: &Manifest, trials: &[(Trial, &Host)]) -> Vec<String> {
     if !untried.is_empty() {
         notes.push(format!("the dump of {untried} is not loaded, so only a restore shows whether it works"));
     }
-    if !manifest.excluded.is_empty() {
-        notes.push(format!("the backup excludes {}", english_list(&manifest.excluded)));
+    if !manifest.left_out().is_empty() {
+        notes.push(format!("the backup excludes {}", english_list(manifest.left_out())));
     }
     notes
 }

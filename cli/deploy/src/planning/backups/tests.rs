@@ -60,6 +60,30 @@ fn writers_keep_running_only_if_all_of_them_say_so() {
 }
 
 #[test]
+fn data_is_skipped_only_if_all_of_its_writers_say_so() {
+    let modes_with = |app: Value, worker: Value| {
+        let mut services = services();
+        services["app"]["x-backup"] = app;
+        services["worker"]["x-backup"] = worker;
+        modes(&deployed(services).world)
+    };
+    assert_eq!(modes_with(json!("skip"), json!({"/uploads": "skip"})), [CopyMode::Dump]);
+    assert_eq!(modes_with(json!("skip"), json!({"/uploads": "live"})), [CopyMode::Dump, CopyMode::Live]);
+    assert_eq!(modes_with(json!("skip"), Value::Null), [CopyMode::Dump, CopyMode::Offline]);
+}
+
+#[test]
+fn outage_of_a_known_database_names_its_word() {
+    let mut services = services();
+    services["db"]["x-backup"] = Value::Null;
+    let mut world = deployed(services).world;
+    world.current.as_mut().unwrap().services.get_mut("db").unwrap().image.name = "redis:8".to_owned();
+
+    let note = outage_note(&scheduled_items(&[], &world), &world).unwrap();
+    assert_eq!(note, "to stop no service, add `x-backup: redis` to db. See `cli help volumes`");
+}
+
+#[test]
 fn live_copies_follow_the_dumps_of_all_hosts() {
     let parts = |services: Value, host: &str| {
         let world = deployed(services).world;
