@@ -31,7 +31,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::responses;
+use super::{readiness::prefix_hint, responses};
 use crate::{
     args::ingress::LETS_ENCRYPT,
     cluster::Host,
@@ -308,8 +308,9 @@ async fn report_answers(
         let line = match answer {
             answer if answer.is_client_error() => format!(
                 "{url} responds with {} on {hosts}, which is normal for an API. For a site, check the port \
-                 in x-domains, the document root, and the host names that the application accepts",
-                answer.shown()
+                 in x-domains, the document root, and the host names that the application accepts{}",
+                answer.shown(),
+                prefix_hint(domain, answer)
             ),
             answer if answer.works() => format!("{url} is served by {hosts} ({})", answer.shown()),
             Answer::Status(..) | Answer::Loop | Answer::OwnPort(_) => {

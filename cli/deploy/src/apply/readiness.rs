@@ -142,16 +142,29 @@ pub(super) fn judge_answers(
         let limit = if answer.may_be_starting() { port_timeout } else { port_timeout / 4 };
         if waited >= limit {
             return Verdict::Failed(format!(
-                "answers {} with {} after {} s, instead of a page. If it needs more time or another service \
-                 first, raise --port-timeout or add depends_on. If that is intended, pass --accept-errors",
+                "answers {} with {} after {} s, instead of a page{}. If it needs more time or another \
+                 service first, raise --port-timeout or add depends_on. If that is intended, pass \
+                 --accept-errors",
                 domain.url(),
                 answer.shown(),
-                limit.as_secs()
+                limit.as_secs(),
+                prefix_hint(domain, answer)
             ));
         }
         verdict = Verdict::Pending(format!("{domain}, which it answers with {}", answer.shown()));
     }
     verdict
+}
+
+/// Returns a further sentence for an answer that a path prefix may explain. Many proxies strip the prefix.
+pub(super) fn prefix_hint(location: &Location, answer: &Answer) -> String {
+    if !location.has_prefix() || !matches!(answer, Answer::Status(404, _)) {
+        return String::new();
+    }
+    format!(
+        ". The application gets the whole path, including {}, so it must serve that path",
+        location.path()
+    )
 }
 
 #[cfg(test)]
@@ -220,6 +233,16 @@ mod tests {
             assert_eq!(name(&found), verdict, "{answer:?} after {waited_s} s");
         }
         assert_eq!(judge_answers(&BTreeMap::new(), Duration::MAX, Duration::ZERO), Verdict::Ready);
+        Ok(())
+    }
+
+    #[test]
+    fn missing_page_below_a_prefix_is_explained_by_the_whole_path() -> anyhow::Result<()> {
+        let hint = |location: &Location, code| prefix_hint(location, &Answer::Status(code, String::new()));
+        let (root, api): (Location, Location) = ("b.test".parse()?, "b.test/api".parse()?);
+        assert!(hint(&api, 404).contains("gets the whole path, including /api"));
+        assert_eq!(hint(&api, 403), "");
+        assert_eq!(hint(&root, 404), "");
         Ok(())
     }
 

@@ -446,9 +446,12 @@ async fn inspect(host: &Host, id: &str, service: &str) -> Result<Container> {
 /// Returns the error for a replica that does not work, with the end of its log.
 async fn failure(host: &Host, container: &Container, why: &str) -> anyhow::Error {
     let request = requests::Logs { container: container.id.clone(), since_ns: 0, tail: FAILURE_LOG_LINES };
-    let lines = host.request(request).await.unwrap_or_default();
-
     let mut text = format!("{}: {} {why}", host.name(), container.name);
+    let lines = match host.request(request).await {
+        Ok(lines) => lines,
+        Err(error) => return anyhow!("{text}. Its log cannot be read: {}", with_causes(&error)),
+    };
+
     if !lines.is_empty() {
         text += ". Its log ends with:";
     }

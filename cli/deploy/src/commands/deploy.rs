@@ -228,7 +228,12 @@ pub(super) async fn deploy(
         return Ok(finish_without_steps(session, plan.release, &merges, &world, &settings).await);
     }
 
-    if !args.no_backup && Safeguard::plan(session, &planned.plan, &planned.world).await?.run(session).await? {
+    let mut snapshot = None;
+    if !args.no_backup
+        && let Some(made) =
+            Safeguard::plan(session, &planned.plan, &planned.world).await?.run(session).await?
+    {
+        snapshot = made.snapshot;
         planned.replan(session, project, &data, &options).await?;
     }
 
@@ -240,7 +245,7 @@ pub(super) async fn deploy(
     }
 
     responses::record_baseline(session, args.accept_errors).await?;
-    let mut settings = settings(session, args);
+    let mut settings = Settings { snapshot, ..settings(session, args) };
     if !planned.plan.moves.is_empty() {
         settings.moved = data::copy_moved(session, &planned.plan, &planned.world).await?;
         options.moved.clone_from(&planned.plan.moves);

@@ -50,6 +50,8 @@ pub(super) struct Settings {
     pub(super) moved: Users,
     /// The services that the command has stopped before it has inspected the hosts for the rollout.
     pub(super) stopped: BTreeSet<String>,
+    /// The backup from just before the deployment.
+    pub(super) snapshot: Option<String>,
 }
 
 impl Settings {
@@ -105,13 +107,12 @@ pub(super) async fn roll_out(
         Ok(checked) => checked,
         Err(error) => {
             session.screen.fail(&with_causes(&error));
-            if !settings.is_rollback {
-                release.services.retain(|name, _| touched.contains(name));
-                print_job_note(session, session.history.current.as_ref(), &release);
-            }
             let failed = Failed { release: &plan.release, touched: &touched, accepted: &settings.accepted };
             let has_run = |name: &String| world.is_running(name) || settings.stopped.contains(name);
             restore(session, failed, has_run, timing).await;
+
+            release.services.retain(|name, _| touched.contains(name));
+            advise_restore(session, session.history.current.as_ref(), &release, settings);
             return Ok(Exit::Failure);
         }
     };
@@ -291,20 +292,28 @@ fn report_faults(session: &Session<'_>, faults: &[String], settings: &Settings) 
 
     let (project, history) = (&session.project, &session.history);
     let mut advice = format!("The release is kept. To find the cause, run `cli logs {project}`.");
-    if let Some(current) = &history.current
-        && history.previous.is_some()
-        && !settings.is_rollback
-    {
-        print_job_note(session, history.previous.as_ref(), current);
+    if history.previous.is_some() && !settings.is_rollback {
         advice = format!("{advice} To return to the previous one, run `cli deploy --rollback {project}`.");
     }
     session.screen.print(&advice);
+    if let Some(current) = &history.current {
+        advise_restore(session, history.previous.as_ref(), current, settings);
+    }
     Exit::Failure
 }
 
-fn print_job_note(session: &Session<'_>, earlier: Option<&Release>, later: &Release) {
-    let note = earlier.and_then(|earlier| rollback::job_note(session.project.as_str(), earlier, later));
-    session.print_notes(note.as_slice());
+fn advise_restore(session: &Session<'_>, earlier: Option<&Release>, failed: &Release, settings: &Settings) {
+    let Some(earlier) = earlier else { return };
+    if settings.is_rollback
+        || earlier.services.values().all(|service| service.written_data().next().is_none())
+    {
+        return;
+    }
+
+    let snapshot = settings.snapshot.as_deref();
+    if let Some(advice) = rollback::restore_advice(session.project.as_str(), earlier, failed, snapshot) {
+        session.screen.print(&advice);
+    }
 }
 
 fn not_recorded(session: &Session<'_>, error: &anyhow::Error) -> Exit {

@@ -25,6 +25,12 @@ pub(super) enum Safeguard {
     },
 }
 
+/// A backup that has been made.
+pub(super) struct Made {
+    /// The snapshot whose restore returns to the present data and release, if that is known.
+    pub(super) snapshot: Option<String>,
+}
+
 impl Safeguard {
     pub(super) async fn plan(session: &Session<'_>, plan: &Plan, world: &World) -> Result<Self> {
         if world.current.is_none() || !backups::may_convert_data(plan, world) {
@@ -77,9 +83,9 @@ impl Safeguard {
         String::new()
     }
 
-    /// Returns whether a backup was made, during which the containers may have changed.
-    pub(super) async fn run(self, session: &mut Session<'_>) -> Result<bool> {
-        let Self::Backup { hosts, repository } = self else { return Ok(false) };
+    /// Makes the backup, if there is one. The containers may change meanwhile.
+    pub(super) async fn run(self, session: &mut Session<'_>) -> Result<Option<Made>> {
+        let Self::Backup { hosts, repository } = self else { return Ok(None) };
         let (screen, project) = (session.screen, session.project.clone());
 
         // The backup takes the lock itself.
@@ -95,13 +101,19 @@ impl Safeguard {
         backup.await?;
 
         let request = requests::ListSnapshots { project: project.clone(), repository, is_for_writing: false };
+        let mut made = Made { snapshot: None };
         if let Ok(Listing::Snapshots(snapshots)) = session.cluster.host(&hosts[0])?.request(request).await
             && let Some(snapshot) = newest(&snapshots)
         {
             let id = snapshot.short_id();
             screen
                 .step(&format!("to return to this data, run `cli volume restore {project} --snapshot {id}`"));
+
+            // The release of an unfinished deployment is not known, and may have damaged the data already.
+            if !session.history.phase.is_unfinished() {
+                made.snapshot = Some(id.to_owned());
+            }
         }
-        Ok(true)
+        Ok(Some(made))
     }
 }

@@ -1,4 +1,4 @@
-//! Names the release to which a rollback returns, and the jobs that it does not undo.
+//! Names the release to which a rollback returns, and what it does not undo.
 
 use std::fmt::Write as _;
 
@@ -49,6 +49,38 @@ pub(crate) fn job_note(project: &str, earlier: &Release, later: &Release) -> Opt
          data. To return to the earlier data too, restore a backup from before that job, as with `cli volume \
          restore {project} --snapshot ID`"
     ))
+}
+
+/// Names the restore that undoes what a `failed` release may have done to the data. `snapshot` is the backup
+/// that was made before it.
+pub(crate) fn restore_advice(
+    project: &str,
+    earlier: &Release,
+    failed: &Release,
+    snapshot: Option<&str>,
+) -> Option<String> {
+    let may_migrate = |(name, new): &(&String, &Service)| {
+        let Some(old) = earlier.services.get(*name) else { return true };
+        old.image.tag != new.image.tag || new.is_job && old.revision != new.revision
+    };
+    let services = english_list(failed.services.iter().filter(may_migrate).map(|(name, _)| name));
+    if services.is_empty() {
+        return None;
+    }
+
+    let risk =
+        format!("{services} may have changed the data, as a migration does, and no rollback undoes that");
+    Some(match snapshot {
+        Some(id) => format!(
+            "{risk}. To return to the data and the release from before this deployment, and give up all \
+             later writes, run `cli volume restore {project} --snapshot {id}`."
+        ),
+        // The newest backup, which is the default, may already have the damage.
+        None => format!(
+            "{risk}. To return to earlier data and its release, choose a backup from before that change, and \
+             run `cli volume restore {project}` with its file or its --snapshot."
+        ),
+    })
 }
 
 fn deployed_at(release: &Release) -> Option<String> {
@@ -118,6 +150,21 @@ mod tests {
         let note = job_note("shop", &with_job("1", "1"), &with_job("2", "2")).unwrap();
         assert!(note.starts_with("a rollback does not undo what migrate has done"), "{note}");
         assert!(note.contains("`cli volume restore shop"), "{note}");
+    }
+
+    #[test]
+    fn restore_is_advised_after_a_new_image_but_not_after_a_new_setting() {
+        let (earlier, mut changed) = (release("1111"), release("1111"));
+        changed.services.values_mut().for_each(|service| service.revision = "other".to_owned().into());
+        assert_eq!(restore_advice("shop", &earlier, &changed, Some("4f2a")), None);
+
+        let advice = restore_advice("shop", &earlier, &release("2222"), Some("4f2a")).unwrap();
+        assert!(advice.starts_with("web may have changed the data"), "{advice}");
+        assert!(advice.ends_with("`cli volume restore shop --snapshot 4f2a`."), "{advice}");
+
+        changed.services.get_mut("db").unwrap().is_job = true;
+        let advice = restore_advice("shop", &earlier, &changed, None).unwrap();
+        assert!(advice.starts_with("db may have changed the data"), "{advice}");
     }
 
     #[test]
