@@ -68,6 +68,11 @@ impl<'a> Docker<'a> {
         Ok(Self { api, version })
     }
 
+    /// Lets queries take as long as changes, for a caller that could not undo its work after a timeout.
+    pub(crate) fn wait_for_slow_answers(&mut self) {
+        self.api.timeout = CHANGE_TIMEOUT;
+    }
+
     pub(crate) fn version(&self) -> ApiVersion {
         self.version
     }
@@ -76,7 +81,7 @@ impl<'a> Docker<'a> {
     /// know.
     pub(crate) async fn with_newest_api(&self) -> Result<Self> {
         let version = self.get::<Version>("version").await?.api_version;
-        Ok(Self { api: Api::new(self.api.socket), version })
+        Ok(Self { api: Api { timeout: self.api.timeout, ..Api::new(self.api.socket) }, version })
     }
 
     /// Sends a GET request and parses the response. `path` is not escaped, so it may contain only constants

@@ -55,6 +55,8 @@ pub(crate) enum ApiError {
 pub(crate) struct Api<'a> {
     socket: &'a Path,
     activation: Activation,
+    /// How long a query may take.
+    timeout: Duration,
     /// Idle connections are reused, because opening a new one may require a query to systemd.
     idle: RefCell<Vec<Connection>>,
 }
@@ -68,7 +70,7 @@ pub(crate) struct Lines {
 
 impl<'a> Api<'a> {
     pub(crate) fn new(socket: &'a Path) -> Self {
-        Self { socket, activation: Activation::default(), idle: RefCell::default() }
+        Self { socket, activation: Activation::default(), timeout: TIMEOUT, idle: RefCell::default() }
     }
 
     pub(crate) async fn get(&self, path: &str) -> Result<Bytes, ApiError> {
@@ -80,7 +82,7 @@ impl<'a> Api<'a> {
             self.idle.borrow_mut().push(connection);
             if status.is_success() { Ok(body) } else { Err(ApiError::Refused(status)) }
         };
-        timeout(TIMEOUT, exchange).await.map_err(|_| ApiError::Timeout(TIMEOUT))?
+        timeout(self.timeout, exchange).await.map_err(|_| ApiError::Timeout(self.timeout))?
     }
 
     /// Sends a mutating request. It is never retried, so it always uses a new connection. `304 Not Modified`

@@ -301,6 +301,16 @@ impl Protocol for Request {
             | Self::Unpack(_)
             | Self::Merge(_)
             | Self::EndDrains(_) => 30,
+            // These may need many answers from a slow Docker. SSH notices a lost host by itself.
+            Self::Lock(_)
+            | Self::Survey(_)
+            | Self::Containers(_)
+            | Self::Inspect(_)
+            | Self::Logs(_)
+            | Self::Define(_)
+            | Self::Admit(_)
+            | Self::Drain(_)
+            | Self::CheckUnused(_) => 10,
             _ => 2,
         };
         Duration::from_secs(60 * minutes)

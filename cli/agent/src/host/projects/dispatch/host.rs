@@ -251,6 +251,9 @@ impl Agent {
 
     async fn lock(&mut self, call: &Lock) -> Result<History> {
         call.caller.require_supported_cli()?;
+        // On a host that swaps, a short timeout would fail both a deployment and its rollback.
+        self.state.docker.iter_mut().for_each(Docker::wait_for_slow_answers);
+
         let directory = Directory::lock(call.project.clone(), &call.holder).await?;
         let drains = Drains::load(&directory)?;
         let (directory, drains) = self.project.insert((directory, drains));
