@@ -1,9 +1,8 @@
-//! Backs up PostgreSQL and uploads under load, with the manual's recipes, and restores them.
+//! Backs up PostgreSQL and uploads under load, and restores them.
 
 use anyhow::{Context as _, Result, ensure};
 use weft_tests::compose_hosts::ComposeHosts;
 use weft_tests::fabric::{Fabric, HOSTS};
-use weft_tests::manual;
 use weft_tests::wait::{TIMEOUT, wait_for};
 
 use super::{Site, restic};
@@ -60,6 +59,28 @@ psql -qc "insert into uploads values ('$QUERY_STRING')"
 printf 'Content-Type: text/plain\n\n%s\n' $QUERY_STRING
 "#;
 const BAD_MIGRATION: &str = "MIGRATION=bad cli deploy shop --yes";
+const UNDO: &str = "cli volume restore shop --undo --yes";
+const TRIED: &str = "db has loaded its dump in a temporary container";
+const DUMP: &str = "pg_dump --clean --if-exists";
+const RESTORE: &str = "psql -v ON_ERROR_STOP=1";
+/// PostgreSQL does not check the old rows when the function of a constraint changes.
+const UNLOADABLE: &str = "create function ok() returns bool language sql as 'select true';
+    create table checked (secret text check (ok())); insert into checked values ('hunter2');
+    create or replace function ok() returns bool language sql as 'select false'";
+
+/// Writes the project with this `x-backup` for the database.
+fn set_method(site: &Site<'_>, method: &str) -> Result<()> {
+    let project = PROJECT.replace("# live", "x-backup: {/uploads: live}");
+    site.write(FILE, &project.replace("# dump", &format!("x-backup: {method}")))
+}
+
+fn set_commands(site: &Site<'_>, dump: &str, restore: &str) -> Result<()> {
+    set_method(site, &format!("{{/var/lib/postgresql/data: {{dump: '{dump}', restore: '{restore}'}}}}"))
+}
+
+fn expect_no_rows(site: &Site<'_>) -> Result<()> {
+    site.ok("test $(cli exec app psql -Atc 'select count(*) from uploads') = 0").map(drop)
+}
 
 fn import(site: &Site<'_>, name: &str, variables: &str) -> Result<()> {
     let environment = format!("ENV PGDATA=/var/lib/postgresql/data {variables}");
@@ -122,49 +143,84 @@ fn database_and_uploads_are_saved_under_load_and_restored_together() -> Result<(
     declare_methods(site).context("declaring the methods")?;
     scheduled_backup(site).context("a scheduled backup")?;
     bad_migration(site).context("a bad migration")?;
+    unloadable_dump(site).context("a dump that cannot be loaded")?;
     damage(site).context("a damaged repository")?;
     failing_dump(site).context("a failing dump")?;
-    restore_before_the_deployment(site).context("a restore before the deployment")
+    restore_before_the_deployment(site).context("a restore before the deployment")?;
+    site.on(
+        0,
+        "! docker ps -a | grep weft-trial && ! find /srv/weft /var/lib/docker/volumes | grep weft-trial",
+    )
+    .map(drop)
 }
 
 fn declare_methods(site: &Site<'_>) -> Result<()> {
     let plan = "cli volume schedule shop --restic-env restic.env";
-    site.expect(plan, 3, "give /uploads of app and /var/lib/postgresql/data of db a dump or a live copy")?;
+    site.expect(plan, 3, "add `x-backup: postgres` to db, and use x-backup to give /uploads of app a dump")?;
 
     let running = site.containers("shop")?;
-    site.edit(FILE, "    # dump\n", &manual::file("docs/guides/volumes.md#postgresql", "yaml")?)?;
-    site.edit(FILE, "# live", "x-backup: {/upload: live}")?;
+    set_method(site, "postgres")?;
+    site.edit(FILE, "/uploads: live", "/upload: live")?;
     site.expect("cli deploy shop --yes", 3, "names /upload, which is no writable mount")?;
-    site.edit(FILE, "/upload: live", "/uploads: live")?;
+
+    // The dump begins late, so web2 would copy the uploads before it unless it waits. The restore command
+    // uses the name that the live database has in the overlay.
+    set_commands(site, &format!("sleep 10; {DUMP}"), &format!("{RESTORE} -h db"))?;
+    stall_docker(site)?;
     site.expect("cli deploy shop --yes", 0, "shop is deployed")?;
     ensure!(site.containers("shop")? == running, "x-backup has replaced a container");
     Ok(())
 }
 
+/// Stalls the Docker of web2 for longer than a query usually may take, as soon as the project is locked
+/// there.
+fn stall_docker(site: &Site<'_>) -> Result<()> {
+    let script = "while flock -n /run/weft-project-shop.lock true; do sleep 0.02; done
+        systemctl kill --kill-who=main -s STOP docker; sleep 12
+        systemctl kill --kill-who=main -s CONT docker";
+    site.on(1, &format!("systemd-run sh -c '{script}'")).map(drop)
+}
+
 fn scheduled_backup(site: &Site<'_>) -> Result<()> {
-    // The dump begins late, so web2 would copy the uploads before it unless it waits.
-    site.edit(FILE, "dump: pg_dumpall", "dump: sleep 10; pg_dumpall")?;
-    site.ok("cli deploy shop --yes")?;
     let schedule = "cli volume schedule shop --restic-env restic.env --yes";
     under_load(site, schedule, "its live copies must follow the backup of web1")?;
-    site.edit(FILE, "sleep 10; ", "")?;
+    site.on(0, &format!("journalctl -u weft-volume-backup-shop | grep -q '{TRIED}'"))?;
 
-    site.expect("cli volume verify shop", 0, "no dump was loaded")?;
+    // A trial that reached the live database would bring the rows back.
     lose_data(site)?;
-    site.expect("cli volume restore shop --yes", 0, "shop-db-1 has loaded its dump")?;
+    site.expect("cli volume verify shop", 0, TRIED)?;
+    expect_no_rows(site)?;
+
+    let restored = site.expect("cli volume restore shop --yes", 0, TRIED)?;
+    ensure!(!restored.stdout.contains("shop-db-1 has loaded"), "the dump was loaded twice: {restored}");
     expect_restored(site)
 }
 
 fn bad_migration(site: &Site<'_>) -> Result<()> {
-    import(site, "bad", r#"SQL="delete from uploads""#)?;
-    site.ok("cp acknowledged committed")?;
-    let output = site.expect(BAD_MIGRATION, 0, "make a backup to rest:")?;
-    site.expect("cli exec app psql -Atc 'select count(*) = 0 from uploads'", 0, "t")?;
+    set_method(site, "postgres")?;
+    site.ok("cli deploy shop --yes; cp acknowledged committed")?;
+    import(site, "bad", r#"SQL="delete from uploads; commit; select 1/0""#)?;
+    let output = site.expect(BAD_MIGRATION, 1, "make a backup to rest:")?;
+    expect_no_rows(site)?;
 
-    let advice = output.stdout.lines().find(|line| line.contains("to return to this data"));
+    let advice = output.stdout.lines().last().filter(|line| line.starts_with("migrate may have changed"));
     let restore = advice.and_then(|line| line.split('`').nth(1)).with_context(|| output.to_string())?;
-    site.ok(&format!("{restore} --yes"))?;
+    site.expect(&format!("{restore} --yes"), 0, "run `cli volume restore shop --undo`")?;
     expect_restored(site)
+}
+
+fn unloadable_dump(site: &Site<'_>) -> Result<()> {
+    site.ok(&format!("cli exec app psql -c \"{UNLOADABLE}\"; cli volume backup shop bad.tar --yes"))?;
+    let (running, cause) = (site.containers("shop")?, "violates check constraint");
+    site.expect("cli volume verify shop bad.tar", 1, cause)?;
+    site.expect("cli volume restore shop bad.tar --yes", 3, cause)?;
+    ensure!(site.containers("shop")? == running, "the restore has stopped a container");
+
+    // The failed restore does not count as the last one.
+    site.expect(UNDO, 0, "with its data from before the restore of")?;
+    expect_no_rows(site)?;
+    site.ok(": >acknowledged")?;
+    site.expect(UNDO, 3, "no restore of shop can be undone").map(drop)
 }
 
 fn damage(site: &Site<'_>) -> Result<()> {
@@ -178,7 +234,12 @@ fn damage(site: &Site<'_>) -> Result<()> {
 }
 
 fn failing_dump(site: &Site<'_>) -> Result<()> {
-    site.edit(FILE, "dump: pg_dumpall", "dump: pg_dumpall; pg_dumpall --no-such-option")?;
+    // The first backup with a new command tries it, and keeps the snapshot in any case.
+    set_commands(site, DUMP, "echo no-such-role >&2; false")?;
+    site.ok("cli deploy shop --yes")?;
+    site.expect("cli volume schedule shop --yes", 1, "the snapshot is saved, but a restore may fail")?;
+
+    set_commands(site, "pg_dumpall; pg_dumpall --no-such-option", RESTORE)?;
     site.ok("cli deploy shop --yes")?;
 
     let (snapshots, running) = (site.ok("cli volume snapshots shop")?, site.containers("shop")?);
@@ -194,7 +255,7 @@ fn failing_dump(site: &Site<'_>) -> Result<()> {
     site.expect("cli volume backup shop broken.tar --yes", 1, "no-such")?;
 
     site.ok("test ! -e broken.tar")?;
-    site.edit(FILE, "pg_dumpall; pg_dumpall --no-such-option", "pg_dumpall")?;
+    set_commands(site, DUMP, RESTORE)?;
     let said = site.ok("cli deploy shop --recreate migrate --no-backup --yes")?;
     ensure!(!said.contains("backup"), "--no-backup has made a backup: {said}");
 
@@ -212,7 +273,7 @@ fn restore_before_the_deployment(site: &Site<'_>) -> Result<()> {
     site.expect("cli volume backup shop other.tar --yes", 3, "that is not loaded yet")?;
 
     // No service may run on a part of the dump.
-    site.edit(FILE, ":-postgres} postgres", ":-postgres} postgres; echo no more room >&2; false")?;
+    set_commands(site, DUMP, &format!("{RESTORE}; echo no more room >&2; false"))?;
     let failed = site.expect("cli deploy shop --yes", 1, "the restore command has exited with 1 after")?;
     ensure!(failed.stdout.contains("The data of shop is incomplete"), "{failed}");
     ensure!(site.on(1, "docker ps -qf name=shop")?.is_empty(), "the application runs");
