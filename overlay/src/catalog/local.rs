@@ -217,6 +217,7 @@ impl HostFiles {
             if list != LocalList::Pending {
                 table.set_existing_names(present);
             }
+            table.is_list_incomplete = list == LocalList::Missing || !present.unreachable.is_empty();
             table.set_upstreams(self.memory.upstreams.borrow().clone());
             table.expected = self.memory.expected_labels();
             table.has_named_network = has_named_network;

@@ -42,6 +42,7 @@ pub(super) struct ObservedContainer {
     pub(super) subnet: Subnet,
     pub(super) liveness: Liveness,
     pub(super) is_checked: bool,
+    pub(super) is_denied: bool,
 }
 
 /// Returns the state of this host and its peers, or `None` while the table is still being loaded.
@@ -84,6 +85,7 @@ pub(super) fn observe(table: &Table, local: &LocalList, hostname: &Text) -> Opti
             subnet: instance.host,
             liveness: instance.liveness,
             is_checked: instance.is_checked,
+            is_denied: instance.is_denied,
         });
     }
     Some(hosts)

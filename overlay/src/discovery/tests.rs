@@ -21,6 +21,7 @@ use super::request::{self, Call};
 use super::tracker::{GRACE_PERIOD, MAX_RETENTION, Tracker};
 use super::view::{LIST_VALIDITY, View};
 use crate::catalog::LocalList;
+use crate::catalog::checker::tests::{HostChecks, run_round};
 use crate::catalog::table::Table;
 
 pub(crate) const PREFIXES: &str = "traefik.,prometheus.";
@@ -101,6 +102,28 @@ impl Reader {
         }
         self.view.listed.values().map(|entry| format!("{} {}", entry.name, entry.ipv4.unwrap())).collect()
     }
+}
+
+/// The store may report much later than a liveness check, or never, that a host has lost its list.
+#[test]
+fn check_removes_a_container_only_if_its_host_knows_all_containers() {
+    let mut reader = Reader::new();
+    let listed = reader.publish(2, Some(&list(2, 1, PREFIXES, &[("web", "web", 2)])));
+    assert_eq!(listed, ["web 10.1.2.2"]);
+
+    let mut checks = HostChecks::new(lease(2).subnet);
+    let mut host = Table::default();
+    host.set_local(&[lease(2).subnet], &[]);
+    host.set_existing_names(&List::default());
+    host.is_list_incomplete = true;
+    for _ in 0..3 {
+        run_round(&mut checks, &mut reader.table, Some(&host));
+        assert_eq!(reader.listed_after(GRACE_PERIOD), listed);
+    }
+
+    host.is_list_incomplete = false;
+    run_round(&mut checks, &mut reader.table, Some(&host));
+    assert!(reader.listed_after(Duration::ZERO).is_empty());
 }
 
 /// One host's records suffer random faults, while the other host deploys. The list must always consist of

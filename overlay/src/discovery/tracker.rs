@@ -19,18 +19,12 @@ use tokio::time::Instant;
 
 use super::observation::{HostKey, Observation, ObservedContainer, ObservedHost};
 use super::view::{Entry, Standing};
-use crate::catalog::table::Liveness;
 
 /// How long a container without a record is listed as before. Hosts repair their records within this time.
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// How long such a container is listed if its service has no other. The time is limited, because its address
 /// may be reused unnoticed.
 pub(super) const MAX_RETENTION: Duration = Duration::from_secs(300);
-/// How long a container stays listed after its host has denied it. A host that has lost its container list
-/// denies all containers, and its record says why a moment later.
-const DENIAL_DELAY: Duration = Duration::from_millis(750);
-/// How long a denied container is remembered, in case that record is late.
-const DENIAL_PERIOD: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 pub(super) struct Tracker {
@@ -55,7 +49,6 @@ struct Tracked {
     subnet: Subnet,
     entries: Vec<Arc<Entry>>,
     standing: Standing,
-    is_hidden: bool,
     missing_since: Option<Instant>,
 }
 
@@ -76,9 +69,7 @@ impl Tracker {
         &self,
         may_list: impl Fn(Subnet, &Container) -> bool,
     ) -> Vec<(Arc<Entry>, Standing)> {
-        let containers = self
-            .containers()
-            .filter(|container| !container.is_hidden && may_list(container.subnet, &container.record));
+        let containers = self.containers().filter(|container| may_list(container.subnet, &container.record));
         containers
             .flat_map(|container| {
                 container.entries.iter().map(|entry| (Arc::clone(entry), container.standing))
@@ -136,8 +127,7 @@ impl TrackedHost {
             };
             let standing = if record.condition.is_withdrawn { Standing::Drained } else { Standing::Serving };
             let record = Arc::clone(record);
-            let tracked =
-                Tracked { record, subnet: *subnet, entries, standing, is_hidden: false, missing_since: None };
+            let tracked = Tracked { record, subnet: *subnet, entries, standing, missing_since: None };
             self.containers.insert(container.record.id.clone(), tracked);
         }
         if !before.is_empty() {
@@ -164,13 +154,13 @@ impl TrackedHost {
             let same = found.filter(|container| container.record.addresses().eq(known.record.addresses()));
             let is_unlisted = found.is_none_or(|container| container.record.listings.is_empty())
                 && summary.is_some_and(|summary| summary.complete.contains(&known.record.runtime));
-            let is_denied = same.is_some_and(|container| container.liveness == Liveness::Gone);
+            let is_denied = same.is_some_and(|container| container.is_denied);
             let has_lost_address = is_current && found.is_some() && same.is_none()
                 || known.record.addresses().any(|address| taken.contains(&address));
             if is_current && same.is_some_and(|container| container.record.condition.is_withdrawn) {
                 known.standing = known.standing.max(Standing::Drained);
             }
-            if !is_unlisted && !has_lost_address && known.retain(is_denied, now) {
+            if !is_unlisted && !is_denied && !has_lost_address && known.retain(now) {
                 self.containers.insert(id, known);
             }
         }
@@ -201,13 +191,12 @@ impl TrackedHost {
 
 impl Tracked {
     /// Ages a container that has no usable record, and returns whether to keep it.
-    fn retain(&mut self, is_denied: bool, now: Instant) -> bool {
+    fn retain(&mut self, now: Instant) -> bool {
         let missing_for = now - *self.missing_since.get_or_insert(now);
         if missing_for >= GRACE_PERIOD {
             self.standing = self.standing.max(Standing::Unconfirmed);
         }
-        self.is_hidden = is_denied && missing_for >= DENIAL_DELAY;
-        missing_for < if is_denied { DENIAL_PERIOD } else { MAX_RETENTION }
+        missing_for < MAX_RETENTION
     }
 }
 

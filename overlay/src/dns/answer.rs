@@ -174,6 +174,7 @@ pub(crate) fn answer_liveness_check(query: &Query, table: &Table) -> Vec<u8> {
         None if name == BootId::NAME => table.own_boot().map(|boot| vec![Ipv6Addr::from_bits(boot.0).into()]),
         None if name == Digest::SUMMARY_NAME => table.own_digest(None).map(|digest| vec![digest.summary()]),
         None if name != Digest::NAME => table.own_addresses(name),
+        Some(id) if table.may_have_unlisted(id) => Some(Digest::UNLISTED.to_vec()),
         id => table.own_digest(id).map(|digest| digest.to_addresses()),
     };
     match addresses {

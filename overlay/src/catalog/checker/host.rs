@@ -45,7 +45,7 @@ pub(crate) fn container_question(claim: &Claim) -> Question {
 /// Returns the questions for a container's new addresses, if its host denies the old ones and the store
 /// cannot tell.
 pub(crate) fn address_questions(claim: &Claim, table: &Table) -> Option<[Question; 2]> {
-    if table.verdict(claim) != Some(Verdict::Denied) || !table.depends_on_checks(claim.host) {
+    if !table.is_refused(claim) || !table.depends_on_checks(claim.host) {
         return None;
     }
 
@@ -216,7 +216,11 @@ impl HostChecks {
                     .and_then(|digest| digest.condition_of(claim.fingerprint));
                 let has_new_condition =
                     condition.is_some_and(|condition| table.set_condition(claim, condition));
-                let verdict = if condition.is_some() { Verdict::Confirmed } else { Verdict::Denied };
+                let verdict = match condition {
+                    Some(_) => Verdict::Confirmed,
+                    None if *addresses == Digest::UNLISTED => Verdict::Unlisted,
+                    None => Verdict::Denied,
+                };
                 let has_new_verdict = table.set_verdict(claim, Some(verdict));
                 self.mark_as_answering(table) || has_new_verdict || has_new_condition
             }
@@ -254,10 +258,10 @@ fn is_backed_by_store(claim: &Claim, table: &Table) -> bool {
         && !table.is_stale(claim)
         && !table.has_rebooted(claim.host)
         && table.is_answering(claim.host) != Some(false)
-        && table.verdict(claim) != Some(Verdict::Denied)
+        && !table.is_refused(claim)
 }
 
 /// Records a check without a result. An earlier denial remains valid.
 fn set_unknown(claim: &Arc<Claim>, table: &mut Table) -> bool {
-    table.verdict(claim) != Some(Verdict::Denied) && table.set_verdict(claim, Some(Verdict::Unknown))
+    !table.is_refused(claim) && table.set_verdict(claim, Some(Verdict::Unknown))
 }

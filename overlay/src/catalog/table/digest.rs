@@ -48,6 +48,8 @@ impl Digest {
     pub(crate) const NAME: &str = "+digest";
     /// The name under which a host serves its [summary](Self::summary).
     pub(crate) const SUMMARY_NAME: &str = "+summary";
+    /// The response in place of a container's digest, from a host that cannot tell whether it runs.
+    pub(crate) const UNLISTED: [IpAddr; 1] = [IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
 
     /// Returns a hash of all buckets, which shows with one record whether the digest has changed.
     pub(crate) fn summary(&self) -> IpAddr {

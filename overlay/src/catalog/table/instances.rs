@@ -21,6 +21,8 @@ pub(crate) struct Instance<'a> {
     pub(crate) is_checked: bool,
     /// Whether the container is local, or its host has confirmed its address.
     pub(crate) is_confirmed: bool,
+    /// Whether the container's host knows all of its containers, and this is none of them.
+    pub(crate) is_denied: bool,
 }
 
 /// Whether a container still runs at its address, according to its record and the liveness checks.
@@ -31,7 +33,7 @@ pub(crate) enum Liveness {
     Unresponsive,
     /// The record is stale, and the container's host does not confirm it. The address must not be used.
     Unconfirmed,
-    /// The container's host denies that the container has the address. The address must not be used.
+    /// The container's host does not find the container at the address. The address must not be used.
     Gone,
 }
 
@@ -70,13 +72,22 @@ impl Table {
         let is_local = self.is_own(target.address);
         let verdict = self.verdict(&target.claim);
         let liveness = match verdict {
-            Some(Verdict::Denied) => Liveness::Gone,
+            Some(Verdict::Denied | Verdict::Unlisted) => Liveness::Gone,
             _ if !self.is_usable(target) => Liveness::Unconfirmed,
             _ if !is_local && self.is_answering(host) == Some(false) => Liveness::Unresponsive,
             _ => Liveness::Alive,
         };
         let is_checked = is_local || verdict.is_some();
         let is_confirmed = is_local || verdict == Some(Verdict::Confirmed);
-        Instance { container: &target.container, host, is_local, liveness, is_checked, is_confirmed }
+        let is_denied = verdict == Some(Verdict::Denied);
+        Instance {
+            container: &target.container,
+            host,
+            is_local,
+            liveness,
+            is_checked,
+            is_confirmed,
+            is_denied,
+        }
     }
 }

@@ -28,7 +28,16 @@ use super::{Digest, Table, subnets};
 pub(crate) enum Verdict {
     Confirmed,
     Denied,
+    /// The host does not find the container, but cannot list all of its containers at the moment.
+    Unlisted,
     Unknown,
+}
+
+impl Verdict {
+    /// Returns whether the host has answered that it does not vouch for the address.
+    pub(crate) fn is_refusal(self) -> bool {
+        matches!(self, Self::Denied | Self::Unlisted)
+    }
 }
 
 impl Table {
@@ -51,7 +60,9 @@ impl Table {
     /// Indexes a new record, which supersedes an earlier denial by its host.
     pub(super) fn add_remote(&mut self, key: &str, container: &Container, lease: &LeaseName) {
         let claim = self.remote.add(key, container, &subnets(lease));
-        if let Some(verdict @ Verdict::Denied) = claim.and_then(|claim| self.verdicts.get_mut(&claim)) {
+        if let Some(verdict) = claim.and_then(|claim| self.verdicts.get_mut(&claim))
+            && verdict.is_refusal()
+        {
             *verdict = Verdict::Unknown;
         }
     }
@@ -71,6 +82,11 @@ impl Table {
             Some(id) => digest(self.local_with_id(id).take(1)),
             None => digest(self.local.containers()),
         })
+    }
+
+    /// Returns whether a container with this ID may run here, although the local list lacks it.
+    pub(crate) fn may_have_unlisted(&self, id: &str) -> bool {
+        self.is_list_incomplete && self.local_with_id(id).next().is_none()
     }
 
     /// Returns the digest that another host serves if this table is up to date.
@@ -184,6 +200,10 @@ impl Table {
         self.verdicts.get(claim).copied()
     }
 
+    pub(crate) fn is_refused(&self, claim: &Claim) -> bool {
+        self.verdict(claim).is_some_and(Verdict::is_refusal)
+    }
+
     /// Sets or clears the claim's verdict, and returns whether it has changed.
     pub(crate) fn set_verdict(&mut self, claim: &Arc<Claim>, verdict: Option<Verdict>) -> bool {
         let before = match verdict {
@@ -214,7 +234,7 @@ impl Table {
     pub(super) fn is_usable(&self, target: &Target) -> bool {
         match self.verdict(&target.claim) {
             Some(Verdict::Confirmed) => true,
-            Some(Verdict::Denied) => false,
+            Some(Verdict::Denied | Verdict::Unlisted) => false,
             Some(Verdict::Unknown) | None => {
                 !self.is_stale(&target.claim) && !self.has_rebooted(target.claim.host)
             }

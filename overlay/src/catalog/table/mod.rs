@@ -74,6 +74,8 @@ pub struct Table {
     stopped: BTreeSet<Name>,
     /// Whether it is known which containers this host has.
     has_list: bool,
+    /// Whether the list of the local containers is lost, or lacks those of a runtime that does not answer.
+    pub(crate) is_list_incomplete: bool,
     /// The local runtimes of which all running containers are known.
     complete_runtimes: BTreeSet<Runtime>,
     /// All DNS records in the store, including this host's.
