@@ -122,7 +122,8 @@ impl Lab {
     }
 
     fn wait_for(&self, arguments: &str, expected: &str) -> Result<()> {
-        wait_for("the proxy", SOON, || self.expect(arguments, expected)).map(drop)
+        let logs = || self.processes.iter().map(Process::log_tail).collect::<Vec<_>>().join("\n");
+        wait_for("the proxy", SOON, || self.expect(arguments, expected)).with_context(logs).map(drop)
     }
 
     /// Returns a counter of a host's kernel, such as `OutRsts`.
