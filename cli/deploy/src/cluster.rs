@@ -20,7 +20,7 @@ use cli_common::{
 use cli_protocol::{
     Call,
     projects::{DockerFacts, Facts, RegistryChange, requests, requests::Request},
-    version::{self, Version},
+    version,
 };
 use cli_ssh::ssh::Ssh;
 use futures_util::future::join_all;
@@ -66,19 +66,15 @@ impl Host {
         self.facts.docker.as_ref()?.as_ref().ok()
     }
 
-    /// Fails if the host's Weft is older than the release that has added a feature.
-    pub(crate) fn require_release(&self, release: &Version) -> Result<()> {
+    /// Fails if the host's Weft is older than this program, whose newest features it would need.
+    pub(crate) fn require_own_release(&self) -> Result<()> {
+        let release = version::own();
         ensure!(
-            self.facts.agent.is_at_least(release),
+            self.facts.agent.is_at_least(&release),
             "{}: this command needs Weft {release} there: run `cli cluster upgrade`",
             self.name()
         );
         Ok(())
-    }
-
-    /// Fails if the host's Weft is older than this program, whose newest features it would need.
-    pub(crate) fn require_own_release(&self) -> Result<()> {
-        self.require_release(&version::own())
     }
 
     /// See [`Agent::request`].

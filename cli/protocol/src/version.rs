@@ -3,15 +3,12 @@
 pub use semver::Version;
 
 /// The oldest release that may run on a host or on the operator's machine.
-pub const OLDEST_SUPPORTED: Version = Version::new(0, 7, 0);
+pub const OLDEST_SUPPORTED: Version = Version::new(0, 8, 0);
 /// The commit from which [`OLDEST_SUPPORTED`] is built.
-const OLDEST_SUPPORTED_COMMIT: &str = "c978b70d";
+const OLDEST_SUPPORTED_COMMIT: &str = "2fdbb71b";
 /// How a host that has no package of Weft reaches [`OLDEST_SUPPORTED`].
 pub const UPGRADE_WITH_CLI: &str =
     "run `cli cluster upgrade` and `cli cluster up` with the `cli` of that release";
-/// The release that has added `x-backup`, the verification of snapshots, and merges that spare a database
-/// with a journal. Its overlayd also resets the proxy's connections to lost replicas.
-pub const V0_8_0: Version = Version::new(0, 8, 0);
 
 /// Returns the version of this program.
 #[expect(clippy::missing_panics_doc, reason = "Cargo has parsed the version with the same library")]

@@ -12,15 +12,12 @@ use cli_common::{
     section::{count, english_list},
     shortfall::{Shortfall, Shortfalls},
 };
-use cli_protocol::{
-    projects::{
-        LivePath, Merge, MergeInput, format_size,
-        listing::{Conflict, Listing, Summary},
-        release::Release,
-        requests,
-        tree::{MAX_FOLLOWED_BYTES, MAX_OUTLINE},
-    },
-    version::V0_8_0,
+use cli_protocol::projects::{
+    LivePath, Merge, MergeInput, format_size,
+    listing::{Conflict, Listing, Summary},
+    release::Release,
+    requests,
+    tree::{MAX_FOLLOWED_BYTES, MAX_OUTLINE},
 };
 use overlay_api::services::deployment::is_within;
 
@@ -164,15 +161,6 @@ impl Merges {
                 item.request(session, host, true, world.hosts[host].links.get(&item.target.root)).await?;
             if summary.conflict.is_some() {
                 rejected.insert(path.clone(), item.describe_conflict(host, &summary));
-            } else if summary.changes_contents()
-                && !session.cluster.host(host)?.facts.agent.is_at_least(&V0_8_0)
-            {
-                let why = format!(
-                    "the changes in {} are not deployed, because the release of Weft on {host} could damage \
-                     a database there: run `cli cluster upgrade`",
-                    item.shown
-                );
-                rejected.insert(path.clone(), why);
             }
         }
         Ok(rejected)

@@ -6,8 +6,7 @@
 //! | Release 0.5.0 | The record has no ledger | The ledger is built from the record and the survey |
 //! | Releases 0.6.0 and 0.7.0 | The history has no format number, and lacks some optional fields | None |
 //!
-//! A conversion goes by the contents, because the agent of release 0.7.0 drops the format number from a
-//! history, and because the store can return from an older backup than the hosts have.
+//! A conversion goes by the contents, because the store can return from an older backup than the hosts have.
 
 use overlay_api::services::deployment::{CopyIdentity, DataKey, DataRecord, Ledger};
 
@@ -72,6 +71,8 @@ mod tests {
 
         let mut expected: Value = from_str(HISTORY).unwrap();
         expected["format"] = 0.into();
+        // Only the programs of that release have read this field.
+        expected.as_object_mut().unwrap().remove("has_followed_files");
         assert_eq!(json!(history), expected);
     }
 

@@ -32,9 +32,6 @@ pub const REGISTRY: &str = "weft.invalid";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
     pub id: String,
-    /// Always empty. The `cli` of release 0.7.0 requires this field, but ignores its value.
-    #[serde(default)]
-    pub fingerprint: String,
     pub settings: Settings,
     /// The time at which the image was built, in seconds since 1970.
     pub created: i64,
@@ -65,7 +62,6 @@ impl Image {
 
         let mut image = Self {
             id: id.to_owned(),
-            fingerprint: String::new(),
             settings: Settings::parse(inspected),
             created,
             architecture: inspected["Architecture"].as_str()?.to_owned(),

@@ -79,8 +79,7 @@ pub struct Summary {
     pub new_attributes: usize,
     /// The reason why the operator's contents are not applied.
     pub conflict: Option<Conflict>,
-    /// The first entry that has the conflict. Release 0.7.0 does not say.
-    #[serde(default)]
+    /// The first entry that has the conflict.
     pub conflict_path: Option<PathBuf>,
     /// Whether the operator has removed that entry.
     #[serde(default)]

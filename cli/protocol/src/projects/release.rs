@@ -50,8 +50,6 @@ pub struct History {
     pub phase: Phase,
     /// A copy of the store's ledger, in case the store is lost and returns from an older backup.
     pub ledger: Ledger,
-    /// Set by each completed deployment. Without it, release 0.7.0 would compute other revisions.
-    pub has_followed_files: bool,
     /// The ports that deployments may have published. Those of `cli service add` are not theirs to close.
     pub published: Ports,
     /// The domains that have worked before the unfinished deployment.
@@ -440,7 +438,6 @@ impl History {
         self.current = Some(release);
         self.phase.end_deployment();
         self.baseline = Baseline::default();
-        self.has_followed_files = true;
     }
 
     /// Records that a failed deployment has been undone. It stays unfinished if it `has_left_services`.

@@ -116,7 +116,8 @@ requests! {
     /// Checks the certificates of domains.
     CheckDomains {
         domains: Vec<Domain>,
-        /// Always `false`. The agent of release 0.7.0 requires this field.
+        /// Always `false`. The agent of release 0.8.0 requires this field.
+        #[serde(default)]
         probes: bool,
     } -> BTreeMap<Domain, ingress::Status>;
     /// Requests the front pages of domains through this host's proxy.

@@ -5,12 +5,9 @@ use std::{collections::BTreeSet, fmt::Write as _, fs};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::section::english_list;
-use cli_protocol::{
-    projects::{
-        ingress::{AcmeServer, Authority, ISSUER, Options, PORTS, RELAY, Settings},
-        requests,
-    },
-    version::V0_8_0,
+use cli_protocol::projects::{
+    ingress::{AcmeServer, Authority, ISSUER, Options, PORTS, RELAY, Settings},
+    requests,
 };
 use overlay_api::domains::{INGRESS, domains_of, needs_relay};
 
@@ -91,9 +88,6 @@ impl Plan {
     }
 
     fn check_hosts(&self, session: &Session<'_>) -> Result<()> {
-        // The proxy relies on overlayd to reset its connections to lost replicas.
-        connected(session, &self.hosts).try_for_each(|host| host.require_release(&V0_8_0))?;
-
         let staying = &self.hosts & &self.serving;
         if let Some(host) = session.cluster.skipped.iter().find(|host| staying.contains(*host)) {
             ensure!(

@@ -10,12 +10,9 @@ use cli_common::{
     output::{TextOrJson, print_json, print_stderr, text_table, to_line},
     section::english_list,
 };
-use cli_protocol::{
-    projects::{
-        backups::{Listing, Repository, Snapshot},
-        format_size, requests,
-    },
-    version::V0_8_0,
+use cli_protocol::projects::{
+    backups::{Listing, Repository, Snapshot},
+    format_size, requests,
 };
 use cli_ssh::ssh::Ssh;
 use overlay_api::containers::Name;
@@ -116,7 +113,6 @@ impl<'a> Reader<'a> {
 
     /// Reads all of a snapshot, which has this number of `items`.
     pub(super) async fn verify(&self, snapshot: &Snapshot, items: usize) -> Result<()> {
-        self.host.require_release(&V0_8_0)?;
         let (project, repository) = (self.project.clone(), self.repository.clone());
         let request = requests::VerifySnapshot { project, repository, snapshot: snapshot.id.clone(), items };
         self.host.request(request).await.with_context(|| format!("the snapshot {}", snapshot.short_id()))

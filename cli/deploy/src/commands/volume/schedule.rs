@@ -8,12 +8,9 @@ use cli_common::{
     output::with_causes,
     section::{count, english_list},
 };
-use cli_protocol::{
-    projects::{
-        backups::{self, Listing, Repository, Retention, Schedule, Snapshot, TimeOfDay, Versioned},
-        requests,
-    },
-    version::V0_8_0,
+use cli_protocol::projects::{
+    backups::{self, Listing, Repository, Retention, Schedule, Snapshot, TimeOfDay, Versioned},
+    requests,
 };
 use cli_ssh::{screen::Screen, ssh::Ssh};
 use overlay_api::{backups::Status, containers::Name};
@@ -163,8 +160,6 @@ async fn find_snapshots(
         Listing::Missing(why) => why,
         listing => return listing.complete().map(Some).with_context(|| host.name().to_owned()),
     };
-    // The agent of release 0.7.0 takes any error for a missing repository.
-    host.require_release(&V0_8_0).context(why.clone())?;
 
     // restic sees only that one file is missing. A bucket's expiry rule deletes that one first.
     let projects: BTreeSet<&Name> = session.registry.deployments.keys().chain([&session.project]).collect();

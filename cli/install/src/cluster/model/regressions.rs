@@ -269,8 +269,8 @@ fn cluster_with_the_files_of_the_first_release_keeps_its_certificates() {
 
 #[test]
 fn a_host_with_an_unsupported_release_stops_every_change() {
-    const REFUSAL: &str = "it has Weft 0.6.0, and this `cli` needs 0.7.0 or later. First upgrade it to Weft \
-        0.7.0 (commit c978b70d): run `cli cluster upgrade`";
+    const REFUSAL: &str = "it has Weft 0.6.0, and this `cli` needs 0.8.0 or later. First upgrade it to Weft \
+        0.8.0 (commit 2fdbb71b): run `cli cluster upgrade`";
 
     // The host with the index 0 has a member, and the one with the index 3 has none.
     for (index, has_quorum) in [(0, true), (3, true), (0, false)] {

@@ -63,10 +63,10 @@ mod tests {
 
     #[test]
     fn versions_are_compared_by_their_numbers() {
-        for version in ["0.1.0", "0.6.0", "0.6.12", ""] {
+        for version in ["0.1.0", "0.6.0", "0.7.12", ""] {
             assert!(is_too_old(version), "{version}");
         }
-        for version in ["0.7.0", "0.7.1", "0.10.0", "1.0.0", env!("CARGO_PKG_VERSION")] {
+        for version in ["0.8.0", "0.8.1", "0.10.0", "1.0.0", env!("CARGO_PKG_VERSION")] {
             assert!(!is_too_old(version), "{version}");
         }
     }

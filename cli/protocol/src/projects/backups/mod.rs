@@ -73,8 +73,7 @@ pub enum Listing {
     Snapshots(Vec<Snapshot>),
     /// restic has skipped a snapshot, or the whole list, for this reason. That may be the newest one.
     Incomplete { snapshots: Vec<Snapshot>, why: String },
-    /// The storage has answered that there is no repository, in these words. The agent of release 0.7.0
-    /// reports any error in this way.
+    /// The storage has answered that there is no repository, in these words.
     Missing(String),
 }
 

@@ -149,11 +149,4 @@ mod tests {
         let check = json!({"Test": ["NONE"], "StartInterval": 1});
         assert!(classic.is_same(&image(&json!({"Cmd": ["a"], "Healthcheck": check}))));
     }
-
-    #[test]
-    fn description_has_the_fields_that_release_0_7_0_requires() {
-        let described = json!(image(&json!({})));
-        assert!(described["fingerprint"].is_string());
-        assert!(described["settings"].is_object());
-    }
 }

@@ -45,7 +45,7 @@ fn tutorial() -> Site {
     let daemon = |service, unit: &str, flags: &[(&str, &str)]| Daemon {
         service,
         own_unit: Some(OwnUnit { name: unit.to_owned(), files: vec![format!("/opt/{unit}")] }),
-        version: "0.7.0".to_owned(),
+        version: "0.8.0".to_owned(),
         flags: flags.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect(),
         authorities: vec![ca.clone()],
         certificate: server.clone(),
@@ -321,7 +321,7 @@ fn only_names_that_the_ca_has_signed_are_kept() {
 }
 
 #[test]
-fn a_release_before_0_7_0_is_refused_whether_it_runs_or_is_only_installed() {
+fn a_release_before_0_8_0_is_refused_whether_it_runs_or_is_only_installed() {
     let mut site = tutorial();
     assert_eq!(unsupported_releases(&site.candidates), []);
 
@@ -337,5 +337,5 @@ fn a_release_before_0_7_0_is_refused_whether_it_runs_or_is_only_installed() {
     assert_eq!(hosts, ["web2", "web3"]);
     assert!(findings.iter().all(|finding| finding.is_fatal));
     assert!(findings[0].text.starts_with("it has Weft 0.6.0"), "{findings:?}");
-    assert!(findings[0].text.contains("Weft 0.7.0 (commit c978b70d)"), "{findings:?}");
+    assert!(findings[0].text.contains("Weft 0.8.0 (commit 2fdbb71b)"), "{findings:?}");
 }
