@@ -27,7 +27,8 @@ services:
     command: [sh, -c, 'until pg_isready; do sleep 1; done; psql -c "$${SQL:-select 1}"']
   report:
     image: busybox
-    x-hosts: web1
+    x-hosts: web2
+    environment: {TOKEN: sesame}
     init: true
     restart: unless-stopped
     command: [sleep, 1d]
@@ -150,8 +151,21 @@ fn database_and_uploads_are_saved_under_load_and_restored_together() -> Result<(
     site.on(
         0,
         "! docker ps -a | grep weft-trial && ! find /srv/weft /var/lib/docker/volumes | grep weft-trial",
-    )
-    .map(drop)
+    )?;
+    removal(site).context("the removal of a host")
+}
+
+fn removal(site: &Site<'_>) -> Result<()> {
+    site.on(1, "grep -rq sesame /srv/weft")?;
+    site.expect(
+        "cli cluster remove web2 --yes --restart-docker",
+        1,
+        "variables in the containers of app and",
+    )?;
+
+    let left = site.on(1, "docker ps -a --format '{{.Names}}'; grep -rl sesame /srv/weft || true")?;
+    ensure!(left == "shop-app-1", "web2 has kept {left}");
+    site.on(1, "test -e /srv/weft/shop/revisions/app@*/compose.json").map(drop)
 }
 
 fn declare_methods(site: &Site<'_>) -> Result<()> {

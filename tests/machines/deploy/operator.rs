@@ -214,18 +214,12 @@ fn containers_survive_the_cluster(site: &mut Site<'_>) -> Result<()> {
         type=bind,src=/run/weft/docker,dst=/weft busybox sleep 9999";
     site.on(0, proxy)?;
 
-    let removal = site.expect(
-        "cli cluster remove web2 --yes --restart-docker",
-        1,
-        "only a cluster can isolate them: shop-",
-    )?;
-    ensure!(removal.stdout.contains("fails without --accept kept-secrets"), "{removal}");
+    site.expect("cli cluster remove web2 --yes --restart-docker", 0, "have no data on web2, so they are")?;
     site.on(
         1,
-        "systemctl restart docker; test -z \"$(docker ps --quiet --filter name=shop-)\"; test -z \"$(find \
+        "systemctl restart docker; test -z \"$(docker ps -aq --filter name=shop-)\"; test -z \"$(find \
          /etc/weft* -path '*/backups/*')\"",
     )?;
-    site.on(1, "docker restart shop-web-1 shop-worker-1")?;
 
     let purge = block("docs/install/operations.md#uninstalling", 0)?.command()?;
     site.expect(&format!("{purge} --yes --restart-docker"), 2, "needs its cluster to be named")?;

@@ -24,8 +24,8 @@ use crate::{
     runtime_api::docker::{Docker, SOCKET, filter},
 };
 
-/// Deletes the backups' credentials, an adopted kubeconfig, Caddy with its keys, and the secrets of projects
-/// without containers.
+/// Deletes the backups' credentials, an adopted kubeconfig, Caddy with its keys, and the replicas without
+/// data with their secrets.
 pub(super) async fn delete() -> Result<PartialFailures> {
     projects::remove_backup_timers().await?;
     delete_credentials(Path::new("/"))?;

@@ -46,7 +46,7 @@ requests! {
     UseBackup -> ();
     /// Stops the services, removes the network, and renames data, settings and certificates.
     TearDown as "put_all_aside" -> PartialFailures;
-    /// Deletes the backups' credentials, Caddy with its keys, and the secrets of projects without containers.
+    /// Deletes the backups' credentials, Caddy with its keys, and the replicas without data.
     DeleteSecrets -> PartialFailures;
     /// Deletes the binaries, and everything that has been moved aside.
     Purge -> PartialFailures;

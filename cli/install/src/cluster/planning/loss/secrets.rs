@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use cli_common::{section::english_list, shortfall::Shortfall};
 use cli_protocol::projects::{FILES, project_dir};
-use overlay_api::{containers::Name, domains::domains_of};
+use overlay_api::{containers::Name, domains::domains_of, services::deployment::DataRecord};
 
 use super::{Backups, Kind, Loss, Share};
 
@@ -24,12 +24,12 @@ impl Loss {
     pub(super) fn describe_secrets(&self) -> String {
         let host = &self.host;
         let shares = self.shares();
-        let (deployed, others): (Vec<_>, Vec<_>) =
-            shares.iter().partition(|share| !share.services.is_empty());
         if let Kind::Running { .. } = self.kind {
-            return self.describe_leftovers(&deployed, &others);
+            return self.describe_leftovers(&shares);
         }
 
+        let (deployed, others): (Vec<_>, Vec<_>) =
+            shares.iter().partition(|share| !share.services.is_empty());
         let deployed = english_list(deployed.iter().map(|share| share.project));
         let mut secrets = Vec::new();
         if !deployed.is_empty() {
@@ -69,43 +69,71 @@ impl Loss {
         text
     }
 
-    /// Names what stays on a running host: the containers of `deployed`, and the data of the `others`.
-    fn describe_leftovers(&self, deployed: &[&Share<'_>], others: &[&Share<'_>]) -> String {
-        let host = &self.host;
-        let has_copy = |share: &&&Share<'_>| {
+    /// Returns the services whose containers stay on a running host, because they have data there.
+    fn staying_services<'a>(&self, share: &Share<'a>) -> Vec<&'a str> {
+        let has_data = |name: &&str| {
             let mut records = share.deployment.ledger.data.values();
-            records.any(|record| record.outdated.contains_key(host) || record.current.contains_key(host))
+            records.any(|record| self.has_copy(record) && record.writers.contains_key(*name))
+                || share.deployment.services[*name].data_hosts.contains(&self.host)
         };
-        let former = english_list(others.iter().filter(has_copy).map(|share| share.project));
+        share.services.iter().copied().filter(has_data).collect()
+    }
 
-        let mut text = String::new();
-        if !deployed.is_empty() {
-            let _ = writeln!(text, "Containers may hold data, so they stay on {host} with these secrets:");
-        }
-        for Share { project, services, .. } in deployed {
+    fn has_copy(&self, record: &DataRecord) -> bool {
+        record.current.contains_key(&self.host) || record.outdated.contains_key(&self.host)
+    }
+
+    /// Names the containers that a running host deletes, and the containers and the data that stay.
+    fn describe_leftovers(&self, shares: &[Share<'_>]) -> String {
+        let host = &self.host;
+        let (mut deletions, mut text, mut former) = (String::new(), String::new(), Vec::new());
+        for share in shares {
+            let (project, staying) = (share.project, self.staying_services(share));
+            let deleted = english_list(share.services.iter().filter(|name| !staying.contains(name)));
+            if !deleted.is_empty() {
+                let _ = writeln!(
+                    deletions,
+                    "The containers of {deleted} in {project} have no data on {host}, so they are deleted \
+                     with their secrets."
+                );
+            }
+
+            if staying.is_empty() {
+                if share.deployment.ledger.data.values().any(|record| self.has_copy(record)) {
+                    former.push(project);
+                }
+                continue;
+            }
+            if text.is_empty() {
+                let _ = writeln!(text, "Containers with data stay on {host} with these secrets:");
+            }
             let directory = project_dir(project);
             let _ = writeln!(
                 text,
                 "  {project}: the variables in the containers of {} and in {directory}/revisions, and the \
                  secret files in {directory}/{FILES} and in its data",
-                english_list(services)
+                english_list(staying)
             );
         }
+
+        let former = english_list(former);
         if !former.is_empty() {
             let _ = write!(text, "The data of {former} stays on {host}, with any secret files in it. ");
         }
         if !text.is_empty() {
             text += "Erase its disk before you hand it on.\n";
         }
-        text
+        deletions + &text
     }
 
     /// Returns the shortfall of removing a host whose secrets cannot be deleted. A container's variables go
-    /// only with the container, and so with all files that it has written outside its mounts.
+    /// only with the container.
     pub(crate) fn kept_secrets(&self) -> Option<Shortfall> {
         let keeps_secrets = match self.kind {
             Kind::Dead => !self.describe_secrets().is_empty(),
-            Kind::Running { .. } => self.shares().iter().any(|share| !share.services.is_empty()),
+            Kind::Running { .. } => {
+                self.shares().iter().any(|share| !self.staying_services(share).is_empty())
+            }
             Kind::Store { .. } => false,
         };
         if !keeps_secrets {

@@ -127,7 +127,12 @@ fn store_host_has_the_credentials_of_all_backups_and_a_running_host_deletes_them
     assert_eq!(loss.kept_secrets(), None);
 
     loss.host = "web2".to_owned();
-    assert_says(&loss, "shop: the variables in the containers of web and in /srv/weft/shop/revisions");
+    assert_says(&loss, "The containers of web in shop have no data on web2, so they are deleted");
+    assert_eq!(loss.kept_secrets(), None);
+
+    loss.host = "web3".to_owned();
+    assert_says(&loss, "The containers of web in shop have no data on web3");
+    assert_says(&loss, "shop: the variables in the containers of db and in /srv/weft/shop/revisions");
     assert_says(&loss, "the secret files in /srv/weft/shop/files");
     assert!(loss.kept_secrets().is_some());
 }
