@@ -73,7 +73,7 @@ const PLANNING: Levels = &[
     &["dns", "nat", "recognize", "target"],
     &["discovery", "logins", "stores"],
     &["layout"],
-    &["access", "firewall", "loss", "releases", "sites"],
+    &["access", "firewall", "loss", "registered", "releases", "sites"],
     &["checks", "cluster_checks"],
     &["adoption", "moves"],
     &["encryption", "teardown"],

@@ -61,7 +61,10 @@ impl Users {
         let is_expected = |client: &&KnownClient| {
             client.is_connected || client.since_last_seen < COMPLETE_AFTER || !has_moved_on(client)
         };
-        Self { expected: seen.iter().filter(is_expected).cloned().collect(), doubts: doubts(tables) }
+        let mut expected: Vec<KnownClient> = seen.iter().filter(is_expected).cloned().collect();
+        // A long list is cut off.
+        expected.sort_by_key(|client| client.since_last_seen);
+        Self { expected, doubts: doubts(tables) }
     }
 
     /// Returns the usage of a member's plaintext ports. A client on another machine counts for all members,

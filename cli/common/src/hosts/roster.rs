@@ -64,6 +64,9 @@ pub struct Entry {
     pub keys: BTreeSet<KeyHash>,
     /// The host may have certificates without its id, and has not been reached since the roster was created.
     pub has_unknown_keys: bool,
+    /// Whether the host has been adopted, and so may have inherited a plaintext port.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_adopted: bool,
     /// The certificates of the host's registered clients, as the latest command has found them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub client_files: Vec<ClientFile>,
@@ -102,7 +105,14 @@ impl Entry {
     pub fn new(host: Host, seed: &[u8]) -> Self {
         let sum = digest::digest(&digest::SHA256, &[seed, &host.reached_at().octets()].concat());
         let id = HostId::from_bytes(std::array::from_fn(|at| sum.as_ref()[at]));
-        Self { id, host, keys: BTreeSet::new(), has_unknown_keys: false, client_files: Vec::new() }
+        Self {
+            id,
+            host,
+            keys: BTreeSet::new(),
+            has_unknown_keys: false,
+            is_adopted: false,
+            client_files: Vec::new(),
+        }
     }
 
     /// Creates an entry for a host that joined before there was a roster. Its id derives from its address

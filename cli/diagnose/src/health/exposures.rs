@@ -1,9 +1,13 @@
-//! The section of `cli health` that reports the plaintext ports and the shared keys of a managed cluster, and
-//! who still uses them. This module performs no I/O.
+//! The section of `cli health` that reports the plaintext ports and the shared keys of an adopted cluster,
+//! and who still uses them. This module performs no I/O.
 
 use std::io::{self, Write};
 
-use cli_common::{exposure::Users, hosts::Roster, output::to_line};
+use cli_common::{
+    exposure::Users,
+    hosts::{Entry, Roster},
+    output::to_line,
+};
 use serde::Serialize;
 
 use super::member::MemberCheck;
@@ -24,7 +28,9 @@ pub(super) fn evaluate(checks: &[MemberCheck], roster: &Roster) -> Option<Exposu
 
     let open_port = |check: &MemberCheck| {
         let urls = to_line(&check.clients.contents()?.plaintext_urls.join(" and "));
-        if urls.is_empty() {
+        // On any other host, the operator has added the port on purpose.
+        let is_inherited = |entry: &Entry| entry.is_adopted && check.is_at(entry.host.reached_at().into());
+        if urls.is_empty() || !roster.hosts.iter().any(is_inherited) {
             return None;
         }
         let fix = users.of_plaintext(&check.name()).obstacle().map_or_else(
@@ -64,8 +70,13 @@ mod tests {
     fn lines(clients: Vec<ClientRecord>) -> Vec<String> {
         let plaintext_urls = vec!["http://127.0.0.1:2379".to_owned()];
         let table = ClientTable { now_ms: NOW_MS, plaintext_urls, clients, ..ClientTable::default() };
-        let check = MemberCheck { clients: MemberTable::Read(Box::new(table)), ..MemberCheck::default() };
-        let roster = Roster { shared_keys: ["ab".repeat(32).parse().unwrap()].into(), ..Roster::default() };
+        let mut check = MemberCheck { clients: MemberTable::Read(Box::new(table)), ..MemberCheck::default() };
+        check.member.client_urls.push("https://10.0.0.1:2379".to_owned());
+
+        let host = cli_common::hosts::Host::new("web1", [10, 0, 0, 1].into());
+        let mut roster = Roster::default();
+        roster.hosts.push(Entry { is_adopted: true, ..Entry::founding(host) });
+        roster.shared_keys.insert("ab".repeat(32).parse().unwrap());
         evaluate(&[check], &roster).unwrap().problems.lines()
     }
 

@@ -1,5 +1,7 @@
 //! The command line of `cli cluster`.
 
+pub(crate) mod client;
+
 use std::{net::Ipv4Addr, path::PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -14,6 +16,7 @@ use cli_ssh::{finding, finding::Finding};
 use overlay_api::containers::discovery::Prefixes;
 use overlay_types::Subnet;
 
+use self::client::ClientCommand;
 use super::planning::{change::NetworkOptions, discovery::Discovery};
 
 /// Install, upgrade and maintain a cluster over SSH
@@ -84,8 +87,14 @@ compromised, --new-ca creates a new CA. Certificates signed by the old CA are th
 command refuses while another client of the store, such as a Kubernetes API server, has one. --keep-old-ca \
 gives such clients time to switch, and --ignore clients locks them out.
 
+The clients that `cli cluster client add` has registered get new files too. With --new-ca, the command then \
+stops while both CAs are trusted, and names the programs to restart. Run it again afterwards.
+
 Exit codes: 0 done; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing was changed")]
     Renew(RenewArgs),
+    /// Keep the certificates of the store's other clients current
+    #[command(subcommand)]
+    Client(ClientCommand),
     /// Replace a dead host with a new one
     #[command(after_help = "\
 Example:
@@ -254,6 +263,7 @@ impl ClusterCommand {
             | Self::Down { maintenance: args, .. }
             | Self::Adopt(AdoptArgs { maintenance: args, .. })
             | Self::Renew(RenewArgs { maintenance: args, .. }) => Some(&args.hosts),
+            Self::Client(command) => Some(command.hosts()),
             Self::Pack(_) | Self::Selection(_) => None,
         }
     }

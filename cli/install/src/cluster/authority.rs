@@ -19,7 +19,7 @@ use pki::{
     cluster::{self, ClusterSpec, EXPIRY, file_names},
     disk::{self, Access, File},
     host::Host as Name,
-    identity::HostIdentity,
+    identity::{HostId, HostIdentity},
     issue::{self, IssueError},
     key::{Curve, KeySpec},
     profile::Profile,
@@ -248,6 +248,25 @@ impl Authority {
         let server_names = values.map(|(_, value)| Name::parse(value)).collect::<Result<Vec<_>, _>>()?;
         self.sign_with(host, request, |own| {
             leaf_of_host(name, &spec([&own.hosts[..], &server_names].concat()), identity)
+        })
+    }
+
+    /// Issues the certificate of the registered client `name`. It has the id of its host, so that the removal
+    /// of that host revokes it.
+    pub(crate) fn sign_client(
+        &self,
+        name: &str,
+        common_name: &str,
+        host: &Host,
+        id: HostId,
+        request: &str,
+    ) -> Result<String> {
+        let identity = HostIdentity { id, is_node: false, addresses: Vec::new() };
+        self.sign_with(host, request, |spec| {
+            let (mut template, profile) = leaf_of_host("admin", spec, &identity);
+            template.subject.common_name = Some(common_name.to_owned());
+            template.subject.organizational_unit = Some(name.to_owned());
+            (template, profile)
         })
     }
 

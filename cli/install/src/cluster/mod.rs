@@ -44,8 +44,8 @@ use self::{
     args::ClusterCommand,
     authority::CaDirs,
     commands::{
-        adopt, backup, check, down, pack, purge, renew, restore, selection, selection::InventorySnapshot, up,
-        upgrade,
+        adopt, backup, check, client, down, pack, purge, renew, restore, selection,
+        selection::InventorySnapshot, up, upgrade,
     },
     planning::layout::Departure,
     remote::Remote,
@@ -119,6 +119,7 @@ async fn run_command<R: Remote>(command: &ClusterCommand, session: &Session<'_, 
         }
         ClusterCommand::Upgrade(args) => upgrade::run(session, &args.consent).await,
         ClusterCommand::Renew(args) => renew::run(session, args).await,
+        ClusterCommand::Client(command) => Box::pin(client::run(session, command)).await,
         ClusterCommand::Backup { file, .. } => backup::run(session, file.as_deref()).await,
         ClusterCommand::Restore { file, restore_network_config, accepted, change } => {
             session.screen.shortfalls.accept(accepted);

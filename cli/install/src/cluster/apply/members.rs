@@ -24,7 +24,6 @@ use crate::cluster::{
 
 /// How long all members may take to become healthy, in seconds.
 const START_TIMEOUT_S: u64 = 60;
-const LISTEN_CLIENT_URLS: &str = "ETCD_LISTEN_CLIENT_URLS";
 
 /// Returns the contents of `store.env` for a member that has not started yet. `cluster` is its
 /// `ETCD_INITIAL_CLUSTER`, and `is_new_cluster` is false if it joins an existing cluster.
@@ -40,10 +39,10 @@ pub(crate) fn settings(
     let mut variables = files::store_settings(host, name, cluster, is_new_cluster);
     // Clients may depend on the member's other URLs, such as a local one from before an adoption.
     if let Some(urls) =
-        files::variable(existing, LISTEN_CLIENT_URLS).filter(|urls| listens_at(urls, host.address))
+        files::variable(existing, files::CLIENT_URLS).filter(|urls| listens_at(urls, host.address))
     {
-        variables.retain(|(name, _)| *name != LISTEN_CLIENT_URLS);
-        variables.push((LISTEN_CLIENT_URLS, urls.to_owned()));
+        variables.retain(|(name, _)| *name != files::CLIENT_URLS);
+        variables.push((files::CLIENT_URLS, urls.to_owned()));
     }
     if machine.file(files::CRL).is_some() {
         // Certificates that an earlier release revoked are listed only in the CRL.

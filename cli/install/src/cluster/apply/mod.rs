@@ -5,6 +5,7 @@
 
 mod adoption;
 mod certificates;
+mod clients;
 pub(super) mod cluster;
 mod direct_routing;
 pub(super) mod host;

@@ -126,7 +126,14 @@ impl Step {
                 let tunnel = results.tunnel.as_ref().context("the test of direct routing has not begun")?;
                 cluster.finish_direct_routing_test(&results.config, tunnel, joining, *is_requested).await?;
             }
-            Self::RestartMembers(members) => cluster.restart_members(members).await?,
+            Self::RestartMembers(members) | Self::ClosePlaintextPorts(members) => {
+                cluster.restart_members(members).await?;
+            }
+            Self::RegisterClients(clients) => {
+                let authority = signer.authority.as_ref().context("the CA is not open")?;
+                cluster.register_clients(authority, clients).await?;
+            }
+            Self::RevokeSharedKeys(keys) => cluster.revoke_shared_keys(keys).await?,
             Self::StartBackups(hosts) => cluster.start_backups(hosts).await?,
             Self::RemoveRules(rules) => cluster.remove_rules(rules).await?,
             Self::WaitForMembers => session.screen.step(&cluster.wait_for_store().await?),

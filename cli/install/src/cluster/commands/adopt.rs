@@ -13,7 +13,7 @@ use cli_ssh::finding::Finding;
 use futures_util::future::join_all;
 
 use super::{
-    survey,
+    clients, survey,
     up::{self, PlanRequest},
 };
 use crate::cluster::{
@@ -62,6 +62,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &AdoptArgs) -
     let authority = find_authority(session, &layout, &candidates, consent)?;
     let steps = adoption.steps(&layout, through, session.default_features().restrict_workers);
     let mut text = adoption::describe(&steps, &layout);
+    text += &clients::announce_api_servers(session, &layout);
     if let Some(root) = session.authorities.root_without(&authority) {
         let _ = writeln!(text, "  copy the CA's key into {}, where later commands find it", root.display());
     }
@@ -199,7 +200,8 @@ async fn complete<R: Remote>(
     let wishes = Wishes { features, network, may_stop_containers: consent.restart_docker };
     let request = PlanRequest { wishes, departure: None, may_restart_store: false };
 
-    let plan = Box::pin(up::plan(session, &mut layout, &request)).await?;
+    let mut plan = Box::pin(up::plan(session, &mut layout, &request)).await?;
+    clients::register_api_servers(session, &layout, &mut plan);
     if plan.is_empty(&layout) && !is_announced {
         return up::finish_without_changes(session, &layout).await;
     }

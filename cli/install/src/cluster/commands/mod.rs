@@ -4,6 +4,7 @@
 pub(super) mod adopt;
 pub(super) mod backup;
 pub(super) mod check;
+pub(super) mod client;
 mod clients;
 pub(super) mod down;
 mod loss;

@@ -105,7 +105,6 @@ pub(super) async fn run<R: Remote>(
     }
     let authority = session.authorities.find(&layout.trusted().pem, consent.ca.as_deref());
     let authority = authority.map_err(|error| Refusal::Because(format!(": {}.", with_causes(&error))))?;
-    Box::pin(name_clients(session, layout, &hosts)).await;
     session.confirm(consent, &describe(&hosts, is_stopped), false)?;
     admit_new_addresses(session.remote, layout, &hosts).await.context(UNFINISHED)?;
     if is_stopped {
@@ -114,21 +113,6 @@ pub(super) async fn run<R: Remote>(
         Box::pin(move_hosts(session, layout, &authority, &hosts)).await.context(UNFINISHED)?;
     }
     Ok(Next::InspectAgain)
-}
-
-/// Names the clients that use the old addresses of members. They cannot stop the move, because those
-/// addresses are gone already.
-async fn name_clients<R: Remote>(session: &Session<'_, R>, layout: &Layout, hosts: &[Move]) {
-    let members: Vec<&Move> =
-        hosts.iter().filter(|host| host.old.is_store && host.has_new_address()).collect();
-    if members.is_empty() {
-        return;
-    }
-
-    let clients = clients::read(session.remote, layout).await;
-    let users = members.iter().filter_map(|member| clients.check_move(&member.old.name, member.addresses()));
-    let findings: Vec<Finding> = users.chain(clients.doubts("still use an old address")).collect();
-    session.screen.print_findings(&findings);
 }
 
 /// Cancels the move of a host whose recorded public address still answers. SSH may just take another way to

@@ -14,6 +14,7 @@ use crate::cluster::{
         clients::{Clients, list},
         cluster_checks,
         layout::{DesiredChange, Layout, Status},
+        registered,
         step::Certificates,
         target::PerHost,
     },
@@ -47,26 +48,25 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &RenewArgs) -
     let trusted = layout.trusted().pem.clone();
     // Two trusted CAs mean that a CA rotation was interrupted.
     let is_mid_rotation = layout.trusted().count() > 1;
-    let step = if keep_old_ca {
-        Step::BeginRotation
-    } else if new_ca || is_mid_rotation {
-        Step::Rotate
-    } else {
-        Step::Renew
-    };
     let key_dir = session.authorities.find_key_dir(&trusted, consent.ca.as_deref());
+    let begun = layout.trusted().first().filter(|_| is_mid_rotation && key_dir.is_ok());
 
-    let clients = Box::pin(clients::read(session.remote, &layout)).await;
+    let clients = Box::pin(clients::read(session, &layout)).await;
+    let step = if !new_ca && !is_mid_rotation {
+        Step::Renew
+    } else if keep_old_ca || clients.needs_pause(begun) {
+        Step::BeginRotation
+    } else {
+        Step::Rotate
+    };
     let mut findings = match step {
         _ if trusted.is_empty() => Vec::new(),
         Step::Renew => clients.check_renewal(days_until_expiry(&layout, &["ca"]).unwrap_or_default()),
         Step::BeginRotation => Vec::from_iter(clients.doubts("have to switch too")),
-        Step::Rotate => {
-            let begun = layout.trusted().first().filter(|_| is_mid_rotation && key_dir.is_ok());
-            clients::overridden(session, clients.check_rotation(begun))
-        }
+        Step::Rotate => clients.check_rotation(begun),
     };
     let is_seamless = step != Step::Rotate || findings.is_empty();
+    findings.extend(registered::check_renewable(&layout));
     if step != Step::Renew {
         findings.extend(cluster_checks::locked_out(&layout));
     }
@@ -103,14 +103,22 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &RenewArgs) -
         None => session.authorities.create(&layout.roster.hosts[0].host)?,
     };
     match step {
-        Step::Renew => cluster.issue_certificates(&authority, &certificates).await?,
+        Step::Renew => {
+            cluster.issue_certificates(&authority, &certificates).await?;
+            cluster.renew_clients(&authority.pem, Some(&authority)).await?;
+            cluster.record_clients().await?;
+        }
         Step::BeginRotation => {
             let both = add_ca(&mut cluster, authority, &trusted, &certificates).await?;
+            cluster.record_clients().await?;
             session.screen.print(&describe_switch(&clients, &both));
+            // Without --keep-old-ca, the operator has asked for the end of the old CA.
+            cluster.has_failed |= !keep_old_ca;
         }
         Step::Rotate => {
             let both = add_ca(&mut cluster, authority, &trusted, &certificates).await?;
             remove_old_ca(&mut cluster, &both, layout.status).await?;
+            cluster.record_clients().await?;
         }
     }
     if step != Step::Renew && layout.status == Status::Working {
@@ -155,14 +163,21 @@ fn describe(layout: &Layout, step: Step) -> String {
             format!(". The first current certificate expires in {}", plural(days.unsigned_abs(), "day"))
         }
     };
-    format!("  {}: {work}{expiry}", names.join(", "))
+    let has_clients = layout.targets.iter().any(|target| !target.machine.facts.clients.registered.is_empty());
+    let clients = if has_clients { ". The registered clients get new files too" } else { "" };
+    format!("  {}: {work}{clients}{expiry}", names.join(", "))
 }
 
 /// Returns the steps that remain for the operator while the hosts trust both CAs.
 fn describe_switch(clients: &Clients, new_ca: &Authority) -> String {
-    let known = list(&clients.with_tls().collect::<Vec<_>>());
+    let known = list(clients.unregistered());
+    if known.is_empty() {
+        return "The old CA is still trusted. When every client has been restarted with its new files, end \
+            that trust with `cli cluster renew`."
+            .to_owned();
+    }
     format!(
-        "The old CA is still trusted. Switch each of the store's other clients:{known}\n  \
+        "The old CA is still trusted. Switch each of the store's unregistered clients:{known}\n  \
          1. Replace its CA file with a host's {}, which has both CAs.\n  \
          2. Unless it uses a host's admin.pem or overlay.pem, give it a certificate with the same common \
          name, signed with {}. A host's server.pem stays on the old CA for now.\n  \
@@ -184,6 +199,7 @@ async fn add_ca<R: Remote>(
     cluster.trust(&both.pem).await?;
     ensure!(cluster.unfinished.is_empty(), UNFINISHED);
     cluster.issue_certificates(&both, certificates).await?;
+    cluster.renew_clients(&both.pem, Some(&both)).await?;
     ensure!(cluster.unfinished.is_empty(), UNFINISHED);
     cluster
         .screen
@@ -199,6 +215,8 @@ async fn remove_old_ca<R: Remote>(
 ) -> Result<()> {
     cluster.trust(new_ca.own_certificate()).await?;
     ensure!(cluster.unfinished.is_empty(), UNFINISHED);
+    // A client that is left with both CAs still works, and the next renewal replaces its file.
+    cluster.renew_clients(new_ca.own_certificate(), None).await?;
     if status == Status::Working && cluster.targets.len() == cluster.roster.hosts.len() {
         let leaving_ids: Vec<HostId> = cluster.roster.leaving.iter().map(|leaver| leaver.entry.id).collect();
         let names = cluster.roster.unrevoked.clone();
@@ -206,6 +224,7 @@ async fn remove_old_ca<R: Remote>(
         cluster
             .update_roster(|roster: &mut Roster| {
                 roster.unrevoked.retain(|name| !names.contains(name));
+                roster.shared_keys.clear();
                 for leaver in
                     roster.leaving.iter_mut().filter(|leaver| leaving_ids.contains(&leaver.entry.id))
                 {

@@ -29,7 +29,7 @@ use pki::identity::{HostId, Revocation};
 use tempfile::NamedTempFile;
 use weft_common::progress::Progress;
 
-use super::{survey, up};
+use super::{clients, survey, up};
 use crate::cluster::{
     apply::{cluster::Cluster, members},
     args::ChangeArgs,
@@ -139,6 +139,7 @@ pub(crate) async fn run<R: Remote>(
     let mut findings =
         [layout.findings.clone(), check_still_reachable(session.remote, &layout).await?].concat();
     findings.extend(journal::check_backup_origin(&layout, backup.roster.as_ref()));
+    findings.extend(Box::pin(clients::check_restore(session, &layout, &backup.revoked)).await);
     session.args.drop_ignored(&mut findings);
     findings.extend(fatal_problems(&layout, &backup.revoked));
     session.screen.print_check_results(layout.survey.machines.len(), &findings);

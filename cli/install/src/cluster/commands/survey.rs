@@ -15,7 +15,9 @@ use futures_util::future::join_all;
 
 use crate::cluster::{
     planning::{
-        checks, cluster_checks,
+        checks,
+        clients::exposures,
+        cluster_checks,
         credentials::{Credentials, TrustedCas},
         encryption,
         inspected::InspectedHost,
@@ -58,6 +60,7 @@ pub(super) async fn check<R: Remote>(
     let hosts =
         if layout.roster.hosts.is_empty() { layout.survey.listed.clone() } else { layout.inventory() };
     session.hosts.replace(hosts);
+    exposures::record_in_roster(&mut layout);
 
     layout.findings.extend(releases::unsupported(&layout));
     let findings = cluster_checks::identities(&layout);

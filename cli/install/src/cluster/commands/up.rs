@@ -154,11 +154,13 @@ pub(super) async fn plan<R: Remote>(
     let mut findings = std::mem::take(&mut layout.findings);
     let layout = &*layout;
 
-    let plan = plan::plan(layout, request.wishes, &mut findings);
+    let mut plan = plan::plan(layout, request.wishes, &mut findings);
     if !session.has_problems(&mut findings)
-        && let Some(plan) = &plan
+        && let Some(plan) = &mut plan
     {
         findings.extend(check_plan(session, layout, plan, departure).await?);
+        findings
+            .extend(Box::pin(clients::complete_plan(session, layout, plan, request.wishes.features)).await);
     }
 
     let is_teardown = layout.roster.hosts.is_empty() && !layout.departures.is_empty();
@@ -217,7 +219,6 @@ async fn check_plan<R: Remote>(
         None => check_still_reachable(session.remote, layout).await?,
         finding => finding,
     });
-    findings.extend(Box::pin(clients::check_plan(session, layout, plan)).await);
     Ok(findings)
 }
 
@@ -269,7 +270,8 @@ pub(super) fn find_signer<R>(
 ) -> Result<Signer> {
     let mut signer = Signer { authority: None, dir: consent.ca.clone() };
     let trusted = &layout.trusted().pem;
-    if !trusted.is_empty() && !plan.hosts(|step| matches!(step, Step::IssueCertificates(_))).is_empty() {
+    let signs = |step: &Step| matches!(step, Step::IssueCertificates(_) | Step::RegisterClients(_));
+    if !trusted.is_empty() && !plan.hosts(signs).is_empty() {
         let authority = session.authorities.find(trusted, consent.ca.as_deref()).map_err(|error| {
             let why = with_causes(&error);
             Refusal::Because(format!(": {why}. If the key is lost, see `cli help lost-host`."))

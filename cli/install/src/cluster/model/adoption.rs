@@ -158,12 +158,13 @@ impl World {
 impl Simulation {
     /// Installs a cluster by hand on the first `count` machines, and returns the command that adopts it. With
     /// `has_own_units`, it looks like the etcd and flannel tutorial's, whose first host has no overlayd.
-    fn create_manual_cluster(&mut self, count: usize, has_own_units: bool) -> String {
+    pub(super) fn create_manual_cluster(&mut self, count: usize, has_own_units: bool) -> String {
         self.create_legacy_cluster(count);
         self.admins.iter().for_each(|admin| admin.set_inventory(&[]));
         let world = &mut *self.world();
         // The certificates from before an adoption stay valid when their host is removed.
         world.issued.clear();
+        world.tables.are_young = true;
 
         for machine in &mut world.machines[..count] {
             let disk = &mut machine.disk;
@@ -242,6 +243,8 @@ fn adopted_cluster_survives_any_history() {
         sim.assert_works();
         assert_eq!(sim.member_ids(), members);
 
+        // With complete tables, the history also revokes the keys from before the adoption.
+        sim.world().tables.are_young = seed % 3 != 0;
         sim.run_random_history();
     }
 }

@@ -32,6 +32,7 @@ pub(super) fn is_read_only(request: &Request) -> bool {
             | Request::Diagnose(_)
             | Request::ReadStore(_)
             | Request::ReadClients(_)
+            | Request::InspectClient(_)
             | Request::SaveBackup(_)
             | Request::KeepBackup(_)
             | Request::OpenBackup(_)
@@ -66,6 +67,7 @@ impl World {
             Request::Diagnose(call) => call.respond(self.diagnose(call.what)),
             Request::ReadStore(call) => call.respond(self.read_store(at, &call.endpoints)?),
             Request::ReadClients(call) => call.respond(self.read_clients(at, &call.endpoints)?),
+            Request::InspectClient(call) => call.respond(self.client_state(at, call.registration.clone())),
             Request::ChangeStore(call) => {
                 call.respond(self.change_store(at, &call.endpoints, &call.change)?)
             }
@@ -147,6 +149,8 @@ impl World {
                 backup.bump = call.bump;
                 disk.staged = Some(backup);
             }
+            Request::WriteClientFiles(call) => self.write_client_files(at, call),
+            Request::RepointApiServer(call) => self.repoint_resident(call),
             Request::UseBackup(_) => self.use_backup(at),
             Request::Restart(requests::Restart { service: Service::Store, limit_s }) => {
                 self.start_store(at);

@@ -7,8 +7,8 @@ use anyhow::Result;
 use cli_common::{
     exit::Exit::{Success, Unchanged},
     known_clients::{
-        ClientRecord, MemberTable,
-        samples::{NOW_MS, record, table},
+        ClientRecord, ClientTable, MemberTable,
+        samples::{NOW_MS, record},
     },
 };
 use cli_protocol::cluster::files;
@@ -17,6 +17,7 @@ use time::OffsetDateTime;
 
 use super::{
     Simulation,
+    registered::Resident,
     regressions::cluster,
     seeded::{MACHINES, seeds},
     world::{SimulatedMember, World, identity},
@@ -26,12 +27,22 @@ use crate::cluster::planning::credentials::certificates;
 /// How findings name the client.
 const NAME: &str = "at 10.91.0.200 (connected)";
 
-/// A client on another machine, which stays connected to every member that it can use.
+/// The state of the members' tables, apart from the [`ForeignClient`].
+#[derive(Debug, Default)]
+pub(super) struct Tables {
+    pub(super) are_young: bool,
+    /// The machine on which a script has used the member's plaintext port.
+    pub(super) plaintext_user: Option<usize>,
+}
+
+/// A client, by default on another machine, which stays connected to every member that it can use.
 #[derive(Debug, Default)]
 pub(super) struct ForeignClient {
-    certificate: String,
-    /// The contents of its CA file.
-    trusted: String,
+    pub(super) certificate: String,
+    /// The contents that its CA file had when it started.
+    pub(super) trusted: String,
+    /// Its files, if it runs on a host.
+    pub(super) resident: Option<Resident>,
     /// The ids of the members that have admitted it.
     known_to: BTreeSet<u64>,
     /// Whether the latest command has not found it in any table.
@@ -42,7 +53,7 @@ pub(super) struct ForeignClient {
 
 impl World {
     /// Returns whether the foreign client and the member on this machine accept each other's certificates.
-    fn admits_foreign_client(&mut self, index: usize) -> bool {
+    pub(super) fn admits_foreign_client(&mut self, index: usize) -> bool {
         let Some(client) = &self.foreign_client else { return false };
         let (certificate, trusted) = (client.certificate.clone(), client.trusted.clone());
         let server = self.machines[index].certificate("server").to_owned();
@@ -51,6 +62,7 @@ impl World {
 
     /// Connects the foreign client to the running members, and asserts that none that knows it refuses it.
     pub(super) fn connect_foreign_client(&mut self) {
+        self.run_resident();
         for member in self.store.members.clone() {
             let Some(address) = self.running(&member).map(|machine| machine.address) else { continue };
             let is_admitted = self.admits_foreign_client(self.index_of(address));
@@ -79,26 +91,39 @@ impl World {
 
     fn client_tables(&self) -> BTreeMap<u64, MemberTable> {
         let of_member = |member: &SimulatedMember| {
-            self.running(member)?;
+            let address = self.running(member)?.address;
             let client = self.foreign_client.iter().filter(|client| client.known_to.contains(&member.id));
-            let entries: Vec<_> = client.map(ForeignClient::entry).collect();
-            Some((member.id, table(&entries)))
+            let mut clients: Vec<_> = client.map(|client| self.entry_of(client)).collect();
+            if self.tables.plaintext_user == Some(self.index_of(address)) {
+                let mut script = record("curl", "", [127, 0, 0, 1], NOW_MS);
+                script.id.certificate = None;
+                script.id.listener.is_tls = false;
+                clients.push(script);
+            }
+
+            let recording_since_ms = if self.tables.are_young { NOW_MS } else { 0 };
+            let table = ClientTable { now_ms: NOW_MS, recording_since_ms, clients, ..ClientTable::default() };
+            Some((member.id, MemberTable::Read(Box::new(table))))
         };
         self.store.members.iter().filter_map(of_member).collect()
     }
-}
 
-impl ForeignClient {
-    fn entry(&self) -> ClientRecord {
+    fn entry_of(&self, client: &ForeignClient) -> ClientRecord {
         let mut entry = record("grpc-go", "api", [10, 91, 0, 200], NOW_MS);
         entry.connections = 1;
+        let mut issuers = client.trusted.clone();
+        if let Some(Resident { at, running, .. }) = &client.resident {
+            entry.id.address = Some(self.machines[*at].address.into());
+            issuers += self.machines[*at].file(&running.ca);
+        }
 
         let certificate = entry.id.certificate.as_mut().unwrap();
-        let own = &certificates(&self.certificate)[0];
-        let issuer = certificates(&self.trusted).into_iter().find(|ca| own.signed_by(ca));
+        let own = &certificates(&client.certificate)[0];
+        let issuer = certificates(&issuers).into_iter().find(|ca| own.signed_by(ca));
+        certificate.subject.clone_from(&own.subject);
         certificate.issuer_key_id = issuer.unwrap().key_id();
         certificate.revoked_by =
-            identity(&self.certificate).unwrap().revocations().map(|one| one.to_string()).collect();
+            identity(&client.certificate).unwrap().revocations().map(|one| one.to_string()).collect();
         entry
     }
 }
@@ -233,4 +258,17 @@ fn plan_promises_nothing_while_a_member_is_down() {
     let (_, output) = sim.run(0, "renew --new-ca");
     assert!(output.contains("the table of clients cannot be read on web3"));
     assert!(!output.contains("no downtime"));
+}
+
+#[test]
+fn restore_does_not_revoke_the_certificate_of_a_client_without_the_flag() {
+    let mut sim = cluster("@1 @2 @3");
+    let restore = format!("restore {}", sim.admins[0].path("store.db").display());
+    sim.expect(0, &restore.replacen("restore", "backup", 1), Success, "");
+    sim.start_client(sim.copy_of_admin_certificate(2));
+    sim.world().machines[2].is_on = false;
+
+    sim.expect(0, &restore, Unchanged, NAME);
+    assert!(sim.world().admits_foreign_client(0));
+    sim.expect(0, &format!("{restore} --ignore clients"), Success, NAME);
 }

@@ -31,7 +31,10 @@ use pki::{
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, json};
 
-use super::{adoption::ManualSetup, clients::ForeignClient};
+use super::{
+    adoption::ManualSetup,
+    clients::{ForeignClient, Tables},
+};
 use crate::cluster::planning::{credentials::certificates, journal::Journal, releases::VERSION};
 
 /// A release of the binaries.
@@ -257,6 +260,7 @@ pub(super) struct World {
     signatures: BTreeMap<(String, String), bool>,
     next_member: u64,
     pub(super) foreign_client: Option<ForeignClient>,
+    pub(super) tables: Tables,
 }
 
 pub(super) fn identity(pem: &str) -> Option<CertificateIdentity> {
@@ -297,6 +301,7 @@ impl World {
             signatures: BTreeMap::new(),
             next_member: 0,
             foreign_client: None,
+            tables: Tables::default(),
         }
     }
 
@@ -439,6 +444,7 @@ impl World {
         let mut facts = Facts {
             name: name.clone(),
             machine_id: index.to_string(),
+            clients: self.host_clients(index),
             systemd: Some(252),
             has_vxlan: true,
             has_wireguard: self.machines[index].has_wireguard,

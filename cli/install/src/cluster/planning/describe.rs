@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use cli_common::backup::rotation::BACKUP_DIR;
+use cli_common::{backup::rotation::BACKUP_DIR, section::plural};
 use cli_protocol::cluster::files::{COMPACTION, METRICS_URLS};
 
 use super::{
@@ -37,6 +37,7 @@ enum Topic {
     Backups,
     Compaction,
     Metrics,
+    Plaintext,
     Restart,
 
     Tunnel,
@@ -44,6 +45,7 @@ enum Topic {
     Firewall,
     NetworkChange,
     Docker,
+    Clients,
     Removal,
     NextPlan,
 }
@@ -141,13 +143,22 @@ impl Step {
             ),
             Self::RestartMembers(members) => text.each(members, |text, target, settings| {
                 text.member_settings(target, settings);
-                text.about(target, Topic::Restart, "restart the member, one host at a time");
+                text.about(target, Topic::Restart, RESTART);
             }),
             Self::StartBackups(hosts) => {
                 let phrase = format!("a backup of the store (not of volumes) every day, in {BACKUP_DIR}");
                 text.about_all(hosts, Topic::Backups, &phrase);
             }
             Self::RevokeOldKeys(hosts) => text.about_all(hosts, Topic::Key, "revoke its old key"),
+            Self::RegisterClients(clients) => text.each(clients, |text, target, clients| {
+                let lines: String = clients.iter().map(|client| client.describe(&target.host.name)).collect();
+                text.about(target, Topic::Clients, lines);
+            }),
+            Self::ClosePlaintextPorts(members) => text.each(members, |text, target, _| {
+                text.about(target, Topic::Plaintext, CLOSE_PLAINTEXT);
+                text.about(target, Topic::Restart, RESTART);
+            }),
+            Self::RevokeSharedKeys(keys) => text.add(Topic::Clients, describe_revocation(keys.len())),
             Self::RestartStore { stopped, .. } => {
                 text.about_all(stopped, Topic::Member, START);
                 text.add(Topic::NextPlan, "  when the store works, plan the remaining work\n");
@@ -172,6 +183,16 @@ impl Step {
 }
 
 const START: &str = "start the store";
+const RESTART: &str = "restart the member, one host at a time";
+const CLOSE_PLAINTEXT: &str = "close the plaintext port, which nobody uses (skip with --ignore rights)";
+
+fn describe_revocation(count: usize) -> String {
+    format!(
+        "  revoke {} from before the adoption, which nobody uses. The cluster can then no longer return to \
+         its old units (skip with --ignore rights)\n",
+        plural(count, "shared key")
+    )
+}
 
 impl Text<'_> {
     fn add(&mut self, topic: Topic, text: impl Into<String>) {

@@ -13,7 +13,7 @@
 //! | Listing and describing the steps of `up` | [`step`], [`plan`], [`describe`], [`teardown`] |
 //! | Computing the remaining work on each host | [`firewall`], [`docker`], [`dns`], [`discovery`], [`tunnel`], [`maintenance`] |
 //! | Taking over a cluster that was installed by hand | [`adoption`] |
-//! | Keeping the store's other clients working | [`clients`] |
+//! | Keeping the store's other clients working | [`clients`], [`registered`] |
 //! | Advice for the projects on a host that leaves | [`loss`] |
 
 pub(super) mod access;
@@ -42,6 +42,7 @@ pub(super) mod network;
 pub(super) mod plan;
 pub(super) mod ports;
 pub(super) mod recognize;
+pub(super) mod registered;
 pub(super) mod releases;
 pub(super) mod restored_network;
 pub(super) mod sites;

@@ -1,11 +1,11 @@
 //! The steps of `cli cluster up`, `replace` and `remove`. [`super::plan`] lists them, [`super::describe`]
 //! formats that list for the operator, and `apply::run` runs the same list. This module performs no I/O.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use cli_protocol::cluster::wire::AllowRule;
 use overlay_types::Subnet;
-use pki::identity::HostId;
+use pki::identity::{HostId, KeyHash};
 
 use super::{
     change::NetworkOptions,
@@ -13,6 +13,7 @@ use super::{
     dns, docker,
     layout::{Layout, Status},
     maintenance::Variables,
+    registered::NewClient,
     target::{Hosts, PerHost},
     teardown,
 };
@@ -82,6 +83,12 @@ pub(crate) enum Step {
     VerifyRemovals,
     RevokeOldKeys(Hosts),
     TestPaths,
+    /// Gives these clients their own files, and keeps them current from now on.
+    RegisterClients(PerHost<Vec<NewClient>>),
+    /// Restarts these members without the plaintext ports from before the adoption.
+    ClosePlaintextPorts(PerHost<MemberSettings>),
+    /// Revokes these keys from before the adoption.
+    RevokeSharedKeys(BTreeSet<KeyHash>),
     /// Starts the `stopped` ones of the `members` of a store without a quorum. Another plan follows.
     RestartStore {
         members: Hosts,
@@ -159,7 +166,10 @@ impl Step {
             | Self::RestartStore { stopped: hosts, .. } => hosts.clone(),
             Self::OpenPorts(rules) | Self::RemoveRules(rules) => ids(rules),
             Self::IssueCertificates(certificates) => ids(certificates),
-            Self::BootstrapStore(members) | Self::RestartMembers(members) => ids(members),
+            Self::BootstrapStore(members)
+            | Self::RestartMembers(members)
+            | Self::ClosePlaintextPorts(members) => ids(members),
+            Self::RegisterClients(clients) => ids(clients),
             Self::WriteSettings(settings) => ids(settings),
             Self::AddMembers { stopped, new } => stopped | &ids(new),
             Self::ConfigureRuntimes(runtimes) => ids(runtimes),
@@ -176,6 +186,7 @@ impl Step {
             | Self::WaitForMembers
             | Self::VerifyRemovals
             | Self::TestPaths
+            | Self::RevokeSharedKeys(_)
             | Self::TearDown => Hosts::new(),
         }
     }
@@ -204,7 +215,11 @@ impl Plan {
     pub(crate) fn is_empty(&self, layout: &Layout) -> bool {
         let is_complete =
             layout.is_recorded() && layout.roster.leaving.is_empty() && layout.store.network.is_some();
-        layout.change.is_none() && !self.changes_hosts() && (is_complete || layout.status == Status::Stopped)
+        let revokes = self.steps.iter().any(|step| matches!(step, Step::RevokeSharedKeys(_)));
+        layout.change.is_none()
+            && !revokes
+            && !self.changes_hosts()
+            && (is_complete || layout.status == Status::Stopped)
     }
 
     /// Returns the hosts that get a member which starts without data.

@@ -31,10 +31,9 @@ impl Adoption {
             let urls = candidate.daemon(Service::Store).and_then(|member| member.flag("listen-client-urls"));
             for url in urls.unwrap_or_default().split(',').filter(|url| url.starts_with("http://")) {
                 warn(format!(
-                    "its member keeps listening at {}, where clients need no certificate. If none needs \
-                     that, remove it from {} afterwards",
-                    to_line(url),
-                    files::STORE_ENV
+                    "its member keeps listening at {}, where clients need no certificate. `cli cluster up` \
+                     closes that port once nobody has used it for eight days",
+                    to_line(url)
                 ));
             }
         }

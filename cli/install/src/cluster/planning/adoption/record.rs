@@ -74,6 +74,11 @@ pub(crate) fn kept_server_names(Target { machine, credentials, .. }: &Target) ->
     names
 }
 
+/// Returns the certificates that the cluster's daemons used before the adoption.
+pub(crate) fn earlier_certificates(machine: &InspectedHost) -> Vec<String> {
+    read(machine).certificates.into_iter().filter(|pem| is_earlier(pem)).collect()
+}
+
 /// Returns the path of the host's copy of the CA's key. Many guides copy that key to every host.
 pub(crate) fn ca_key(machine: &InspectedHost) -> Option<String> {
     read(machine).ca_key

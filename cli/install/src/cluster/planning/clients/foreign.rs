@@ -7,6 +7,7 @@ use cli_common::{
     hosts::Entry,
     known_clients::{KnownClient, Origin, RefusalReason, current_clients},
 };
+use cli_protocol::cluster::clients::HostClients;
 use pki::identity::{HostId, Revocation};
 
 use crate::cluster::planning::layout::Layout;
@@ -24,6 +25,8 @@ pub(super) struct Home {
     pub(super) keys: Vec<Revocation>,
     /// Whether the host leaves because it is lost or was reinstalled, which has ended the programs on it.
     pub(super) is_gone: bool,
+    /// The clients that were found on it, if it was reached.
+    pub(super) clients: HostClients,
 }
 
 impl Home {
@@ -35,13 +38,14 @@ impl Home {
                 [host.address, host.reached_at()].into_iter().chain(found).map(IpAddr::from).collect();
             let is_gone = target.is_none() && layout.roster.entry(*id).is_none();
             let keys = keys.iter().copied().map(Revocation::Key).collect();
-            Self { id: *id, name: host.name.clone(), addresses, keys, is_gone }
+            let clients = target.map_or_default(|target| target.machine.facts.clients.clone());
+            Self { id: *id, name: host.name.clone(), addresses, keys, is_gone, clients }
         };
         let leaving = layout.roster.leaving.iter().map(|leaver| &leaver.entry);
         layout.roster.hosts.iter().chain(leaving).map(home).collect()
     }
 
-    fn runs(&self, client: &KnownClient) -> bool {
+    pub(super) fn runs(&self, client: &KnownClient) -> bool {
         match &client.origin {
             Origin::Address(address) => self.addresses.contains(address),
             Origin::Local(name) => *name == self.name,

@@ -2,37 +2,38 @@
 //! performs no I/O.
 //!
 //! A *foreign client* is one that `cli cluster` does not keep working by itself, such as a Kubernetes API
-//! server or a backup job. [`foreign`] finds them, and [`Clients`] says what each change does to them.
+//! server or a backup job. [`foreign`] finds them, and [`Clients`] says what each change does to them:
+//! here for the removal of hosts and members, and in [`rotation`] for the CA. [`exposures`] closes what none
+//! of them uses.
 
+pub(crate) mod exposures;
 mod foreign;
+mod rotation;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, fmt::Write as _, net::Ipv4Addr};
+use std::{
+    collections::BTreeMap,
+    fmt::{Display, Write as _},
+    net::Ipv4Addr,
+};
 
 use cli_common::{
-    hosts::Host,
-    known_clients::{Incomplete, KnownClient, MemberTable, Origin, rough, seen_clients},
-    section::{english_list, grouped},
+    hosts::{Entry, Host},
+    known_clients::{KnownClient, MemberTable, Origin, doubts, seen_clients},
 };
 use cli_protocol::cluster::{files, store_wire::Member};
 use cli_ssh::finding::Finding;
-use pki::{identity::Revocation, inspect::Certificate};
+use pki::identity::Revocation;
 
 use self::foreign::Home;
 use super::{
     layout::{Layout, Status},
+    registered::CHECK,
     step::{Plan, Step},
     target::Target,
 };
 
-/// The name of the check.
-pub(crate) const CHECK: &str = "clients";
-/// The problem of clients whose certificate from the new CA proves nothing, because `cli cluster` has
-/// replaced it under them. Go programs reread their certificate for each connection, but not their CA file.
-pub(crate) const NEEDS_RESTART: &str = "these clients use a host's own certificate, so the store cannot see \
-    whether they have loaded the new CA. Restart each of them with the host's current CA file. Then, if no \
-    other client is a problem, add --ignore clients";
 /// The maximum number of clients that one finding lists.
 const MAX_LISTED: usize = 20;
 
@@ -42,15 +43,28 @@ pub(crate) struct Clients {
     foreign: Vec<KnownClient>,
     /// The members' tables, each with the name of its member's host.
     tables: Vec<(String, MemberTable)>,
+    homes: Vec<Home>,
+    /// Whether the operator has passed `--ignore clients`. The problems are then warnings, because the
+    /// operator must still repair the clients that they name.
+    pub(crate) is_overridden: bool,
 }
 
-/// The part of a plan of `up`, `replace` or `remove` that can take a client's access away.
+/// What a change does to the clients that a problem names.
+#[derive(Debug, Clone, Copy)]
+enum Lockout {
+    Certain,
+    UnlessRestarted,
+}
+
+/// The part of a plan of `up`, `replace`, `remove` or `restore` that can take a client's access away.
 #[derive(Debug, Default)]
 pub(crate) struct Removals {
     /// The names of the hosts whose certificates are revoked, each with its revocations.
     revoked: Vec<(String, Vec<Revocation>)>,
     /// The hosts at whose address no member will run any more.
     members: Vec<Host>,
+    /// The revocations that a restore brings from its backup.
+    restored: Vec<Revocation>,
 }
 
 impl Removals {
@@ -97,8 +111,18 @@ impl Removals {
         removals
     }
 
+    /// Returns the removals of a restore, which removes the `lost` store hosts.
+    pub(crate) fn of_restore(layout: &Layout, lost: &[&Entry], in_backup: &[Revocation]) -> Self {
+        let revocations = |entry: &&Entry| (entry.host.name.clone(), layout.roster.revocations_of(entry));
+        Self {
+            revoked: lost.iter().map(revocations).collect(),
+            members: lost.iter().map(|entry| entry.host.clone()).collect(),
+            restored: in_backup.iter().copied().filter(|one| !layout.store.has_revoked(one)).collect(),
+        }
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
-        self.revoked.is_empty() && self.members.is_empty()
+        self.revoked.is_empty() && self.members.is_empty() && self.restored.is_empty()
     }
 }
 
@@ -115,89 +139,27 @@ impl Clients {
 
         let started = layout.store.members.iter().filter(|member| !member.name.is_empty());
         let tables = started.map(|member| (name(member), tables.remove(&member.id).unwrap_or_default()));
-        let mut clients = Self::of_hosts(&Home::all(layout), tables.collect());
+        let mut clients = Self::of_hosts(Home::all(layout), tables.collect());
         clients.foreign.retain(|client| !client.revocations().any(|one| layout.store.has_revoked(&one)));
         clients
     }
 
-    fn of_hosts(homes: &[Home], tables: Vec<(String, MemberTable)>) -> Self {
+    fn of_hosts(homes: Vec<Home>, tables: Vec<(String, MemberTable)>) -> Self {
         let seen = seen_clients(tables.iter().map(|(name, table)| (name.as_str(), table)));
-        Self { foreign: foreign::select(&seen, homes), tables }
+        Self { foreign: foreign::select(&seen, &homes), tables, homes, is_overridden: false }
     }
 
-    /// Checks a renewal that keeps the CA's key. It locks nobody out, but a client's copy of the CA's
-    /// certificate still expires in `days_left` days.
-    pub(crate) fn check_renewal(&self, days_left: i64) -> Vec<Finding> {
-        let expiry =
-            if days_left < 0 { "has expired".to_owned() } else { format!("expires in {days_left} days") };
-        let advice = format!(
-            "the current certificate of the CA {expiry}, and the CA files of other clients are not renewed. \
-             Afterwards, give each a copy of {}, and restart it",
-            files::CA
-        );
-        let mut findings = Vec::from_iter(warning("all hosts", &advice, self.with_tls()));
-        findings.extend(self.doubts("have a CA file that is not renewed"));
-        findings
-    }
-
-    /// Checks the end of the trust in the old CA. `new_ca` is the CA that replaces it, if that exists
-    /// already.
-    pub(crate) fn check_rotation(&self, new_ca: Option<&Certificate>) -> Vec<Finding> {
-        let (switched, others): (Vec<_>, Vec<_>) =
-            self.with_tls().partition(|client| has_switched(client, new_ca));
-
-        let lockout = if new_ca.is_some() {
-            "these clients have not been seen with a certificate from the new CA, and would lose access. See \
-             `cli help install`, under \"Replacing the CA\". If a key is stolen, add --ignore clients, which \
-             locks them out"
-        } else {
-            "a new CA would lock out these clients. To give them time to switch, add --keep-old-ca. If a key \
-             is stolen, add --ignore clients, which locks them out"
-        };
-        let unproven = "these clients have a certificate from the new CA. They keep working if they have \
-            been restarted with a CA file that has the new CA, which the store cannot see";
-
-        let mut findings = Vec::from_iter(problem("all hosts", lockout, others));
-        findings.extend(self.check_restarts(new_ca));
-        let with_own_certificate = switched.into_iter().filter(|client| client.host().is_none());
-        findings.extend(warning("all hosts", unproven, with_own_certificate));
-        findings.extend(self.doubts("lose access"));
-        findings
-    }
-
-    /// Checks that `new_ca` can sign the `server` certificates of these hosts during a rotation.
-    pub(crate) fn check_new_servers(&self, new_ca: Option<&Certificate>, hosts: &[String]) -> Vec<Finding> {
-        if hosts.is_empty() {
-            return Vec::new();
-        }
-
-        let text = format!(
-            "the store would get a certificate from the new CA on {}, and these clients would reject it, \
-             because they have not switched to that CA. Switch them first: see `cli help install`, under \
-             \"Replacing the CA\". If they may lose access, add --ignore clients",
-            english_list(hosts)
-        );
-        let others = self.with_tls().filter(|client| !has_switched(client, new_ca));
-        problem("all hosts", &text, others).into_iter().chain(self.check_restarts(new_ca)).collect()
-    }
-
-    /// Reports the clients that have a host's own certificate from `new_ca`.
-    fn check_restarts(&self, new_ca: Option<&Certificate>) -> Option<Finding> {
-        let unproven =
-            self.with_tls().filter(|client| client.host().is_some() && has_switched(client, new_ca));
-        problem("all hosts", NEEDS_RESTART, unproven)
-    }
-
-    pub(crate) fn check_removals(&self, Removals { revoked, members }: &Removals) -> Vec<Finding> {
+    pub(crate) fn check_removals(&self, Removals { revoked, members, restored }: &Removals) -> Vec<Finding> {
         let mut findings = Vec::new();
         for (name, revocations) in revoked {
             let text = "these clients use a certificate of this host, and its revocation would lock them \
-                out. Give them their own, with the same common name. If they may lose access, as when the \
-                key is stolen, add --ignore clients";
-            let is_revoked =
-                |client: &&KnownClient| client.revocations().any(|one| revocations.contains(&one));
-            findings.extend(problem(name, text, self.foreign.iter().filter(is_revoked)));
+                out. Stop them, or give them another one with the same common name. If they may lose access, \
+                as when the key is stolen, add --ignore clients";
+            findings.extend(self.check_revocations(name, text, revocations));
         }
+        let text = "the backup has revoked the certificates of these clients. Give them new keys and \
+            certificates. If they may lose access, add --ignore clients";
+        findings.extend(self.check_revocations("all hosts", text, restored));
 
         for host in members {
             let (name, address) = (&host.name, host.reached_at());
@@ -208,7 +170,7 @@ impl Clients {
 
             let text = "these clients have used no member that stays, and would lose access. Add the other \
                 members to their endpoints, and restart them. If they may lose access, add --ignore clients";
-            findings.extend(problem(name, text, stranded));
+            findings.extend(self.problem(Lockout::Certain, name, text, stranded));
             let text = format!(
                 "no member will run at {address}, so afterwards remove it from the endpoints of these \
                  clients, such as --etcd-servers"
@@ -220,17 +182,17 @@ impl Clients {
         findings
     }
 
+    fn check_revocations(&self, host: &str, text: &str, revocations: &[Revocation]) -> Option<Finding> {
+        let is_revoked = |client: &&KnownClient| client.revocations().any(|one| revocations.contains(&one));
+        self.problem(Lockout::Certain, host, text, self.foreign.iter().filter(is_revoked))
+    }
+
     /// Checks the move of a member, which has already lost its old address.
     pub(crate) fn check_move(&self, name: &str, [old, new]: [Ipv4Addr; 2]) -> Option<Finding> {
         let text =
             format!("replace {old} with {new} in the endpoints of these clients, such as --etcd-servers");
         let remote = self.users_of(name).filter(|client| matches!(client.origin, Origin::Address(_)));
         warning(name, &text, remote)
-    }
-
-    /// Returns the clients that verify the members' certificates.
-    pub(crate) fn with_tls(&self) -> impl Iterator<Item = &KnownClient> {
-        self.foreign.iter().filter(|client| client.uses_tls)
     }
 
     /// Returns the clients of a member. Without its table, those of the other members probably use it too.
@@ -248,32 +210,27 @@ impl Clients {
 
     /// Warns if a client may be missing from the tables. `effect` says what could happen to it.
     pub(crate) fn doubts(&self, effect: &str) -> Option<Finding> {
-        let doubt = |(name, table): &(String, MemberTable)| {
-            let why = match table {
-                MemberTable::Unreadable => "cannot be read".to_owned(),
-                MemberTable::Missing => "does not exist before `cli cluster upgrade`".to_owned(),
-                MemberTable::Read(table) => match table.incomplete()? {
-                    Incomplete::TooYoung(_) => "is too young to know a weekly job".to_owned(),
-                    Incomplete::Dropped => "has been full".to_owned(),
-                    Incomplete::Gap(length) => format!("has a gap of {}", rough(length)),
-                },
-            };
-            Some((why, name.clone()))
-        };
-        let doubts: BTreeMap<_, Vec<_>> = grouped(self.tables.iter().filter_map(doubt));
-        let mut reasons: Vec<String> =
-            doubts.iter().map(|(why, names)| format!("{why} on {}", english_list(names))).collect();
-        if self.tables.is_empty() {
-            reasons.push("cannot be read while the store is down".to_owned());
-        }
-        if reasons.is_empty() {
-            return None;
+        let text = format!("an unknown client of the store may {effect}, because {}", doubts(&self.tables)?);
+        Some(Finding::warning(CHECK, "all hosts", text))
+    }
+
+    /// Returns a problem that lists the clients, unless there are none.
+    fn problem(
+        &self,
+        lockout: Lockout,
+        host: &str,
+        text: &str,
+        clients: impl IntoIterator<Item = impl Display>,
+    ) -> Option<Finding> {
+        if !self.is_overridden {
+            return warning(host, text, clients).map(|finding| Finding { is_problem: true, ..finding });
         }
 
-        let reasons = reasons.join(", and ");
-        let text =
-            format!("an unknown client of the store may {effect}, because the table of clients {reasons}");
-        Some(Finding::warning(CHECK, "all hosts", text))
+        let unless = match lockout {
+            Lockout::Certain => "",
+            Lockout::UnlessRestarted => " unless they were restarted",
+        };
+        warning(host, &format!("because of --ignore clients, these clients lose access{unless}"), clients)
     }
 }
 
@@ -290,45 +247,26 @@ pub(crate) fn new_servers<'a>(
     certified.map(|(target, _)| target.host.name.clone()).collect()
 }
 
-/// Returns whether the client has a certificate from `new_ca`.
-fn has_switched(client: &KnownClient, new_ca: Option<&Certificate>) -> bool {
-    let (Some(ca), Some(certificate)) = (new_ca, &client.certificate) else { return false };
-    match &certificate.issuer_key_id {
-        Some(id) => ca.key_id().as_ref() == Some(id),
-        None => certificate.issuer == ca.subject,
-    }
-}
-
 /// Formats clients as an indented list, in which each line begins with a line break.
-pub(crate) fn list(clients: &[&KnownClient]) -> String {
+pub(crate) fn list(clients: impl IntoIterator<Item = impl Display>) -> String {
+    let mut clients = clients.into_iter();
     let mut text = String::new();
-    for client in clients.iter().take(MAX_LISTED) {
+    for client in clients.by_ref().take(MAX_LISTED) {
         let _ = write!(text, "\n    {client}");
     }
-    if clients.len() > MAX_LISTED {
-        let _ =
-            write!(text, "\n    and {} more, which `cli store clients` shows", clients.len() - MAX_LISTED);
+
+    let more = clients.count();
+    if more > 0 {
+        let _ = write!(text, "\n    and {more} more, which `cli store clients` shows");
     }
     text
 }
 
 /// Returns a warning that lists the clients, unless there are none.
-fn warning<'a>(
-    host: &str,
-    text: &str,
-    clients: impl IntoIterator<Item = &'a KnownClient>,
-) -> Option<Finding> {
-    let clients: Vec<_> = clients.into_iter().collect();
+fn warning(host: &str, text: &str, clients: impl IntoIterator<Item = impl Display>) -> Option<Finding> {
+    let clients = list(clients);
     if clients.is_empty() {
         return None;
     }
-    Some(Finding::warning(CHECK, host, format!("{text}:{}", list(&clients))))
-}
-
-fn problem<'a>(
-    host: &str,
-    text: &str,
-    clients: impl IntoIterator<Item = &'a KnownClient>,
-) -> Option<Finding> {
-    warning(host, text, clients).map(|finding| Finding { is_problem: true, ..finding })
+    Some(Finding::warning(CHECK, host, format!("{text}:{clients}")))
 }

@@ -5,6 +5,7 @@ use cli_common::known_clients::{
     ClientRecord, ClientTable, Refusal, RefusalReason,
     samples::{DAY_MS, NOW_MS, record, table},
 };
+use cli_protocol::cluster::clients::{ClientState, HostClients};
 use pki::identity::HostId;
 
 use super::*;
@@ -16,7 +17,14 @@ const ID: HostId = HostId::from_bytes([1; 16]);
 const ADOPTED_MS: u64 = NOW_MS - 10 * DAY_MS;
 
 fn web1() -> Home {
-    Home { id: ID, name: "web1".to_owned(), addresses: vec![WEB1.into()], keys: Vec::new(), is_gone: false }
+    Home {
+        id: ID,
+        name: "web1".to_owned(),
+        addresses: vec![WEB1.into()],
+        keys: Vec::new(),
+        is_gone: false,
+        clients: HostClients::default(),
+    }
 }
 
 /// Gives a client a certificate of web1.
@@ -28,13 +36,14 @@ fn of_web1(mut record: ClientRecord) -> ClientRecord {
 }
 
 fn clients(home: Home, first: MemberTable, second: MemberTable) -> Clients {
-    Clients::of_hosts(&[home], vec![("web1".to_owned(), first), ("web2".to_owned(), second)])
+    Clients::of_hosts(vec![home], vec![("web1".to_owned(), first), ("web2".to_owned(), second)])
 }
 
 fn removal_of_web1() -> Removals {
     Removals {
         revoked: vec![("web1".to_owned(), vec![Revocation::Host(ID)])],
         members: vec![Host::new("web1", WEB1.into())],
+        restored: Vec::new(),
     }
 }
 
@@ -90,6 +99,23 @@ fn only_foreign_clients_stop_a_new_ca() {
 }
 
 #[test]
+fn registered_client_is_known_by_its_latest_certificate() {
+    let certificate = |first_seen_ms: u64, last_seen_ms: u64| {
+        let mut entry = of_web1(record("grpc-go", "etcd, OU=api", WEB1, first_seen_ms));
+        entry.last_seen_ms = Some(last_seen_ms);
+        entry
+    };
+    let mut home = web1();
+    home.clients.registered.push(ClientState::default());
+    "api".clone_into(&mut home.clients.registered[0].registration.name);
+
+    // A restart has ended the connections with all three.
+    let seen = [3, 2, 1].map(|days: u64| certificate(NOW_MS - days * DAY_MS, NOW_MS));
+    let findings = clients(home, table(&seen), table(&[])).check_rotation(None);
+    assert_eq!(findings[0].text.matches("grpc-go").count(), 1, "{findings:?}");
+}
+
+#[test]
 fn every_doubt_about_the_tables_is_a_warning() {
     let young = ClientTable { now_ms: NOW_MS, recording_since_ms: NOW_MS - DAY_MS, ..ClientTable::default() };
     for (second, expected) in [
@@ -104,7 +130,7 @@ fn every_doubt_about_the_tables_is_a_warning() {
         }
     }
 
-    assert_eq!(Clients::of_hosts(&[], Vec::new()).check_rotation(None).len(), 1);
+    assert_eq!(Clients::of_hosts(Vec::new(), Vec::new()).check_rotation(None).len(), 1);
     assert_eq!(clients(web1(), table(&[]), table(&[])).check_rotation(None), []);
 }
 
