@@ -4,6 +4,7 @@
 //! With `WEFT_OLD_BIN_DIR`, the tutorial's daemons are those of an earlier release.
 
 mod api_server;
+mod registered;
 
 use std::fs;
 use std::ops::Deref;
