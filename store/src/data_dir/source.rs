@@ -68,7 +68,7 @@ impl RestoreSource {
         };
         let mut database =
             open(&database_path, false).with_context(|| database_path.display().to_string())?;
-        let applied_index = backup::applied_index(&database)?;
+        let applied_index = etcd_dir::applied_index(&database)?;
         let missing: Vec<EtcdV3Request> =
             v3_changes.into_iter().filter(|logged| logged.index > applied_index).collect();
         if !missing.is_empty() {

@@ -246,23 +246,6 @@ pub fn write<W: Write>(
     inner.flush()
 }
 
-/// Returns the index of the last Raft entry that was applied to the database (etcd's `consistent_index`).
-///
-/// # Errors
-/// Returns [`BoltError`].
-pub fn applied_index(database: &Bolt) -> Result<u64, BoltError> {
-    let mut applied = 0;
-    database.for_each("meta", &mut |key, value| {
-        if let Ok(index) = value.try_into()
-            && key == b"consistent_index"
-        {
-            applied = u64::from_be_bytes(index);
-        }
-        Ok::<_, BoltError>(())
-    })?;
-    Ok(applied)
-}
-
 /// Returns the revision of the last compaction, or 0 if there was none.
 pub(super) fn compacted_revision(database: &Bolt) -> Result<i64, BackupError> {
     let mut compacted = 0;

@@ -140,6 +140,21 @@ impl Bolt {
         Ok(names)
     }
 
+    /// Returns the value of a key in a small bucket.
+    ///
+    /// # Errors
+    /// Returns [`BoltError`].
+    pub fn get(&self, bucket: &str, wanted: &str) -> Result<Option<Vec<u8>>, BoltError> {
+        let mut found = None;
+        self.for_each(bucket, &mut |key, value| {
+            if key == wanted.as_bytes() {
+                found = Some(value.to_vec());
+            }
+            Ok::<_, BoltError>(())
+        })?;
+        Ok(found)
+    }
+
     /// Calls `visit` with the elements of a bucket, in order. Returns whether there is such a bucket.
     ///
     /// # Errors

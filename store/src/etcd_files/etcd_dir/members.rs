@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
+use super::ConfState;
 use crate::keyspace::v2::{Tree, TreeOp};
 
 const MEMBERS: &str = "/0/members";
@@ -70,6 +71,18 @@ fn members(tree: &Tree) -> Vec<(String, EtcdMember)> {
 pub(super) fn voters(tree: &Tree) -> BTreeSet<u64> {
     let voters = members(tree).into_iter().filter(|(_, member)| !member.is_learner);
     voters.filter_map(|(id, _)| u64::from_str_radix(&id, 16).ok()).collect()
+}
+
+/// Adds the members of a snapshot that has no v2 keyspace. Their URLs are unknown.
+pub(super) fn add_all(tree: &mut Tree, members: &ConfState) {
+    for (ids, is_learner) in [(&members.voters, false), (&members.learners, true)] {
+        let member = EtcdMember { is_learner, ..EtcdMember::default() };
+        for id in ids {
+            let path = format!("{MEMBERS}/{id:x}/{ATTRIBUTES}");
+            let value = serde_json::to_string(&member).unwrap_or_default();
+            drop(tree.apply(&TreeOp::Create { path, dir: false, value, expires_ns: None, in_order: false }));
+        }
+    }
 }
 
 impl ConfChange {

@@ -2,7 +2,7 @@
 //!
 //! | File | Contents |
 //! |---|---|
-//! | `member/snap/TERM-INDEX.snap` | the v2 keys at one Raft index, as [JSON](keys) |
+//! | `member/snap/TERM-INDEX.snap` | the v2 keys at one Raft index, as [JSON](keys); etcd 3.8 writes none |
 //! | `member/wal/NUMBER-INDEX.wal` | the [raft log](wal) since that index, whose [requests](requests) are replayed |
 //! | `member/snap/db` | the v3 keys, which [`backup`](crate::storage::backup) reads; the log may have [later changes](v3) |
 //!
@@ -31,6 +31,7 @@ use self::requests::EntryContent;
 pub(crate) use self::v3::EtcdV3Op;
 pub use self::v3::{EtcdV3Request, Replay};
 use self::wal::{WalContent, WalEntry};
+use super::bolt::{Bolt, BoltError};
 use crate::keyspace::v2::Tree;
 
 /// Why the keys cannot be read.
@@ -92,7 +93,9 @@ struct Metadata {
 #[derive(Clone, PartialEq, Message)]
 struct ConfState {
     #[prost(uint64, repeated, packed = "false", tag = "1")]
-    ids: Vec<u64>,
+    voters: Vec<u64>,
+    #[prost(uint64, repeated, packed = "false", tag = "2")]
+    learners: Vec<u64>,
 }
 
 /// The last entries of one member's log, for the members that lack them.
@@ -120,8 +123,11 @@ fn files(dir: &Path, wanted_extension: &str) -> Result<Vec<PathBuf>, EtcdDirErro
     Ok(paths)
 }
 
-/// Loads the newest intact snapshot, as etcd would. Returns its v2 tree and its last Raft entry.
-fn snapshot(dir: &Path) -> Result<(Tree, EntryId), EtcdDirError> {
+/// The v2 tree of a snapshot, and its last Raft entry.
+type TreeAt = (Tree, EntryId);
+
+/// Loads the newest intact snapshot file, as etcd would.
+fn snapshot_in_file(dir: &Path) -> Result<Option<TreeAt>, EtcdDirError> {
     let mut damaged = None;
     for path in files(dir, "snap")?.into_iter().rev() {
         let bytes = fs::read(&path).map_err(file_error(&path))?;
@@ -133,12 +139,44 @@ fn snapshot(dir: &Path) -> Result<(Tree, EntryId), EtcdDirError> {
             Some((keys::read(&snapshot.data), EntryId { term, index }))
         };
         match decode() {
-            Some((Ok(tree), last)) => return Ok((tree, last)),
+            Some((Ok(tree), last)) => return Ok(Some((tree, last))),
             Some((Err(why), _)) => damaged = Some(EtcdDirError::File(path, why.to_string())),
             None => damaged = Some(EtcdDirError::File(path, "it is damaged".to_owned())),
         }
     }
-    damaged.map_or_else(|| Ok((Tree::new(), EntryId::default())), Err)
+    damaged.map_or(Ok(None), Err)
+}
+
+/// Returns the last snapshot in the log, if the database has everything up to it.
+///
+/// That is so from etcd 3.6 on, which has no v2 API. In the directory of an earlier release, the missing
+/// snapshot file may have had v2 keys.
+fn snapshot_in_log(member: &Path, log: &WalContent) -> Result<Option<TreeAt>, EtcdDirError> {
+    let Some(snapshot) = log.last_snapshot() else { return Ok(None) };
+    let Some(path) = database_at(member, snapshot.index) else { return Ok(None) };
+    let damaged = |error: BoltError| EtcdDirError::File(path.clone(), error.to_string());
+    let database = Bolt::open(fs::File::open(&path).map_err(file_error(&path))?).map_err(damaged)?;
+
+    // etcd has written this key since 3.6.
+    let has_no_v2_api = database.get("meta", "storageVersion").map_err(damaged)?.is_some();
+    if !has_no_v2_api || applied_index(&database).map_err(damaged)? < snapshot.index {
+        return Ok(None);
+    }
+
+    let mut tree = Tree::new();
+    if let Some(members) = &snapshot.members {
+        members::add_all(&mut tree, members);
+    }
+    Ok(Some((tree, EntryId { term: snapshot.term, index: snapshot.index })))
+}
+
+/// Returns the index of the last Raft entry that was applied to a database (etcd's `consistent_index`).
+///
+/// # Errors
+/// Returns [`BoltError`].
+pub fn applied_index(database: &Bolt) -> Result<u64, BoltError> {
+    let stored = database.get("meta", "consistent_index")?;
+    Ok(stored.and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes))
 }
 
 /// Returns the files that a running etcd may lock: its database and, for etcd 2, its last WAL file.
@@ -198,8 +236,11 @@ pub fn restored_members(dir: &Path, wal_dir: &Path) -> Option<Vec<RestoredMember
     let member = member_dir(dir);
     let [file] = <[PathBuf; 1]>::try_from(files(wal_dir, "wal").ok()?).ok()?;
     let mut log = WalContent::default();
-    let applied = snapshot(&member.join("snap")).ok()?.1.index;
     log.read(&fs::read(file).ok()?, true).ok()?;
+    let applied = match snapshot_in_file(&member.join("snap")).ok()? {
+        Some((_, last)) => last.index,
+        None => log.last_snapshot()?.index,
+    };
     if log.entries.last()?.index != applied || log.entries.len() as u64 != applied {
         return None;
     }
@@ -220,7 +261,6 @@ fn read_files(dir: &Path) -> Result<(Tree, EntryId, WalContent), EtcdDirError> {
     if logs.is_empty() {
         return Err(EtcdDirError::NotADataDir(dir.to_owned()));
     }
-    let (tree, snapshot) = snapshot(&member.join("snap"))?;
     let mut log = WalContent::default();
     for (number, path) in logs.iter().enumerate() {
         let bytes = fs::read(path).map_err(file_error(path))?;
@@ -228,6 +268,12 @@ fn read_files(dir: &Path) -> Result<(Tree, EntryId, WalContent), EtcdDirError> {
         let read = log.read(&bytes, number + 1 == logs.len());
         read.map_err(|why| EtcdDirError::File(path.clone(), why.to_owned()))?;
     }
+
+    let found = match snapshot_in_file(&member.join("snap"))? {
+        Some(found) => Some(found),
+        None => snapshot_in_log(&member, &log)?,
+    };
+    let (tree, snapshot) = found.unwrap_or_else(|| (Tree::new(), EntryId::default()));
 
     // A snapshot from the leader replaces a member's whole log. The files may still have entries of an
     // earlier term after the snapshot's index, which were never committed.
@@ -283,6 +329,9 @@ pub fn read_with_tail(dir: &Path, tail: &[u8]) -> Result<Contents, EtcdDirError>
     let unapplied = &log.entries[log.entries.partition_point(|entry| entry.index <= applied)..];
     if let Some(first) = unapplied.first().filter(|first| first.index > applied + 1) {
         return Err(EtcdDirError::Gap(applied + 1, first.index - 1));
+    }
+    if let Some(unusable) = log.last_snapshot().filter(|last| unapplied.is_empty() && last.index > applied) {
+        return Err(EtcdDirError::Gap(applied + 1, unusable.index));
     }
 
     let committed = log.hard_state.commit.max(applied);

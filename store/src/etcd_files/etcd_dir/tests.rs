@@ -3,8 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use super::wal::{CRC, ENTRY, HARD_STATE, IDENTITY, WalHardState, WalIdentity, WalRecord};
+use super::wal::{
+    CRC, ENTRY, HARD_STATE, IDENTITY, SNAPSHOT, WalHardState, WalIdentity, WalRecord, WalSnapshot,
+};
 use super::*;
+use crate::etcd_files::bolt::{Bucket, ElementVisitor, Layout};
 use crate::keyspace::v2::TreeOp;
 
 fn record(kind: i64, crc: u32, data: &[u8]) -> Vec<u8> {
@@ -86,8 +89,13 @@ const SET_A: &[u8] = b"\x08\x01\x12\x03PUT\x1a\x04/1/a\x22\x01b";
 
 /// Creates the directory of member 1 of cluster 7, whose log has these entries.
 fn member_with(entries: &[WalEntry], commit: u64) -> tempfile::TempDir {
+    member_with_snapshots(entries, &[], commit)
+}
+
+fn member_with_snapshots(entries: &[WalEntry], snapshots: &[WalSnapshot], commit: u64) -> tempfile::TempDir {
     let mut records = vec![(IDENTITY, WalIdentity { member: 1, cluster: 7 }.encode_to_vec())];
     records.extend(entries.iter().map(|entry| (ENTRY, entry.encode_to_vec())));
+    records.extend(snapshots.iter().map(|snapshot| (SNAPSHOT, snapshot.encode_to_vec())));
     records.push((HARD_STATE, WalHardState { term: 1, commit }.encode_to_vec()));
     let mut crc = 0;
     let mut log = Vec::new();
@@ -155,6 +163,54 @@ fn snapshot_from_the_leader_replaces_the_log_and_the_database() {
     assert_eq!(database, Some(received));
     assert_eq!(log.last, EntryId { term: 5, index: 2 });
     assert_eq!(tail_after(dir.path(), 1).unwrap(), None);
+}
+
+/// The `meta` bucket of etcd's database.
+struct Meta {
+    applied: u64,
+    storage_version: Option<&'static str>,
+}
+
+impl Bucket for Meta {
+    fn for_each(&self, visit: &mut ElementVisitor<'_>) -> io::Result<()> {
+        visit(b"consistent_index", &self.applied.to_be_bytes())?;
+        self.storage_version.map_or(Ok(()), |version| visit(b"storageVersion", version.as_bytes()))
+    }
+}
+
+#[test]
+fn snapshot_file_is_not_needed_if_the_database_has_all_keys() {
+    let snapshot = |index| {
+        let members = Some(ConfState { voters: vec![1, 2, 0xab], learners: vec![4] });
+        WalSnapshot { index, term: 2, members }
+    };
+    let entries = [51, 52, 53].map(|index| WalEntry { kind: 0, term: 2, index, data: Vec::new() });
+    // The last snapshot is beyond the commit index.
+    let dir = member_with_snapshots(&entries, &[40, 52, 60].map(snapshot), 53);
+    let read_with = |applied, storage_version| {
+        let meta = Meta { applied, storage_version };
+        let layout = Layout::new([("meta", &meta as &dyn Bucket)]).unwrap();
+        layout.write(&mut fs::File::create(dir.path().join("snap/db")).unwrap()).unwrap();
+        read(dir.path())
+    };
+
+    let log = read_with(52, Some("3.8.0")).unwrap().log;
+    assert_eq!(log.last, EntryId { term: 2, index: 53 });
+    assert_eq!(log.voter_sets, [BTreeSet::from([1, 2, 0xab])]);
+
+    assert!(matches!(read_with(45, Some("3.8.0")), Err(EtcdDirError::Gap(1, 50))), "the database is behind");
+    assert!(matches!(read_with(52, None), Err(EtcdDirError::Gap(1, 50))), "v2 keys may be missing");
+}
+
+#[test]
+fn directory_from_etcdutl_is_recognized_without_a_snapshot_file() {
+    let member = br#"{"id":1,"name":"a","peerURLs":["http://a"]}"#.to_vec();
+    let data = members::ConfChange { kind: 0, node: 1, member }.encode_to_vec();
+    let added = [WalEntry { kind: 1, term: 1, index: 1, data }];
+    for (index, is_restored) in [(1, true), (0, false)] {
+        let dir = member_with_snapshots(&added, &[WalSnapshot { index, term: index, members: None }], 1);
+        assert_eq!(restored_members(dir.path(), &dir.path().join("wal")).is_some(), is_restored);
+    }
 }
 
 #[test]

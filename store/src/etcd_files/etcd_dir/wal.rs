@@ -3,6 +3,8 @@
 
 use prost::Message;
 
+use super::ConfState;
+
 /// The bit in the top byte of a length field which indicates that padding follows the record.
 const IS_PADDED: u8 = 0x80;
 /// The mask for the padding's length in the top byte of a length field.
@@ -43,6 +45,18 @@ pub(super) struct WalHardState {
     /// The highest index that the member knew to be committed.
     #[prost(uint64, tag = "3")]
     pub(super) commit: u64,
+}
+
+/// The position of a snapshot (`walpb.Snapshot`).
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct WalSnapshot {
+    #[prost(uint64, tag = "1")]
+    pub(super) index: u64,
+    #[prost(uint64, tag = "2")]
+    pub(super) term: u64,
+    /// etcd has written it since 3.5.
+    #[prost(message, optional, tag = "3")]
+    pub(super) members: Option<ConfState>,
 }
 
 /// An entry of the raft log (`raftpb.Entry`).
@@ -89,10 +103,16 @@ pub(super) struct WalContent {
     pub(super) identity: WalIdentity,
     pub(super) hard_state: WalHardState,
     pub(super) entries: Vec<WalEntry>,
+    snapshots: Vec<WalSnapshot>,
     crc: u32,
 }
 
 impl WalContent {
+    /// Returns the last snapshot. As in etcd, one beyond the commit index does not count.
+    pub(super) fn last_snapshot(&self) -> Option<&WalSnapshot> {
+        self.snapshots.iter().rfind(|snapshot| (1..=self.hard_state.commit).contains(&snapshot.index))
+    }
+
     /// Reads the next file. The last file may end in a torn record, because etcd may have been killed while
     /// writing it.
     pub(super) fn read(&mut self, file: &[u8], is_last: bool) -> Result<(), &'static str> {
@@ -124,6 +144,7 @@ impl WalContent {
         match record.kind {
             IDENTITY => self.identity = WalIdentity::decode(&*record.data)?,
             HARD_STATE => self.hard_state = WalHardState::decode(&*record.data)?,
+            SNAPSHOT => self.snapshots.push(WalSnapshot::decode(&*record.data)?),
             ENTRY => self.append(WalEntry::decode(&*record.data)?),
             _ => {}
         }

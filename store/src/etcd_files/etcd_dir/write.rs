@@ -12,7 +12,7 @@ use anyhow::Result;
 use prost::Message;
 use serde_json::json;
 
-use super::wal::{CRC, HARD_STATE, IDENTITY, SNAPSHOT, WalHardState, WalIdentity, WalRecord};
+use super::wal::{CRC, HARD_STATE, IDENTITY, SNAPSHOT, WalHardState, WalIdentity, WalRecord, WalSnapshot};
 use super::{ConfState, EtcdSnapshot, Metadata, RestoredMember, SnapFile, keys};
 use crate::etcd_files::bolt::{Bolt, Bucket, ElementVisitor, Layout};
 use crate::keyspace::v2::Tree;
@@ -38,19 +38,8 @@ impl NewMember<'_> {
     }
 
     fn voters(&self) -> ConfState {
-        ConfState { ids: self.members.iter().map(|member| member.id).collect() }
+        ConfState { voters: self.members.iter().map(|member| member.id).collect(), learners: Vec::new() }
     }
-}
-
-/// The record with which the log refers to a snapshot (`walpb.Snapshot`).
-#[derive(Clone, PartialEq, Message)]
-struct WalSnapshot {
-    #[prost(uint64, tag = "1")]
-    index: u64,
-    #[prost(uint64, tag = "2")]
-    term: u64,
-    #[prost(message, optional, tag = "3")]
-    voters: Option<ConfState>,
 }
 
 enum Contents<'a> {
@@ -104,7 +93,7 @@ fn write_database(member: &NewMember<'_>, backup: &Bolt, to: &mut impl io::Write
         meta.insert(key.to_vec(), value.to_vec());
         anyhow::Ok(())
     })?;
-    let voters = json!({"voters": member.voters().ids, "auto_leave": false});
+    let voters = json!({"voters": member.voters().voters, "auto_leave": false});
     meta.insert(b"confState".to_vec(), voters.to_string().into_bytes());
     meta.insert(b"consistent_index".to_vec(), member.index().to_be_bytes().to_vec());
     meta.insert(b"term".to_vec(), TERM.to_be_bytes().to_vec());
@@ -135,7 +124,7 @@ fn log(member: &NewMember<'_>) -> Vec<u8> {
         (IDENTITY, WalIdentity { member: member.id, cluster: member.cluster }.encode_to_vec()),
         // Every log of etcd begins with an empty snapshot.
         (SNAPSHOT, WalSnapshot::default().encode_to_vec()),
-        (SNAPSHOT, WalSnapshot { index, term: TERM, voters: Some(member.voters()) }.encode_to_vec()),
+        (SNAPSHOT, WalSnapshot { index, term: TERM, members: Some(member.voters()) }.encode_to_vec()),
         (HARD_STATE, WalHardState { term: TERM, commit: index }.encode_to_vec()),
     ];
 
