@@ -49,11 +49,10 @@ pub mod tools;
 pub mod wire;
 
 /// Returns the output of `--version`. It has etcd's four lines, so that existing scripts can parse it. The
-/// first line has the etcd version whose API is served, and the second has Weft's `version`.
-pub fn version_text(version: &str) -> String {
+/// first line has the reported version of etcd, and the second has Weft's `version`.
+pub fn version_text(etcd: wire::version::EtcdVersion, version: &str) -> String {
     format!(
-        "etcd Version: {}\nGit SHA: weft-store-{version}\nGo Version: none (Rust)\nGo OS/Arch: {}/{}\n",
-        wire::version::EtcdVersion::DEFAULT,
+        "etcd Version: {etcd}\nGit SHA: weft-store-{version}\nGo Version: none (Rust)\nGo OS/Arch: {}/{}\n",
         std::env::consts::OS,
         match std::env::consts::ARCH {
             "x86_64" => "amd64",

@@ -46,7 +46,7 @@ fn main() -> ExitCode {
     }
     let config = match config::file::load(&args, &env) {
         Ok(Invocation::Run(config)) => *config,
-        Ok(Invocation::Version) => return print(&store::version_text(env!("WEFT_VERSION"))),
+        Ok(Invocation::Version(etcd)) => return print(&store::version_text(etcd, env!("WEFT_VERSION"))),
         Ok(Invocation::Help) => return print(&config::usage()),
         Err(error) => {
             let mut out = Printable::text(io::stderr());

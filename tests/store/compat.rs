@@ -341,7 +341,9 @@ fn other_paths_and_methods_answer_as_in_etcd() -> Result<()> {
             "{health:?}"
         );
         let version = endpoint.get("/version")?;
-        ensure!(keys(&version.json()?) == [".etcdcluster", ".etcdserver"], "{}", version.text());
+        // etcd 3.6 has added the field `storage`.
+        let fields = version.json()?;
+        ensure!(fields["etcdcluster"].is_string() && fields["etcdserver"].is_string(), "{fields}");
         // The cluster ID, which is derived from the SHA-1 hash of the member IDs, must be the same on all
         // paths that report it.
         let id = version.header("X-Etcd-Cluster-Id").map(str::to_owned);

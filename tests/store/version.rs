@@ -1,9 +1,12 @@
 //! Tests the version that a member reports, and what clients of etcd 3.6 expect to find next to it.
 
+use std::process::Command;
+
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use weft_tests::api::post;
-use weft_tests::cluster::Cluster;
+use weft_tests::cluster::{Cluster, Server};
+use weft_tests::command;
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{TIMEOUT, wait_for};
 
@@ -40,7 +43,17 @@ fn a_chosen_version_is_reported_everywhere_and_is_not_stored() -> Result<()> {
     cluster.members[0].kill9()?;
     cluster.members[0].set_flag("reported-version", "")?;
     cluster.start()?;
-    wait_for_version(json!({"etcdserver": "3.5.30", "etcdcluster": "3.5.0"}))
+    wait_for_version(json!({"etcdserver": "3.7.5", "etcdcluster": "3.7.0", "storage": "3.7.0"}))
+}
+
+/// kubespray reads this line, and refuses a version before 3.6.11.
+#[test]
+fn the_command_line_prints_the_reported_version() -> Result<()> {
+    for (flags, version) in [(&[][..], "3.7.5"), (&["--reported-version=3.6.5"], "3.6.5")] {
+        let printed = command::run(Command::new(Server::Weft.program()?).arg("--version").args(flags))?;
+        ensure!(printed.ok()?.starts_with(&format!("etcd Version: {version}\n")), "{printed}");
+    }
+    Ok(())
 }
 
 #[test]

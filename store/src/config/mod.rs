@@ -85,7 +85,7 @@ impl ConfigError {
 #[derive(Debug)]
 pub enum Invocation {
     Run(Box<Config>),
-    Version,
+    Version(EtcdVersion),
     Help,
 }
 
@@ -325,7 +325,7 @@ impl Config {
             Err(error) => return Err(error.into()),
         };
         if parsed.bool("version") {
-            return Ok(Invocation::Version);
+            return Ok(Invocation::Version(reported_version(&parsed)?));
         }
         if let Some(stray) = parsed.rest().first() {
             return Err(ConfigError::Stray(stray.clone()));

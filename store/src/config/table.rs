@@ -119,7 +119,7 @@ pub(super) const FLAGS: &[FlagRow] = &[
         "Time between progress notifications, for v3 watches that ask for them."),
     ("reported-version", Kind::Value, "", Full,
         "Version of etcd to report to clients, such as 3.6.5, if they \
-        refuse the one that --version prints. It does not change how requests are served."),
+        refuse the default. It does not change how requests are served."),
     ("mirror-overlay", Kind::Value, "", Full,
         "Key prefix of a flannel network to mirror between the v2 and v3 keyspaces."),
     ("cert-file", Kind::Value, "", Full, "Server certificate (PEM) for client connections."),

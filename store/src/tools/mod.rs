@@ -372,7 +372,7 @@ fn restore(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write
     env.retain(|name, _| RESTORE_VARIABLES.contains(&name.as_str()));
     let mut config = match config::file::load(&args.for_member, &env)? {
         Invocation::Run(config) => *config,
-        Invocation::Help | Invocation::Version => {
+        Invocation::Help | Invocation::Version(_) => {
             let about = "Create a member's data directory for a new cluster from a backup\n\n\
                 These member flags also apply: --name, --data-dir, --wal-dir, --initial-advertise-peer-urls, \
                 --initial-cluster and --initial-cluster-token.";

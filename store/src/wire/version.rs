@@ -10,10 +10,11 @@ pub struct EtcdVersion {
 }
 
 impl EtcdVersion {
-    /// The version whose API this store serves. kubeadm refuses an external etcd before 3.5.24. From 3.5.13
-    /// on, Kubernetes serves consistent reads from its cache, and relies on the answers to progress requests
-    /// of watches for that.
-    pub const DEFAULT: EtcdVersion = EtcdVersion { minor: 5, patch: 30 };
+    /// The newest release of etcd whose behaviour this store matches.
+    ///
+    /// kubeadm refuses an external etcd before 3.5.24. From 3.5.13 on, Kubernetes relies on the answers to
+    /// progress requests of watches. Below 3.6.11, kubespray fails or stops all members to migrate them.
+    pub const DEFAULT: EtcdVersion = EtcdVersion { minor: 7, patch: 5 };
 
     /// Parses a version such as `3.6.5`.
     pub fn parse(text: &str) -> Option<EtcdVersion> {
@@ -57,7 +58,7 @@ mod tests {
 
     #[test]
     fn only_a_complete_version_of_etcd_3_is_valid() {
-        assert_eq!(EtcdVersion::parse("3.5.30"), Some(EtcdVersion::DEFAULT));
+        assert_eq!(EtcdVersion::parse("3.7.5"), Some(EtcdVersion::DEFAULT));
         for invalid in ["", "3.6", "v3.6.5", "2.3.8", "3.6.5-rc.1", "3.6.5.1"] {
             assert_eq!(EtcdVersion::parse(invalid), None, "{invalid}");
         }
@@ -65,7 +66,8 @@ mod tests {
 
     #[test]
     fn the_body_has_the_fields_of_its_version() {
-        assert_eq!(EtcdVersion::DEFAULT.body(""), r#"{"etcdserver":"3.5.30","etcdcluster":"not_decided"}"#);
+        let older = EtcdVersion::parse("3.5.30").unwrap();
+        assert_eq!(older.body(""), r#"{"etcdserver":"3.5.30","etcdcluster":"not_decided"}"#);
         let newer = EtcdVersion::parse("3.6.5").unwrap();
         assert_eq!(
             newer.body(CLUSTER_VERSION),
