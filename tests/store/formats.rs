@@ -46,6 +46,10 @@ fn v3(endpoint: &MemberEndpoint<'_>, credentials: &[&str]) -> Result<Value> {
     };
     let mut keys = etcdctl(&["get", "", "--prefix"])?;
     let mut leases = etcdctl(&["lease", "list"])?;
+    // The order of the leases depends on their remaining time.
+    if let Some(leases) = leases["leases"].as_array_mut() {
+        leases.sort_by_key(|lease| lease["id"].as_i64());
+    }
     let revision = keys["header"]["revision"].take();
     Ok(json!({"revision": revision, "kvs": keys["kvs"].take(), "leases": leases["leases"].take()}))
 }

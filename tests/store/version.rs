@@ -1,4 +1,4 @@
-//! Tests the version that a member reports, and what clients of etcd 3.6 expect to find next to it.
+//! Tests the version that a member reports, and what clients of that version expect to find next to it.
 
 use std::process::Command;
 
@@ -11,6 +11,7 @@ use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{TIMEOUT, wait_for};
 
 use crate::metrics::metrics;
+use crate::tools::call;
 
 #[test]
 fn a_chosen_version_is_reported_everywhere_and_is_not_stored() -> Result<()> {
@@ -53,6 +54,19 @@ fn the_command_line_prints_the_reported_version() -> Result<()> {
         let printed = command::run(Command::new(Server::Weft.program()?).arg("--version").args(flags))?;
         ensure!(printed.ok()?.starts_with(&format!("etcd Version: {version}\n")), "{printed}");
     }
+    Ok(())
+}
+
+#[test]
+fn leases_are_listed_in_the_order_of_their_expiry() -> Result<()> {
+    let mut cluster = Cluster::standalone()?;
+    cluster.start()?;
+    let endpoint = cluster.members[0].endpoint();
+    for (id, ttl) in [(1, 9000), (2, 3000), (3, 6000)] {
+        call(&endpoint, "lease/grant", &json!({"ID": id, "TTL": ttl}))?;
+    }
+    let listed = call(&endpoint, "lease/leases", &json!({}))?;
+    ensure!(listed["leases"] == json!([{"ID": "2"}, {"ID": "3"}, {"ID": "1"}]), "{listed}");
     Ok(())
 }
 

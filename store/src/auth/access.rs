@@ -237,7 +237,7 @@ impl Rpc {
             | AccessLevel::Operator
             | AccessLevel::RootOfBoth => false,
             AccessLevel::KeyUser | AccessLevel::SelfOrRoot | AccessLevel::Root => {
-                !matches!(self.path, "/etcdserverpb.KV/Range" | "/etcdserverpb.Auth/AuthStatus")
+                self.path != "/etcdserverpb.KV/Range"
             }
         }
     }
@@ -287,7 +287,7 @@ pub static RPCS: &[Rpc] = &[
     stream("/etcdserverpb.Maintenance/Snapshot", &["/maintenance/snapshot"], AccessLevel::RootOfBoth),
     unary("/etcdserverpb.Auth/Authenticate", &["/auth/authenticate"], AccessLevel::Anybody)
         .also_for_workers(),
-    unary("/etcdserverpb.Auth/AuthStatus", &["/auth/status"], AccessLevel::Root),
+    unary("/etcdserverpb.Auth/AuthStatus", &["/auth/status"], AccessLevel::Anybody),
     unary("/etcdserverpb.Auth/AuthEnable", &["/auth/enable"], AccessLevel::UserManager),
     unary("/etcdserverpb.Auth/AuthDisable", &["/auth/disable"], AccessLevel::UserManager),
     unary("/etcdserverpb.Auth/UserAdd", &["/auth/user/add"], AccessLevel::UserManager),

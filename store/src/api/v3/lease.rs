@@ -213,7 +213,7 @@ pub(super) async fn time_to_live(
     Ok(LeaseTimeToLiveResponse { header, id: request.id, ttl, granted_ttl, keys })
 }
 
-/// Returns the IDs of all leases.
+/// Returns the IDs of all leases, in the order of their expiry as in etcd.
 pub(super) async fn leases(
     caller: &Caller,
     _request: LeaseLeasesRequest,
@@ -223,6 +223,6 @@ pub(super) async fn leases(
     let users = machine.keyspace.users();
     let leases = machine.keyspace.leases();
     leases.iter().try_for_each(|(id, _)| users.check_lease(&caller.user, KeyAccess::Read, id, leases))?;
-    let leases = leases.iter().map(|(id, _)| LeaseStatus { id }).collect();
+    let leases = leases.ids_by_expiry().map(|id| LeaseStatus { id }).collect();
     Ok(LeaseLeasesResponse { header: caller.header(machine.keyspace.revision()), leases })
 }

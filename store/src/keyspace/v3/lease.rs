@@ -154,6 +154,11 @@ impl V3Leases {
         self.by_id.iter().map(|(id, lease)| (*id, lease))
     }
 
+    /// Iterates over the IDs of all leases, beginning with the one that expires first.
+    pub fn ids_by_expiry(&self) -> impl Iterator<Item = i64> {
+        self.by_expiry.iter().map(|(_, id)| *id)
+    }
+
     /// Returns the earliest expiry time, in nanoseconds on the leader's clock.
     pub fn next_expiry(&self) -> Option<i64> {
         self.by_expiry.first().map(|(ends_ns, _)| *ends_ns)
