@@ -4,15 +4,15 @@ groups:
     rules:
       - alert: WeftNoMajority
         expr: >-
-          sum by (cluster) (etcd_server_has_leader{job="weft-store"} or 0 * up{job="weft-store"})
-          <= count by (cluster) (up{job="weft-store"}) / 2
+          sum by (cluster) (etcd_server_has_leader{job=~"weft-etcd|weft-store"} or 0 * up{job=~"weft-etcd|weft-store"})
+          <= count by (cluster) (up{job=~"weft-etcd|weft-store"}) / 2
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: The store has no quorum of members that report a leader.
           description: Containers stay connected, but the store accepts no writes. Run `cli cluster check`.
       - alert: WeftMemberDown
-        expr: (etcd_server_has_leader{job="weft-store"} or 0 * up{job="weft-store"}) == 0
+        expr: (etcd_server_has_leader{job=~"weft-etcd|weft-store"} or 0 * up{job=~"weft-etcd|weft-store"}) == 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -62,7 +62,7 @@ groups:
           summary: overlayd at {{ $labels.instance }} does not respond, or is not ready.
           description: The host does not apply changes from other hosts. Read `journalctl -u overlayd` there.
       - alert: WeftCrashLoop
-        expr: changes(process_start_time_seconds{job=~"weft-store|weft-overlayd"}[30m]) >= 4
+        expr: changes(process_start_time_seconds{job=~"weft-etcd|weft-store|weft-overlayd"}[30m]) >= 4
         labels: {severity: warning}
         annotations:
           summary: The daemon at {{ $labels.instance }} ({{ $labels.job }}) has restarted {{ $value }} times in 30 minutes.

@@ -127,10 +127,7 @@ fn names_after_workload(cluster: &mut Cluster<'_>, dir: &Path) -> Result<BTreeSe
 fn all_etcd_metrics_exist_except_the_documented_omissions() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let cluster = |server| Cluster::on_loopback(server, 3);
-    let mut ours = cluster(Server::Weft)?;
-    // The quota metric exists only if a quota is set.
-    ours.members.iter_mut().for_each(|member| member.push_flag("--quota-backend-bytes=2147483648"));
-    let ours = names_after_workload(&mut ours, dir.path())?;
+    let ours = names_after_workload(&mut cluster(Server::Weft)?, dir.path())?;
     let mut theirs = names_after_workload(&mut cluster(Server::Debian)?, dir.path())?;
     let mut newer = cluster(Server::Debian)?;
     let program = newer_etcd()?;

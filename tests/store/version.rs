@@ -71,6 +71,20 @@ fn leases_are_listed_in_the_order_of_their_expiry() -> Result<()> {
 }
 
 #[test]
+fn without_a_quota_the_free_space_limits_the_size() -> Result<()> {
+    let mut cluster = Cluster::standalone()?;
+    cluster.start()?;
+    let endpoint = cluster.members[0].endpoint();
+    wait_for("a measurement of the free space", TIMEOUT, || {
+        let status = call(&endpoint, "maintenance/status", &json!({}))?;
+        let bytes = |field: &str| status[field].as_str().and_then(|text| text.parse::<u64>().ok());
+        ensure!(bytes("dbSizeQuota") > bytes("dbSize"), "{status}");
+        ensure!(metrics(&endpoint)?.contains_key("etcd_server_quota_backend_bytes"));
+        Ok(())
+    })
+}
+
+#[test]
 fn there_is_no_downgrade_to_cancel() -> Result<()> {
     let mut cluster = Cluster::standalone()?;
     cluster.start()?;

@@ -15,6 +15,7 @@ use crate::config::{SlowThresholds, Url};
 use crate::consensus::replica::ProposalMemory;
 use crate::peers::PeerTable;
 use crate::shared::handle::MemberHandle;
+use crate::storage::checkpoint::space::LOW_SPACE;
 use crate::tls::TlsFiles;
 use crate::wire::v2::ApiError;
 
@@ -85,6 +86,16 @@ impl ApiContext {
     pub(super) fn has_authentication(&self) -> bool {
         let shared = self.handle.shared();
         shared.is_v2_auth_enabled() || shared.is_v3_auth_enabled()
+    }
+
+    /// Returns the size of the v3 keyspace at which writes are rejected. Without a quota, that is the size at
+    /// which the disk would be full, if the free space is known.
+    pub(super) fn keyspace_capacity(&self) -> Option<u64> {
+        let shared = self.handle.shared();
+        self.v3.quota_bytes.or_else(|| {
+            let free = (*shared.disk.free.lock())?;
+            Some(shared.keyspace_usage().size + free.saturating_sub(LOW_SPACE))
+        })
     }
 
     /// Calls [`Admission::reserve_write`] with this member's shared state.

@@ -27,11 +27,9 @@ pub(super) fn page(api: &ApiContext) -> String {
     let mut page = Page { text, prefix: "", gauges: &GAUGES };
     server(&mut page, shared, &shared.metrics);
     page.value("etcd_disk_wal_write_bytes_total", "Bytes written to the raft log.", wal_bytes);
-    // Omitted without a quota: with 0, dashboards would always show the quota as exceeded.
-    if let Some(quota) = api.v3.quota_bytes {
-        let help = "Quota of the v3 keyspace, in bytes.";
-        page.value("etcd_server_quota_backend_bytes", help, quota);
-    }
+    // etcd's alerts about growth compare the size with this metric, so they need it even without a quota.
+    let help = "The size of the v3 keyspace at which writes are rejected, in bytes.";
+    page.add("etcd_server_quota_backend_bytes", help, api.keyspace_capacity().map(|bytes| ("", bytes)));
     maintenance(&mut page, api);
     keyspaces(&mut page, shared);
     watches(&mut page, shared);

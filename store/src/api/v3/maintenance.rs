@@ -46,7 +46,7 @@ pub(super) async fn status(caller: &Caller, _request: StatusRequest) -> Result<S
         db_size: bytes(disk.size),
         db_size_in_use: bytes(disk.in_use),
         leader: leadership.leader,
-        db_size_quota: caller.api.v3.quota_bytes.map_or(0, bytes),
+        db_size_quota: caller.api.keyspace_capacity().map_or(0, bytes),
         raft_index: committed,
         raft_term: leadership.term,
         raft_applied_index: applied,

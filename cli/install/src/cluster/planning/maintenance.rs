@@ -168,7 +168,11 @@ pub(crate) fn prometheus_settings(hosts: &[(&Host, Option<&InspectedHost>)]) -> 
         files::MONITORING
     );
     for service in [Service::Store, Service::Overlayd] {
-        let _ = write!(text, "\n  - job_name: weft-{}\n    static_configs:", service.name());
+        // etcd's own rules select the jobs with `etcd` in their name. They count targets as one cluster only
+        // if no label other than `instance` differs.
+        let (job, label) =
+            if service == Service::Store { ("weft-etcd", "instance") } else { ("weft-overlayd", "host") };
+        let _ = write!(text, "\n  - job_name: {job}\n    static_configs:");
         for (host, machine) in hosts.iter().filter(|(host, _)| host.is_store || service == Service::Overlayd)
         {
             let port = if service == Service::Store {
@@ -178,7 +182,7 @@ pub(crate) fn prometheus_settings(hosts: &[(&Host, Option<&InspectedHost>)]) -> 
             };
             let _ = write!(
                 text,
-                "\n      - {{targets: ['{}:{port}'], labels: {{host: '{}'}}}}",
+                "\n      - {{targets: ['{}:{port}'], labels: {{{label}: '{}'}}}}",
                 if host.site.is_some() { host.address } else { host.reached_at() },
                 host.name
             );
