@@ -20,7 +20,6 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, Sleep, sleep_until};
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::admission::activity::Timeout;
@@ -135,9 +134,8 @@ impl ClientConnection {
     }
 
     async fn serve_tls(&mut self, socket: Socket, server_tls: ServerTls) -> Result<(), ConnectionEnd> {
-        let config = Arc::clone(&server_tls.config);
         // Boxed, so that the handshake's memory is freed afterwards.
-        let Some(stream) = Box::pin(self.tls_handshake(socket, config)).await? else { return Ok(()) };
+        let Some(stream) = Box::pin(self.tls_handshake(socket, &server_tls)).await? else { return Ok(()) };
         self.slot.state.activity.lock().end_handshake(now());
         let (_, session) = stream.get_ref();
         let presented = session.peer_certificates().and_then(<[_]>::first);
@@ -162,7 +160,7 @@ impl ClientConnection {
     async fn tls_handshake(
         &mut self,
         mut socket: Socket,
-        config: Arc<rustls::ServerConfig>,
+        server_tls: &ServerTls,
     ) -> Result<Option<Box<TlsStream<ClientStream>>>, ConnectionEnd> {
         let mut first = [0];
         let peeked = self.supervise(&mut pin!(socket.peek(&mut first))).await??;
@@ -173,7 +171,7 @@ impl ClientConnection {
             return Ok(None);
         }
         let io = ClientStream::new(socket, Arc::clone(&self.slot.state));
-        let handshake = with_notes(TlsAcceptor::from(config).accept(io).into_fallible());
+        let handshake = with_notes(server_tls.accept(io));
         match self.supervise(&mut pin!(handshake)).await? {
             (Ok(stream), _) => Ok(Some(Box::new(stream))),
             (Err((error, mut io)), notes) => {

@@ -4,6 +4,7 @@
 
 pub(crate) mod clients;
 mod guard;
+mod key_exchange;
 mod renewed;
 mod revoked;
 mod self_signed;
@@ -64,6 +65,8 @@ pub(crate) fn is_proxied(protocol: &[u8]) -> bool {
 #[derive(Debug)]
 pub struct TlsSide<C> {
     pub(crate) config: Arc<C>,
+    /// A listener's configuration for most clients: see [`key_exchange`]. For a dialer, it is `config`.
+    config_without_p384: Arc<C>,
     /// `None` if the other side is not verified.
     open: Option<Arc<OpenCertificates>>,
     /// `None` if this side presents no certificate.
@@ -85,6 +88,7 @@ impl<C> Clone for TlsSide<C> {
     fn clone(&self) -> Self {
         TlsSide {
             config: Arc::clone(&self.config),
+            config_without_p384: Arc::clone(&self.config_without_p384),
             open: self.open.clone(),
             own: self.own.clone(),
             tickets: self.tickets.clone(),
@@ -96,8 +100,10 @@ impl<C> Clone for TlsSide<C> {
 impl<C> TlsSide<C> {
     fn new(config: C, trust: Option<Arc<Trust>>, own: Option<Arc<OwnCertificate>>) -> Self {
         let open = trust.map(|trust| OpenCertificates::new(trust, own.clone()));
+        let config = Arc::new(config);
         TlsSide {
-            config: Arc::new(config),
+            config_without_p384: Arc::clone(&config),
+            config,
             open,
             own,
             tickets: None,
@@ -261,9 +267,6 @@ pub fn server_config(
     revoked: &Arc<RevocationList>,
 ) -> Result<Option<ServerTls>, FileError> {
     let (Some(cert), Some(key)) = (&tls.cert, &tls.key) else { return Ok(None) };
-    let builder = ServerConfig::builder_with_provider(provider(tls))
-        .with_protocol_versions(&versions(tls))
-        .expect("validated settings leave a cipher suite for an enabled TLS version");
     let requires_cert = tls.trusted_ca.is_some() && (mutual || tls.requires_client_cert());
     let trust = match &tls.trusted_ca {
         Some(ca) if requires_cert => {
@@ -282,25 +285,38 @@ pub fn server_config(
         }
         None => None,
     };
-    let builder = match trust.clone() {
-        Some(trust) => builder.with_client_cert_verifier(trust),
-        None => builder.with_no_client_auth(),
-    };
     let own = OwnCertificate::open(cert, key)?;
-    let mut config = builder.with_cert_resolver(Arc::<OwnCertificate>::clone(&own));
-    config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
-    if requires_cert {
-        // This cache would resume sessions whose certificate is no longer trusted.
-        config.session_storage = Arc::new(NoServerSessionStorage {});
-        config.send_tls13_tickets = 0;
-    }
     // Members keep their connections, so they gain nothing from resumption.
     let tickets = trust.clone().filter(|_| !mutual).map(|trust| Arc::new(SessionTickets::new(trust)));
-    if let Some(tickets) = tickets.clone() {
-        config.ticketer = tickets;
-        config.send_tls13_tickets = 1;
-    }
+
+    let build = |provider: Arc<CryptoProvider>| {
+        let builder = ServerConfig::builder_with_provider(provider)
+            .with_protocol_versions(&versions(tls))
+            .expect("validated settings leave a cipher suite for an enabled TLS version");
+        let builder = match trust.clone() {
+            Some(trust) => builder.with_client_cert_verifier(trust),
+            None => builder.with_no_client_auth(),
+        };
+        let mut config = builder.with_cert_resolver(Arc::<OwnCertificate>::clone(&own));
+        config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
+        if requires_cert {
+            // This cache would resume sessions whose certificate is no longer trusted.
+            config.session_storage = Arc::new(NoServerSessionStorage {});
+            config.send_tls13_tickets = 0;
+        }
+        if let Some(tickets) = tickets.clone() {
+            config.ticketer = tickets;
+            config.send_tls13_tickets = 1;
+        }
+        config
+    };
+    let config = build(provider(tls));
+    let mut without_p384 = Arc::unwrap_or_clone(provider(tls));
+    without_p384.kx_groups.retain(|group| group.name() != rustls::NamedGroup::secp384r1);
+    let config_without_p384 = Arc::new(build(Arc::new(without_p384)));
+
     Ok(Some(TlsSide {
+        config_without_p384,
         skip_san_verification: tls.skip_san_verification,
         authenticates_users: tls.cert_auth,
         tickets,

@@ -666,3 +666,36 @@ fn version_1_verifier_distinguishes_not_yet_valid_from_expired() {
         assert_eq!(version_1::verify(certificate.der(), std::slice::from_ref(ca.der()), &[], now), expected);
     }
 }
+
+#[tokio::test]
+async fn a_client_gets_the_group_that_it_prefers_without_a_second_hello() {
+    use rustls::crypto::aws_lc_rs::kx_group::{SECP256R1, SECP384R1, X25519, X25519MLKEM768};
+
+    let dir = files(&[("server", BOTH)]);
+    let settings = Tls { trusted_ca: None, ..tls(dir.path(), "server", false) };
+    let server = super::server_config(&settings, false, &[], &Arc::default()).unwrap().unwrap();
+    for kx_groups in [
+        vec![X25519, SECP256R1, SECP384R1],
+        vec![SECP256R1, SECP384R1],
+        vec![SECP384R1, X25519],
+        vec![X25519MLKEM768, X25519, SECP384R1],
+    ] {
+        let preferred = kx_groups[0].name();
+        let provider = CryptoProvider { kx_groups, ..Arc::unwrap_or_clone(pem::provider()) };
+        let client = ClientConfig::builder_with_provider(Arc::new(provider))
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(AnyCertificate::new()))
+            .with_no_client_auth();
+
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let connecting =
+            TlsConnector::from(Arc::new(client)).connect(server_name("127.0.0.1").unwrap(), near);
+        let (connected, _accepted) = tokio::join!(connecting, server.accept(far));
+        let connected = connected.unwrap();
+        let session = connected.get_ref().1;
+        assert_eq!(session.handshake_kind(), Some(HandshakeKind::Full), "{preferred:?}");
+        assert_eq!(session.negotiated_key_exchange_group().unwrap().name(), preferred);
+    }
+}

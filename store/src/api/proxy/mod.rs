@@ -24,7 +24,6 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::coop::unconstrained;
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsAcceptor;
 use weft_common::file::{self, Writers};
 use weft_common::url::socket_path;
 
@@ -257,7 +256,7 @@ async fn serve(
         }
         return;
     };
-    let handshake = TlsAcceptor::from(Arc::clone(&server_tls.config)).accept(socket);
+    let handshake = server_tls.accept(socket);
     let accepted = tokio::select! {
         accepted = timeout(HANDSHAKE_TIMEOUT, handshake) => accepted,
         () = drain.until_too_late() => return,
@@ -274,7 +273,7 @@ async fn serve(
                 send_and_close(&mut stream, NO_ENDPOINTS_RESPONSE).await;
             }
         }
-        Ok(Err(error)) => {
+        Ok(Err((error, _))) => {
             let why = tls::describe_client(&error);
             if let Some(Admitted { held_back }) = should_log(&why) {
                 tracing::info!(why, held_back, "TLS handshake with a client failed");
