@@ -269,6 +269,15 @@ async fn restart() -> Result<()> {
     }
 }
 
+/// Restarts Docker if it runs, and starts the containers that were running. Returns those that have failed.
+pub(super) async fn restart_if_running() -> Result<Vec<String>> {
+    let Some(docker) = inspect().await.filter(|docker| docker.is_running) else { return Ok(Vec::new()) };
+    let running = RunningContainers::snapshot().await.context("Docker")?;
+    stop_if_live_restore(&docker, &running).await;
+    restart().await?;
+    Ok(running.restore().await)
+}
+
 /// Gives Docker's unit the host's subnet, divided according to `new_settings` if given. With
 /// `should_restart`, restarts Docker, and rolls back if that fails.
 pub(super) async fn configure(should_restart: bool, new_settings: Option<&str>) -> Result<PartialFailures> {

@@ -63,6 +63,8 @@ use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
 };
 
+use self::adoption::{cutover, existing_store, undo};
+
 /// How long to wait for an earlier command to release the lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -97,6 +99,8 @@ enum HostCommand {
         #[arg(last = true)]
         arguments: Vec<String>,
     },
+    /// Complete a change between etcd and the store if `cli cluster adopt` is lost
+    Cutover,
     /// Install from a file created by `cli cluster pack`
     Unpack {
         /// File created by `cli cluster pack`
@@ -115,7 +119,7 @@ async fn run_async(args: &HostArgs, planner: &dyn Planner) -> Result<Exit> {
     let temporary = match &args.command {
         HostCommand::Serve { temporary } => *temporary,
         HostCommand::Unpack { .. } => true,
-        HostCommand::Projects | HostCommand::Compose { .. } => false,
+        HostCommand::Projects | HostCommand::Compose { .. } | HostCommand::Cutover => false,
     };
     if temporary {
         std::fs::remove_file(std::env::current_exe()?)?;
@@ -128,6 +132,7 @@ async fn run_async(args: &HostArgs, planner: &dyn Planner) -> Result<Exit> {
         HostCommand::Compose { project, service, revision, arguments } => {
             projects::exec_compose(project, service, revision, arguments).await
         }
+        HostCommand::Cutover => Box::pin(cutover::watch()).await,
         HostCommand::Unpack { file, offset } => unpack::unpack(file, *offset, planner).await,
     }
 }
@@ -211,6 +216,7 @@ async fn try_lock(path: &Path, timeout: Duration) -> Result<Option<Flock<File>>>
 }
 
 /// Executes one request. `input` supplies the file contents that follow a write request.
+#[allow(clippy::too_many_lines, reason = "each request has one arm")]
 async fn handle_request(
     request: Request,
     input: &mut Input,
@@ -289,12 +295,27 @@ async fn handle_request(
         }
         Request::ListSnapshots(call) => call.respond(Restic::new(&call.repository, &call.project)?.list()?),
         Request::FindDaemons(call) => call.respond(adoption::daemons::find().await?),
-        Request::ReadExistingStore(call) => call.respond(adoption::existing_store::read(&call.member).await?),
-        Request::BackUpExistingStore(call) => {
-            call.respond(shown(Some(adoption::existing_store::back_up(&call.member).await?)))
+        Request::ReadExistingStore(call) => {
+            call.respond(existing_store::read(&call.member, &call.prefix).await?)
         }
-        Request::PrepareAdoption(call) => call.respond(adoption::undo::prepare(&call.daemons).await?),
+        Request::BackUpExistingStore(call) => {
+            call.respond(shown(Some(existing_store::back_up(&call.member).await?)))
+        }
+        Request::ReleaseStore(call) => {
+            call.respond(existing_store::release(&call.member, &call.prefix, &call.addresses).await?)
+        }
+        Request::PrepareAdoption(call) => call.respond(undo::prepare(&call.daemons).await?),
         Request::SwitchDaemon(call) => call.respond(Box::pin(adoption::switch::run(&call.switch)).await?),
+        Request::RestoreDaemon(call) => call.respond(Box::pin(undo::restore_on_request(call.service)).await?),
+        Request::ForgetAdoption(call) => call.respond(undo::forget()?),
+        Request::PrepareCutover(call) => {
+            call.respond(Box::pin(cutover::prepare(&call.plan, call.switch.as_deref())).await?)
+        }
+        Request::LeadCutover(call) => call.respond(Box::pin(cutover::obey(&call.id, &call.order)).await?),
+        Request::ReadExcerpt(call) => call.respond(cutover::read(&call.id, call.excerpt).await?),
+        Request::WriteChunk(call) => {
+            call.respond(cutover::receive(&call.id, call.offset, &call.chunk).await?)
+        }
         Request::OpenPorts(call) => call.respond(firewall::open(call.firewall, &call.openings).await?),
         Request::ClosePorts(call) => call.respond(firewall::close(|_| true).await?),
         Request::RemoveRules(call) => call.respond(firewall::close(|rule| call.rules.contains(rule)).await?),

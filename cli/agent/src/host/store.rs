@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, bail};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use cli_common::{
     backup::{backup_file, rotation},
-    hosts,
+    hosts::{self, Roster},
     member::{MEMBER_REQUEST_TIMEOUT, first_responder, range, roster_at},
     protection,
     run::{self, Output},
@@ -107,10 +107,17 @@ pub(super) async fn keep_backup_with(store: &Client) -> Result<PathBuf> {
 /// Reads the roster (the host list), the network configuration and the status of each member. Without a
 /// quorum, falls back to local reads and omits the network configuration.
 pub(super) async fn read(endpoints: Vec<String>) -> Result<StoreState> {
-    read_with(&client(endpoints)?).await
+    read_with(&client(endpoints)?, None).await
 }
 
-pub(super) async fn read_with(cluster: &Client) -> Result<StoreState> {
+/// Returns the network's prefix according to the roster in this response.
+fn prefix_in(roster: &pb::RangeResponse) -> String {
+    let roster = roster.kvs.first().and_then(|found| Roster::parse(str::from_utf8(&found.value).ok()?).ok());
+    roster.unwrap_or_default().choices.prefix().to_owned()
+}
+
+/// Works like [`read`]. `prefix` overrides the network's prefix in the roster.
+pub(super) async fn read_with(cluster: &Client, prefix: Option<&str>) -> Result<StoreState> {
     let (has_quorum, (store, roster)) = match first_responder(cluster, false).await {
         Ok(answer) => (true, answer),
         Err(_) => (false, first_responder(cluster, true).await?),
@@ -126,14 +133,16 @@ pub(super) async fn read_with(cluster: &Client) -> Result<StoreState> {
         ..StoreState::default()
     };
     if has_quorum {
-        let network = search::find(&store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
-        state.network = node_if_found(network.keys.get(files::CONFIG_KEY).await)?.and_then(|node| node.value);
+        let prefix = prefix.map_or_else(|| prefix_in(&roster), str::to_owned);
+        let network = search::find(&store, &prefix, EtcdApi::Auto).await?;
+        let config = network.keys.get(&format!("{}/config", network.prefix)).await;
+        state.network = node_if_found(config)?.and_then(|node| node.value);
         state.network_before =
             store.range(range(files::ROLLBACK_KEY, false)).await?.kvs.first().map(|found| text(&found.value));
         let (acknowledged, _) = network.keys.value(&acknowledged_key(&network.prefix)).await?;
         state.acknowledged = Acknowledgements::parse(&acknowledged.unwrap_or_default());
-        state.services = services::store::read(&store, hosts::NETWORK_PREFIX).await?;
-        state.drains = Some(published::read_drains(&store, hosts::NETWORK_PREFIX).await?);
+        state.services = services::store::read(&store, &prefix).await?;
+        state.drains = Some(published::read_drains(&store, &prefix).await?);
         state.is_network_v2 = state.network.is_some() && matches!(network.keys, Keys::V2(_));
     }
     Ok(state)
@@ -218,32 +227,35 @@ impl Backup {
 /// Applies a change to the store. Returns `false` if the change's precondition does not hold.
 pub(super) async fn change(endpoints: Vec<String>, change: StoreChange) -> Result<bool> {
     let cluster = client(endpoints)?;
-    let (store, _) = first_responder(&cluster, false).await.context("the store is not accepting writes")?;
+    let (store, roster) =
+        first_responder(&cluster, false).await.context("the store is not accepting writes")?;
+    let prefix = prefix_in(&roster);
+    let config_key = format!("{prefix}/config");
     match change {
         StoreChange::Roster { json, revision } => return put_if(&store, hosts::KEY, json, revision).await,
-        StoreChange::Network { config } => return put_if(&store, files::CONFIG_KEY, config, 0).await,
+        StoreChange::Network { config } => return put_if(&store, &config_key, config, 0).await,
         StoreChange::ReplaceNetwork { from, to, ends } => {
-            let keys = search::find(&store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?.keys;
-            let stored = keys.get(files::CONFIG_KEY).await?.node.unwrap_or_default();
+            let keys = search::find(&store, &prefix, EtcdApi::Auto).await?.keys;
+            let stored = keys.get(&config_key).await?.node.unwrap_or_default();
             if stored.value.as_ref() != Some(&to) {
                 if stored.value != Some(from) {
                     return Ok(false);
                 }
-                keys.put(files::CONFIG_KEY, to, None, Condition::Unchanged(stored.modified_index)).await?;
+                keys.put(&config_key, to, None, Condition::Unchanged(stored.modified_index)).await?;
             }
-            protection::acknowledge(&store, hosts::NETWORK_PREFIX, &ends).await?;
+            protection::acknowledge(&store, &prefix, &ends).await?;
         }
         StoreChange::KeepAcknowledgements { acknowledged } => {
-            protection::update(&store, hosts::NETWORK_PREFIX, |stored| stored.merge(&acknowledged)).await?;
+            protection::update(&store, &prefix, |stored| stored.merge(&acknowledged)).await?;
         }
         StoreChange::KeepServices { services, is_own_backup, drains } => {
             if let Some(drains) = drains {
-                published::write_drains(&store, hosts::NETWORK_PREFIX, &drains).await?;
+                published::write_drains(&store, &prefix, &drains).await?;
             }
 
-            let restored = services::store::read(&store, hosts::NETWORK_PREFIX).await?;
+            let restored = services::store::read(&store, &prefix).await?;
             let wanted = services.after_restore(&restored, is_own_backup);
-            return Ok(services::store::replace(&store, hosts::NETWORK_PREFIX, &restored, &wanted).await?);
+            return Ok(services::store::replace(&store, &prefix, &restored, &wanted).await?);
         }
         StoreChange::NetworkBefore { json: Some(json) } => {
             return put_if(&store, files::ROLLBACK_KEY, json, 0).await;
@@ -273,10 +285,10 @@ pub(super) async fn change(endpoints: Vec<String>, change: StoreChange) -> Resul
             let Some(member) = found else { return Ok(false) };
             store.member_update(MemberUpdateRequest { id: member.id, peer_ur_ls: vec![to] }).await?;
         }
-        StoreChange::MoveLeases { from, to } => move_leases(&store, from, to).await?,
+        StoreChange::MoveLeases { from, to } => move_leases(&store, &prefix, from, to).await?,
         StoreChange::Revoke { revocations } => revoke(&store, &revocations).await?,
         StoreChange::DeleteLeases { address, certificates } => {
-            delete_leases(&store, address, &certificates).await?;
+            delete_leases(&store, &prefix, address, &certificates).await?;
         }
     }
     Ok(true)
@@ -324,8 +336,8 @@ fn node_if_found(response: Result<store_client::Response, ClientError>) -> Resul
 
 /// Moves a host's newest subnet lease from the address `from` to `to`, so that overlayd, which finds its
 /// lease by address, keeps its subnet. All other leases with either address are deleted.
-async fn move_leases(store: &Client, from: IpAddr, to: IpAddr) -> Result<()> {
-    let network = search::find(store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
+async fn move_leases(store: &Client, prefix: &str, from: IpAddr, to: IpAddr) -> Result<()> {
+    let network = search::find(store, prefix, EtcdApi::Auto).await?;
     let leases = network.keys.leases(&network.prefix).await?.leases;
     let has_address =
         |lease: &Lease, address| lease.value.lost_address().unwrap_or(lease.value.public_ip) == address;
@@ -353,8 +365,13 @@ async fn move_leases(store: &Client, from: IpAddr, to: IpAddr) -> Result<()> {
 }
 
 /// Deletes a host's DNS records, subnet leases and reports.
-async fn delete_leases(store: &Client, address: IpAddr, certificates: &[Revocation]) -> Result<()> {
-    let network = search::find(store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
+pub(super) async fn delete_leases(
+    store: &Client,
+    prefix: &str,
+    address: IpAddr,
+    certificates: &[Revocation],
+) -> Result<()> {
+    let network = search::find(store, prefix, EtcdApi::Auto).await?;
     let list = async |dir: String| {
         anyhow::Ok(node_if_found(network.keys.list(&dir, false).await)?.unwrap_or_default().nodes)
     };

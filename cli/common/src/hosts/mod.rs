@@ -25,7 +25,7 @@ pub use self::{
         Host, STORES, add_stores, choose_stores, default_store_count, is_destination, is_name, line, parse,
         parse_lenient, print, unknown,
     },
-    roster::{Choices, ClientFile, Entry, LeavingHost, Roster},
+    roster::{Choices, ClientFile, Entry, LeavingHost, NETWORK_PREFIX, Roster},
 };
 
 /// Each host's copy of the inventory. It exists only on hosts installed by `cli cluster`.
@@ -34,10 +34,23 @@ pub const FILE: &str = "/etc/weft/hosts";
 pub const LIST: &str = "weft.hosts";
 /// The v3 key of the roster. Worker hosts may read it.
 pub const KEY: &str = "/weft/hosts";
-/// The store prefix of the network that `cli cluster` configures.
-pub const NETWORK_PREFIX: &str = "/coreos.com/network";
 /// The timeout for reading the roster, which only supplies host names for the output.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The start of the comment in [`LIST`] that names the network's store prefix, unless that is the usual one.
+const PREFIX_COMMENT: &str = "# Prefix of the cluster's network:";
+
+/// Returns the prefix that the text of an inventory names.
+pub fn prefix_in(list: &str) -> Option<&str> {
+    list.lines().find_map(|line| line.trim().strip_prefix(PREFIX_COMMENT)).map(str::trim)
+}
+
+/// Returns the text of an inventory that names this prefix.
+pub fn with_prefix(list: &str, prefix: Option<&str>) -> String {
+    let comment = prefix.map(|prefix| format!("{PREFIX_COMMENT} {prefix}"));
+    let others = list.lines().filter(|line| prefix_in(line).is_none());
+    comment.as_deref().into_iter().chain(others).flat_map(|line| [line, "\n"]).collect()
+}
 
 /// Returns the client URL of the member at `address`.
 pub fn client_url(address: Ipv4Addr) -> String {
@@ -68,10 +81,12 @@ pub async fn read_roster(store: &Client) -> Option<Roster> {
 /// Returns the hosts of the cluster that this store belongs to. The list is empty if `prefix` is not that
 /// cluster's network, or if the cluster was installed manually. No quorum is needed.
 pub async fn read_cluster_hosts(store: &Client, prefix: &str) -> Vec<Host> {
-    if prefix.trim_end_matches('/') != NETWORK_PREFIX {
+    let stored = read_roster(store).await;
+    let own_prefix = stored.as_ref().map_or(NETWORK_PREFIX, |roster| roster.choices.prefix());
+    if prefix.trim_end_matches('/') != own_prefix {
         return Vec::new();
     }
-    if let Some(roster) = read_roster(store).await {
+    if let Some(roster) = stored {
         return roster.list();
     }
     // Fall back to the files: either an earlier release created the cluster without a roster, or the store

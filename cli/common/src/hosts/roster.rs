@@ -16,6 +16,11 @@ const FORMAT: u32 = 1;
 /// The version of a roster with hosts behind NAT. Releases up to 0.4.0 would drop their sites, and give them
 /// members.
 const FORMAT_WITH_SITES: u32 = 2;
+/// The version of a roster whose network has its own prefix. Releases up to 0.8.0 would drop that, and create
+/// a second network.
+const FORMAT_WITH_PREFIX: u32 = 3;
+/// The store prefix of the network that `cli cluster` configures.
+pub const NETWORK_PREFIX: &str = "/coreos.com/network";
 
 /// The hosts of a cluster. A command updates it by compare-and-swap before it changes any host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,9 +50,17 @@ pub struct Choices {
     /// Whether the operator has declined encryption although a host has a public address.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub declines_encryption: bool,
+    /// The store prefix of an adopted network, if that is not the usual one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub network_prefix: Option<String>,
 }
 
 impl Choices {
+    /// Returns the store prefix of the cluster's network.
+    pub fn prefix(&self) -> &str {
+        self.network_prefix.as_deref().unwrap_or(NETWORK_PREFIX)
+    }
+
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
@@ -134,7 +147,7 @@ impl Roster {
         }
         let Format { format } = serde_json::from_str(json)?;
         ensure!(
-            [FORMAT, FORMAT_WITH_SITES].contains(&format),
+            [FORMAT, FORMAT_WITH_SITES, FORMAT_WITH_PREFIX].contains(&format),
             "it has the format {format} of a later release: run the `cli` of that release"
         );
         let Stored::<Self> { roster, .. } = serde_json::from_str(json)?;
@@ -142,7 +155,13 @@ impl Roster {
     }
 
     pub fn to_json(&self) -> String {
-        let format = if self.has_sites() { FORMAT_WITH_SITES } else { FORMAT };
+        let format = if self.choices.network_prefix.is_some() {
+            FORMAT_WITH_PREFIX
+        } else if self.has_sites() {
+            FORMAT_WITH_SITES
+        } else {
+            FORMAT
+        };
         serde_json::to_string(&Stored { format, roster: self }).unwrap_or_default()
     }
 
@@ -163,6 +182,10 @@ impl Roster {
         if let Some(name) = self.unrevoked.iter().find(|name| !is_name(name)) {
             bail!("{name:?} is not a valid host name");
         }
+        let prefix = self.choices.prefix();
+        let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-".contains(letter);
+        ensure!(prefix.chars().all(is_plain), "{prefix:?} is not a valid prefix of a network");
+
         let hosts = self.list();
         for (at, host) in hosts.iter().enumerate() {
             if let Some(other) = host.find_duplicate(&hosts[..at]) {
@@ -233,7 +256,7 @@ mod tests {
         let json = roster.to_json();
         assert_eq!(Roster::parse(&json).unwrap(), roster);
         for (from, to, why) in [
-            ("\"format\":1", "\"format\":3", "of a later release"),
+            ("\"format\":1", "\"format\":4", "of a later release"),
             ("\"web2\"", "\"../x\"", "is not a valid host name"),
             ("\"web2\"", "\"web1\"", "has the name or the address of web1 (10.0.0.1)"),
             ("\"ssh\":\"10.0.0.2\"", "\"ssh\":\"-oProxyCommand=x\"", "is not allowed in a list"),

@@ -46,15 +46,16 @@ It connects with the system's ssh, as root or with sudo, and installs the binari
 Exit codes: 0 done, or nothing to do; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing was \
     changed")]
     Up(UpArgs),
-    /// Take over a running cluster that was installed by hand
+    /// Replace a running etcd and flannel, or take over a cluster that was installed by hand
     #[command(after_help = "\
 Examples:
   cli cluster adopt --ca ~/weft-ssl root@192.168.31.63 root@192.168.31.65 root@192.168.31.66
+  cli cluster adopt --undo
 
-Name all hosts that run store or overlayd. The command keeps the CA, the members, the keys, the network \
-config and the hosts' subnets, and moves the daemons to Weft's own units, one at a time. It refuses rather \
-than drop a setting. If it is interrupted, run it again. `cli help adoption` says how to return to the old \
-units.
+Name all hosts that run etcd, flanneld, store or overlayd. The command keeps the CA, the keys, the network \
+config and the hosts' subnets, and moves the daemons to Weft's own units. etcd's members change all at once, \
+and run again by themselves if the store does not start. It refuses rather than drop a setting. If it is \
+interrupted, run it again. See `cli help migration` and `cli help adoption`.
 
 Containers keep running. `cli deploy` also needs one restart of Docker: add --restart-docker, now or to a \
 later `cli cluster up`.
@@ -447,6 +448,9 @@ pub(crate) struct AdoptArgs {
     /// these rules current
     #[arg(long)]
     pub(crate) open_ports: bool,
+    /// Return to the old units, such as those of etcd and flanneld, with the store's current keys
+    #[arg(long, conflicts_with = "open_ports")]
+    pub(crate) undo: bool,
 }
 
 #[derive(Debug, Args)]

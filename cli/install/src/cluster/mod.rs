@@ -45,7 +45,7 @@ use self::{
     authority::CaDirs,
     commands::{
         adopt, backup, check, client, down, pack, purge, renew, restore, selection,
-        selection::InventorySnapshot, up, upgrade,
+        selection::InventorySnapshot, undo_adoption, up, upgrade,
     },
     planning::layout::Departure,
     remote::Remote,
@@ -108,6 +108,9 @@ async fn run_command<R: Remote>(command: &ClusterCommand, session: &Session<'_, 
         ClusterCommand::Remove { change, name, accepted } => {
             session.screen.shortfalls.accept(accepted);
             up::run(session, change, None, Some(Departure { name, is_replaced: false })).await
+        }
+        ClusterCommand::Adopt(args) if args.undo => {
+            Box::pin(undo_adoption::run(session, &args.maintenance.consent)).await
         }
         ClusterCommand::Adopt(args) => Box::pin(adopt::run(session, args)).await,
         ClusterCommand::Check(_) => check::run(session).await,

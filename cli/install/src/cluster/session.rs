@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, bail};
 use cli_common::{
     exit::Exit,
-    hosts::{self, Fingerprints, Host, KnownClusters, locate::Inventory},
+    hosts::{self, Fingerprints, Host, KnownClusters, Roster, locate::Inventory},
     output, replace,
 };
 use cli_protocol::cluster::{files, wire::PartialFailures};
@@ -148,10 +148,25 @@ impl<'a, R> Session<'a, R> {
             return Ok(());
         }
         let path = &self.inventory.path;
-        let text = self.fingerprints().written_into(&hosts::print(list));
+        let old = weft_common::text::read(path).unwrap_or_default();
+        let text = hosts::with_prefix(&hosts::print(list), hosts::prefix_in(&old));
+        let text = self.fingerprints().written_into(&text);
         hosts::parse(&text).map_err(|why| anyhow!("{} was not updated: {why}", path.display()))?;
         let written = if list.is_empty() { fs::remove_file(path) } else { replace::replace(path, &text) };
         written.with_context(|| path.display().to_string())
+    }
+
+    /// Notes the prefix of the roster's network in `weft.hosts`, for the commands that run on this machine.
+    pub(crate) fn write_prefix(&self, roster: &Roster) -> Result<()> {
+        let path = &self.inventory.path;
+        let prefix = roster.choices.network_prefix.as_deref();
+        match weft_common::text::read(path) {
+            Ok(text) if hosts::prefix_in(&text) != prefix => {
+                replace::replace(path, &hosts::with_prefix(&text, prefix))
+                    .with_context(|| path.display().to_string())
+            }
+            Ok(_) | Err(_) => Ok(()),
+        }
     }
 
     /// Drops the problems that `--ignore` names. Returns whether any remain.

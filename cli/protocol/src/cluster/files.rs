@@ -74,6 +74,8 @@ pub const WATCHED: [(Service, &[&str]); 2] = [
 ];
 /// The setting by which overlayd finds the store.
 pub const ENDPOINTS: &str = "FLANNELD_ETCD_ENDPOINTS";
+/// The setting by which overlayd finds its network in the store.
+pub const PREFIX: &str = "FLANNELD_ETCD_PREFIX";
 /// With this variable, overlayd reserves its subnet, so that Docker can start after an outage of any length.
 pub const RESERVE_SUBNET: &str = "FLANNELD_RESERVE_SUBNET";
 /// The certificates of a host with a member.

@@ -1,12 +1,15 @@
 //! The requests that `cli cluster` sends to `cli host serve`, each with the type of its response.
 
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, time::Duration};
 
 use cli_common::{known_clients::MemberTable, run::Output};
 use overlay_api::containers::Name;
 
 use super::{
-    adoption::{Daemon, ExistingStore, Installation, Switch},
+    adoption::{
+        Daemon, ExistingStore, Installation, Switch,
+        cutover::{Excerpt, Order, Plan, Progress},
+    },
     clients::{ClientState, Files, Registration},
     store_wire::{StoreChange, StoreState},
     wire::{
@@ -115,13 +118,27 @@ requests! {
     /// Finds the running daemons and their settings, under any unit.
     FindDaemons -> Installation;
     /// Reads the store through this member of the host, with a certificate that the host already has.
-    ReadExistingStore { member: Daemon } -> ExistingStore;
+    ReadExistingStore { member: Daemon, prefix: String } -> ExistingStore;
     /// Works like `KeepBackup`, with the same certificate as `ReadExistingStore`.
     BackUpExistingStore { member: Daemon } -> OptionalLine;
-    /// Writes the scripts that undo the adoption of these daemons.
+    /// Deletes the keys of `cli cluster` and the leases of these addresses, with that certificate too.
+    ReleaseStore { member: Daemon, prefix: String, addresses: Vec<IpAddr> } -> ();
+    /// Records the units and files of these daemons, so that the adoption can be undone.
     PrepareAdoption { daemons: Vec<Daemon> } -> ();
     /// Moves a daemon to its packaged unit, and waits until it is ready. Undoes that if it fails.
     SwitchDaemon { switch: Switch } -> ();
+    /// Returns a service to its unit and files from before the adoption.
+    RestoreDaemon { service: Service } -> PartialFailures;
+    /// Deletes the records of an adoption that has been undone.
+    ForgetAdoption -> ();
+    /// Stages a cutover and rehearses it. `switch` has the store's files, if that is the new member.
+    PrepareCutover { plan: Plan, switch: Option<Box<Switch>> } -> ();
+    /// Gives the host an order for the cutover `id`.
+    LeadCutover { id: String, order: Order } -> Progress;
+    /// Reads a part of the stopped member's data. Returns base64, unless there is no such part.
+    ReadExcerpt { id: String, excerpt: Excerpt } -> Option<String>;
+    /// Stores a chunk of the newest member's backup, which is in base64.
+    WriteChunk { id: String, offset: u64, chunk: String } -> ();
 }
 
 impl Protocol for Request {
@@ -137,12 +154,15 @@ impl Protocol for Request {
             | Self::DeleteSecrets(_)
             | Self::Purge(_) => 9 * STEP_TIMEOUT,
             // Allow time for a daemon to stop and start twice.
-            Self::SwitchDaemon(_) => 6 * STEP_TIMEOUT,
+            Self::SwitchDaemon(_) | Self::RestoreDaemon(_) => 6 * STEP_TIMEOUT,
             // Each host needs its own rules, and ufw can take a second for each.
             Self::OpenPorts(_) | Self::ClosePorts(_) | Self::RemoveRules(_) => 5 * STEP_TIMEOUT,
             Self::SaveBackup(_)
             | Self::KeepBackup(_)
             | Self::BackUpExistingStore(_)
+            | Self::PrepareCutover(_)
+            | Self::LeadCutover(_)
+            | Self::ReadExcerpt(_)
             | Self::OpenBackup(_)
             | Self::StageBackup(_)
             | Self::StartBackups(_) => BACKUP_TIMEOUT + STEP_TIMEOUT,

@@ -1,15 +1,14 @@
-//! Finds the store member and the overlayd that run on this host, under any unit. Their settings come from
-//! their processes, which works with every release and however the operator has supplied them.
+//! Finds the member and the overlay daemon that run on this host, under any unit. They may be Weft's, or etcd
+//! and flanneld. Their settings come from their processes, however the operator has supplied them.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use cli_common::run::SUBPROCESS_TIMEOUT;
 use cli_protocol::cluster::{
     adoption::{DROP_IN_NAME, Daemon, Installation, OwnUnit, flags, units::UnitText},
     files,
@@ -17,90 +16,27 @@ use cli_protocol::cluster::{
     wire::Service,
 };
 use overlay_api::wire::env::{sibling_file, variables};
-use tokio::{process::Command, time::timeout};
 
-use super::switch;
-use crate::host::{
-    aside, docker,
-    system::{port_owner, read_trimmed},
-    unit::{Unit, service_of_cgroup},
+use super::{
+    cutover,
+    process::{self, Process},
+    switch, undo,
 };
-
-/// The units that run only a part of overlayd.
-const PARTIAL_OVERLAYD_UNITS: [&str; 2] = ["overlayd-names", "overlayd-filter"];
-
-/// A process in the host's network namespace, by its directory in /proc.
-struct Process(PathBuf);
-
-impl Process {
-    fn all() -> Result<Vec<Self>> {
-        let own_network = fs::read_link("/proc/self/ns/net")?;
-        let is_on_host =
-            |dir: &PathBuf| fs::read_link(dir.join("ns/net")).is_ok_and(|net| net == own_network);
-        Ok(fs::read_dir("/proc")?.flatten().map(|entry| entry.path()).filter(is_on_host).map(Self).collect())
-    }
-
-    fn text(&self, file: &str) -> String {
-        String::from_utf8_lossy(&fs::read(self.0.join(file)).unwrap_or_default()).into_owned()
-    }
-
-    fn name(&self) -> String {
-        self.text("comm").trim().to_owned()
-    }
-
-    /// Returns whether a daemon has just forked this process, in order to run another program.
-    fn is_fork(&self) -> bool {
-        let status = self.text("status");
-        let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"));
-        parent.is_none_or(|parent| Self(Path::new("/proc").join(parent.trim())).name() == self.name())
-    }
-
-    /// Returns the name of the systemd service whose cgroup has the process.
-    fn unit(&self) -> Option<String> {
-        service_of_cgroup(&self.text("cgroup"))
-    }
-
-    fn arguments(&self) -> Vec<String> {
-        self.text("cmdline").split_terminator('\0').skip(1).map(str::to_owned).collect()
-    }
-
-    fn environment(&self) -> BTreeMap<String, String> {
-        let text = self.text("environ");
-        let pairs = text.split('\0').filter_map(|variable| variable.split_once('='));
-        pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
-    }
-
-    /// Resolves a path in the daemon's settings.
-    fn resolve(&self, path: &str) -> Result<PathBuf> {
-        Ok(fs::read_link(self.0.join("cwd"))?.join(path))
-    }
-
-    /// Returns the release of Weft that the process runs, or `None` if it runs another program.
-    async fn version(&self, service: Service) -> Result<Option<String>> {
-        // The binary's owner must not gain root, so it runs as the process's user. That user may not follow
-        // the link `exe` of a process with capabilities, but can execute a file that is already open.
-        let owner = fs::metadata(&self.0)?;
-        let mut command = Command::new("/proc/self/fd/0");
-        command.stdin(fs::File::open(self.0.join("exe"))?).uid(owner.uid()).gid(owner.gid());
-
-        // flanneld prints its version in the same form as overlayd, but rejects `-reserve-subnet`.
-        let (arguments, prefix) = match service {
-            Service::Store => (&["--version"][..], "Git SHA: weft-store-"),
-            Service::Overlayd => (&["-reserve-subnet", "-version"][..], "v"),
-        };
-        let output =
-            timeout(SUBPROCESS_TIMEOUT, command.args(arguments).env_clear().kill_on_drop(true).output());
-        let output = output.await.context("it does not print its version")??;
-
-        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        let version = text.lines().find_map(|line| line.strip_prefix(prefix)?.split([' ', '+']).next());
-        Ok(version.filter(|_| output.status.success()).map(str::to_owned))
-    }
-}
+use crate::host::{
+    aside, docker, projects,
+    system::{port_owner, read_trimmed},
+    unit::Unit,
+};
 
 /// Inspects the daemons of this host.
 pub(in crate::host) async fn find() -> Result<Installation> {
-    let mut installation = Installation { unfinished: switch::unfinished()?, ..Installation::default() };
+    let mut installation = Installation {
+        unfinished: switch::unfinished()?,
+        cutover: cutover::progress()?,
+        ways_back: undo::ways_back()?,
+        has_projects: !projects::departure::deployed_projects().is_empty(),
+        ..Installation::default()
+    };
     let peer_port_owner = port_owner(PEER, &[]);
 
     for process in Process::all()? {
@@ -109,10 +45,9 @@ pub(in crate::host) async fn find() -> Result<Installation> {
             continue;
         }
 
-        let is_partial = process.unit().is_some_and(|unit| PARTIAL_OVERLAYD_UNITS.contains(&unit.as_str()));
         let service = if Some(&name) == peer_port_owner.as_ref() {
             Service::Store
-        } else if (name.contains("overlayd") || name.contains("flanneld")) && !is_partial {
+        } else if process.is_overlay_daemon() {
             Service::Overlayd
         } else {
             continue;
@@ -146,8 +81,11 @@ async fn inspect(process: &Process, service: Service) -> Result<Daemon> {
     ensure!(process.0.ends_with(unit.get("MainPID")) && unit.get("Transient") != "yes", NO_UNIT);
 
     let version = process.version(service).await?;
-    let version = version
-        .context("it is not Weft's binary, or is older than 0.7.0: replace it, as in `cli help migration`")?;
+    let (version, is_foreign) = version.context("it is neither etcd, flanneld nor one of Weft's binaries")?;
+    if is_foreign {
+        flags::check_foreign_version(service, &version)?;
+        ensure!(name != service.name(), "its unit has the name of Weft's {name}.service: rename it");
+    }
 
     let (own_unit, mut flags) = if name == service.name() {
         (None, flags_of_packaged_unit(process, service, &unit)?)
@@ -157,37 +95,26 @@ async fn inspect(process: &Process, service: Service) -> Result<Daemon> {
     };
 
     // The agent reads these files from another working directory.
-    for flag in ["trusted-ca-file", "peer-cert-file", "peer-key-file", "kubeconfig-file"] {
+    for flag in process::FILE_FLAGS {
         if let Some(path) = flags.get_mut(flag).filter(|path| !path.is_empty()) {
             *path = process.resolve(path)?.display().to_string();
         }
     }
 
-    let (ca_flags, certificate_flag) = match service {
-        Service::Store => (&["trusted-ca-file", "peer-trusted-ca-file"][..], "cert-file"),
-        Service::Overlayd => (&["etcd-cafile"][..], "etcd-certfile"),
-    };
-    let path_of = |flag: &str| {
-        let missing =
-            || format!("it has no --{flag}, and `cli cluster` needs TLS: see `cli help manual-install`");
-        process.resolve(flags.get(flag).with_context(missing)?)
-    };
-    let certificates_in = |flag: &str| {
-        let path = path_of(flag)?;
-        let read = || only_certificates(&fs::read(&path)?);
-        read().with_context(|| path.display().to_string())
-    };
-    let authorities = ca_flags.iter().map(|flag| certificates_in(flag)).collect::<Result<_>>()?;
-    let certificate = certificates_in(certificate_flag)?;
-    let ca_key = Some(path_of(ca_flags[0])?.with_file_name("ca-key.pem")).filter(|key| key.exists());
+    let (authorities, certificate) = process::certificates(service, &flags, str::to_owned)?;
+    let ca = flags.get(process::ca_flags(service)[0]);
+    let ca_key = ca.map(|ca| Path::new(ca).with_file_name("ca-key.pem")).filter(|key| key.exists());
 
     let (state_dir, network_config) = match service {
-        Service::Store => (data_to_move(process, &flags)?, None),
+        Service::Store => (data_to_move(process, &flags, is_foreign)?, None),
         Service::Overlayd => overlayd_state(process, &flags)?,
     };
     let shown = |path: PathBuf| path.display().to_string();
     let daemon = Daemon {
         service,
+        is_foreign,
+        program: process.program()?,
+        clients: if service == Service::Store { process::clients_of(2379) } else { BTreeSet::new() },
         own_unit,
         version,
         flags,
@@ -200,14 +127,6 @@ async fn inspect(process: &Process, service: Service) -> Result<Daemon> {
 
     daemon.kubeconfig_to_copy().map(switch::read_kubeconfig).transpose()?;
     Ok(daemon)
-}
-
-/// Returns the certificates in a PEM file. The file may also have a private key, which must not leave the
-/// host.
-pub(in crate::host) fn only_certificates(file: &[u8]) -> Result<String> {
-    let mut blocks = pem::parse_many(file)?;
-    blocks.retain(|block| block.tag() == "CERTIFICATE");
-    Ok(pem::encode_many_config(&blocks, pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF)))
 }
 
 fn cannot_carry_over(unit: &str, settings: &[String]) -> anyhow::Error {
@@ -276,7 +195,11 @@ fn flags_of_own_unit(
 }
 
 /// Returns the member's data directory, unless it is also the one of the packaged unit.
-fn data_to_move(process: &Process, flags: &BTreeMap<String, String>) -> Result<Option<PathBuf>> {
+fn data_to_move(
+    process: &Process,
+    flags: &BTreeMap<String, String>,
+    is_etcd: bool,
+) -> Result<Option<PathBuf>> {
     let default = format!("{}.etcd", flags.get("name").map_or("default", String::as_str));
     let data = process.resolve(flags.get("data-dir").unwrap_or(&default))?;
     let data = data.canonicalize().with_context(|| data.display().to_string())?;
@@ -285,6 +208,7 @@ fn data_to_move(process: &Process, flags: &BTreeMap<String, String>) -> Result<O
 
     let old = fs::metadata(&data)?;
     if fs::metadata(packaged).is_ok_and(|new| (new.dev(), new.ino()) == (old.dev(), old.ino())) {
+        ensure!(!is_etcd, "its data is in {}, which the store needs for itself: move it", files::DATA);
         return Ok(None);
     }
     ensure!(aside::has_data(&data), "its data is not in {shown}");
@@ -293,9 +217,11 @@ fn data_to_move(process: &Process, flags: &BTreeMap<String, String>) -> Result<O
     // Copying would take long, and would move the data off the disk that was chosen for it.
     let target = packaged.ancestors().find_map(|dir| fs::metadata(dir).ok()).context(files::DATA)?;
     if target.dev() != old.dev() {
+        // etcd keeps its own directory.
+        let source = if is_etcd { format!("{shown}/weft") } else { shown.to_string() };
         bail!(
-            "its data is on another file system than {0}. Mount it there too, now and in /etc/fstab: mkdir \
-             -p {0} && mount --bind {shown} {0}",
+            "its data is on another file system than {0}. Mount that there too, now and in /etc/fstab: mkdir \
+             -p {source} {0} && mount --bind {source} {0}",
             files::DATA
         );
     }
@@ -314,17 +240,4 @@ fn overlayd_state(
 
     let config = fs::read_to_string(sibling_file(&dir.join("subnet.env"), "config.json")).ok();
     Ok((Some(dir).filter(|dir| dir != Path::new(flags::OVERLAYD_STATE)), config))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn private_key_beside_a_certificate_stays_on_the_host() -> Result<()> {
-        let block = |kind| format!("-----BEGIN {kind}-----\nAAAA\n-----END {kind}-----\n");
-        let pem = [block("PRIVATE KEY"), block("CERTIFICATE"), block("EC PRIVATE KEY")].concat();
-        assert_eq!(only_certificates(pem.as_bytes())?, block("CERTIFICATE"));
-        Ok(())
-    }
 }

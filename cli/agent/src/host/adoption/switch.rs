@@ -5,7 +5,6 @@
 
 use std::{
     fs::{self, DirBuilder, File},
-    io,
     os::unix::fs::{DirBuilderExt as _, MetadataExt as _},
     path::Path,
 };
@@ -13,55 +12,44 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::{replace::write_durably, run::stdout};
 use cli_protocol::cluster::{
-    adoption::{self, Switch, flags::OVERLAYD_STATE},
+    adoption::{self, Daemon, Switch, flags::OVERLAYD_STATE},
     files,
     wire::{STEP_TIMEOUT, Service},
 };
 use overlay_api::wire::env::Previous;
 
-use super::undo;
+use super::{
+    read_json,
+    undo::{self, UNFINISHED},
+    write, write_json,
+};
 use crate::host::{
     aside, docker,
     services::{self, systemctl},
     system::{self, read_trimmed},
 };
 
-/// The file that holds the request while it is carried out.
-pub(super) const UNFINISHED: &str = "/etc/weft/adoption/unfinished.json";
-
 pub(super) fn unfinished() -> Result<Option<Switch>> {
-    match fs::read(UNFINISHED) {
-        Ok(json) => serde_json::from_slice(&json).context(UNFINISHED),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).context(UNFINISHED),
-    }
+    read_json(UNFINISHED)
 }
 
 /// Switches the daemon, and waits until it is ready. If that fails, the daemon returns to its old unit.
 pub(in crate::host) async fn run(switch: &Switch) -> Result<()> {
-    let script = undo::script(switch.daemon.service);
-    ensure!(Path::new(&script).exists(), "{script} is missing: run the same command again");
-    write(UNFINISHED, 0o600, &serde_json::to_string(switch)?)?;
+    let Daemon { service, is_foreign, .. } = switch.daemon;
+    ensure!(!is_foreign || service != Service::Store, "etcd cannot be replaced on one host alone");
+    ensure!(undo::is_prepared(service)?, "its old settings are not recorded: run the same command again");
+    write_json(UNFINISHED, switch)?;
 
     let Err(error) = apply(switch).await else { return system::remove(UNFINISHED) };
-    match stdout(&["sh", &script], STEP_TIMEOUT).await {
-        Ok(_) => bail!("{error:#}. It runs with its old unit and settings again"),
-        Err(undo_error) => {
-            bail!("{error:#}. The return to its old unit has failed ({undo_error:#}): sh {script}")
-        }
+    let unit = switch.daemon.unit();
+    match Box::pin(undo::restore(service)).await {
+        Ok(_) => bail!("{error:#}. {unit}.service runs with its old settings again"),
+        Err(undo_error) => bail!("{error:#}. The return to {unit}.service has failed too: {undo_error:#}"),
     }
 }
 
-async fn apply(Switch { daemon, settings, ca, certificates }: &Switch) -> Result<()> {
-    let service = daemon.service;
-    let subnet = || Previous::parse(&read_trimmed(files::SUBNET_ENV)).subnet;
-    let old_subnet = subnet();
-
-    if let Some(unit) = &daemon.own_unit {
-        write(&adoption::drop_in(&unit.name), 0o644, &retiring_drop_in(&unit.name, service))?;
-        systemctl(&["daemon-reload"]).await?;
-    }
-
+/// Gives the packaged unit its settings and certificates.
+pub(super) async fn install_files(Switch { daemon, settings, ca, certificates }: &Switch) -> Result<()> {
     write(files::CA, 0o644, ca)?;
     for (name, pem) in certificates {
         install_certificate(name, pem)?;
@@ -71,15 +59,31 @@ async fn apply(Switch { daemon, settings, ca, certificates }: &Switch) -> Result
         // With an older systemd, overlayd runs as root, and this user may not exist.
         stdout(&["chown", "weft-overlay", adoption::KUBECONFIG], STEP_TIMEOUT).await.ok();
     }
-    write(files::env_file(service), 0o640, settings)?;
+    write(files::env_file(daemon.service), 0o640, settings)
+}
+
+async fn apply(switch: &Switch) -> Result<()> {
+    let daemon = &switch.daemon;
+    let service = daemon.service;
+    let subnet = || Previous::parse(&read_trimmed(files::SUBNET_ENV)).subnet;
+    let old_subnet = subnet();
+
+    if let Some(unit) = &daemon.own_unit {
+        write(&adoption::drop_in(&unit.name), 0o644, &disabling_drop_in(&unit.name, service))?;
+        systemctl(&["daemon-reload"]).await?;
+    }
+    install_files(switch).await?;
     if service == Service::Overlayd {
         docker::take_over().await?;
     }
 
     // Docker and an API server may require the old unit, and must keep running.
-    let old_unit = daemon.own_unit.as_ref().map_or(service.name(), |unit| &unit.name);
     if daemon.own_unit.is_some() || daemon.state_dir.is_some() {
-        systemctl(&["stop", "--job-mode=ignore-dependencies", old_unit]).await?;
+        systemctl(&["stop", "--job-mode=ignore-dependencies", daemon.unit()]).await?;
+    }
+    if let Some(unit) = &daemon.own_unit {
+        // Enabling the packaged unit reloads systemd.
+        retire(&unit.name, service)?;
     }
     match service {
         Service::Store => take_data(daemon.state_dir.as_deref()).await?,
@@ -99,13 +103,9 @@ pub(super) fn read_kubeconfig(path: &str) -> Result<String> {
     overlay_kube::self_contained(Path::new(path)).with_context(|| format!("the kubeconfig {path}"))
 }
 
-fn write(path: &str, mode: u32, text: &str) -> Result<()> {
-    write_durably(Path::new(path), mode, text.as_bytes()).with_context(|| path.to_owned())
-}
-
 /// Returns the drop-in that keeps an old unit from starting. Disabling the unit would not stop another one
 /// from starting it, and masking it would fail the units that require it.
-fn retiring_drop_in(unit: &str, service: Service) -> String {
+fn disabling_drop_in(unit: &str, service: Service) -> String {
     format!(
         "# `cli cluster adopt` has replaced this unit with {new}.service. See `cli help adoption`.\n\
          [Unit]\nConditionPathExists=!{path}\n\
@@ -113,6 +113,17 @@ fn retiring_drop_in(unit: &str, service: Service) -> String {
         new = service.name(),
         path = adoption::drop_in(unit)
     )
+}
+
+/// Keeps a stopped unit from starting, and makes `systemctl` refuse it. A runbook that restarts or stops it
+/// would otherwise succeed without any effect.
+pub(super) fn retire(unit: &str, successor: Service) -> Result<()> {
+    let text = format!(
+        "{}Description=Replaced by {}.service\nRefuseManualStart=yes\nRefuseManualStop=yes\n",
+        disabling_drop_in(unit, successor),
+        successor.name()
+    );
+    write(&adoption::drop_in(unit), 0o644, &text)
 }
 
 fn install_certificate(name: &str, pem: &str) -> Result<()> {

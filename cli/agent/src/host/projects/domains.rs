@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fs::File, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result};
-use cli_common::hosts::NETWORK_PREFIX;
+use cli_common::connect::own_cluster::own_prefix;
 use cli_protocol::projects::{
     Container, State,
     ingress::{Authority, ISSUER, OwnCertificate, PROXY_LABEL, Settings, Status},
@@ -84,7 +84,7 @@ pub(super) async fn sync(docker: &Docker<'_>) -> Result<()> {
     let files = Files::of_host();
     let Some(settings) = files.settings()? else { return Ok(()) };
     let routes =
-        registry::with_timeout(store::read(&registry::connect().await?, NETWORK_PREFIX)).await?.routes();
+        registry::with_timeout(store::read(&registry::connect().await?, own_prefix())).await?.routes();
     files.set_routes(&settings, &routes)?;
     files.delete_damaged(&settings.authority, &routes)?;
     if !files.is_issuer_outdated() {

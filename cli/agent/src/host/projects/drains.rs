@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use cli_common::hosts::NETWORK_PREFIX;
+use cli_common::connect::own_cluster::own_prefix;
 use cli_protocol::{
     cluster::files::SUBNET_ENV,
     projects::{Choices, Hold},
@@ -55,7 +55,7 @@ fn own_lease() -> Result<LeaseName> {
 
 async fn change(change: impl Fn(&mut Drain)) -> Result<()> {
     let (store, lease) = (connect().await?, own_lease()?);
-    with_timeout(published::change_drain(&store, NETWORK_PREFIX, &lease, change)).await
+    with_timeout(published::change_drain(&store, own_prefix(), &lease, change)).await
 }
 
 /// Reports whether this host's clients can still choose the replicas with these addresses.
@@ -111,7 +111,7 @@ impl Drains {
         is_drained: bool,
     ) -> Result<()> {
         let (store, lease) = (connect().await?, own_lease()?);
-        let dir = format!("{}{lease}/", records::dir(NETWORK_PREFIX));
+        let dir = format!("{}{lease}/", records::dir(own_prefix()));
         let short = short_id(id)?;
 
         let deadline = Instant::now() + PUBLISH_TIMEOUT;

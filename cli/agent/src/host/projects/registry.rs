@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fs, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use cli_common::{hosts::NETWORK_PREFIX, member::first_responder};
+use cli_common::{connect::own_cluster::own_prefix, member::first_responder};
 use cli_diagnose::containers::service::Snapshot;
 use cli_protocol::{
     cluster::files,
@@ -62,7 +62,7 @@ pub(super) async fn read() -> Result<ClusterState> {
 
     let roster = roster.kvs.first().map(|found| String::from_utf8_lossy(&found.value).into_owned());
     let registry = if has_quorum {
-        with_timeout(store::read(&member, NETWORK_PREFIX)).await?
+        with_timeout(store::read(&member, own_prefix())).await?
     } else {
         Registry::default()
     };
@@ -83,11 +83,11 @@ pub(super) async fn change(change: RegistryChange) -> Result<()> {
         }
         RegistryChange::Activate { service, container } => activate(&client, &service, &container).await,
         RegistryChange::Publish { closed, opened, is_dry_run } => {
-            let network = with_timeout(search::find(&client, NETWORK_PREFIX, EtcdApi::Auto)).await?;
-            let snapshot = with_timeout(Snapshot::read(&client, &network.keys, NETWORK_PREFIX)).await?;
+            let network = with_timeout(search::find(&client, own_prefix(), EtcdApi::Auto)).await?;
+            let snapshot = with_timeout(Snapshot::read(&client, &network.keys, own_prefix())).await?;
             let change = |registry: &mut Registry| publish(registry, &snapshot, &closed, &opened);
             if is_dry_run {
-                return change(&mut with_timeout(store::read(&client, NETWORK_PREFIX)).await?);
+                return change(&mut with_timeout(store::read(&client, own_prefix())).await?);
             }
             update(&client, change).await
         }
@@ -105,18 +105,18 @@ pub(super) async fn change(change: RegistryChange) -> Result<()> {
             let is_removed = |name: &Name| {
                 removed.iter().any(|other| other == name || other.as_str() == project_of(name.as_str()))
             };
-            with_timeout(published::forget(&client, NETWORK_PREFIX, is_removed)).await
+            with_timeout(published::forget(&client, own_prefix(), is_removed)).await
         }
     }
 }
 
 async fn read_pool(client: &Client) -> Result<Pool> {
-    let network = search::find(client, NETWORK_PREFIX, EtcdApi::Auto).await?;
-    let (config, _) = network.keys.value(files::CONFIG_KEY).await?;
+    let network = search::find(client, own_prefix(), EtcdApi::Auto).await?;
+    let (config, _) = network.keys.value(&format!("{}/config", network.prefix)).await?;
     let config = NetworkConfig::parse(&config.unwrap_or_default())
         .context("the network config is invalid: see `cli health`")?;
-    let leases = network.keys.leases(NETWORK_PREFIX).await?.leases;
-    let published = published::read(client, NETWORK_PREFIX).await?;
+    let leases = network.keys.leases(own_prefix()).await?.leases;
+    let published = published::read(client, own_prefix()).await?;
     Ok(Pool::new(&config, obstacles(&leases, &published.service_hosts)))
 }
 
@@ -176,7 +176,7 @@ fn record(registry: &mut Registry, project: &Name, deployment: &Deployment, remo
 async fn activate(client: &Client, service: &Name, container: &str) -> Result<()> {
     let deadline = Instant::now() + PUBLISH_TIMEOUT;
     let instance = loop {
-        let published = with_timeout(published::read(client, NETWORK_PREFIX)).await?;
+        let published = with_timeout(published::read(client, own_prefix())).await?;
         let found = published.hosts.iter().find_map(|host| {
             let record = host
                 .list
@@ -210,10 +210,10 @@ async fn activate(client: &Client, service: &Name, container: &str) -> Result<()
 async fn update(client: &Client, change: impl Fn(&mut Registry) -> Result<()>) -> Result<()> {
     with_timeout(async {
         loop {
-            let stored = store::read(client, NETWORK_PREFIX).await?;
+            let stored = store::read(client, own_prefix()).await?;
             let mut wanted = stored.clone();
             change(&mut wanted)?;
-            if store::replace(client, NETWORK_PREFIX, &stored, &wanted).await? {
+            if store::replace(client, own_prefix(), &stored, &wanted).await? {
                 return anyhow::Ok(());
             }
         }

@@ -26,7 +26,7 @@ use weft_common::file::{self, Writers};
 
 pub(super) use self::api_server::repoint;
 use self::readers::Readers;
-use super::adoption::daemons::only_certificates;
+use super::adoption::process::only_certificates;
 
 /// The extended attribute with a file's access control list.
 const ACL: &str = "system.posix_acl_access";

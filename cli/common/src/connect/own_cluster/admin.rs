@@ -51,6 +51,8 @@ pub struct Access {
     /// The CA certificate, the client certificate and its key. Empty if the command has its own or they could
     /// not be created.
     files: Vec<PemFile>,
+    /// The network's prefix, if that is not the usual one.
+    prefix: Option<String>,
 }
 
 impl Access {
@@ -60,14 +62,14 @@ impl Access {
         let stores = listed.iter().filter(|host| host.is_store);
         let endpoints: Vec<String> = stores.map(|host| hosts::client_url(host.reached_at())).collect();
         ensure!(!endpoints.is_empty(), "it names no host with a store: `cli cluster up` rewrites it");
-        Ok(Self { endpoints, files: Vec::new() })
+        Ok(Self { endpoints, files: Vec::new(), prefix: hosts::prefix_in(inventory).map(str::to_owned) })
     }
 
     /// Connects to the store's port, and issues a certificate that the store accepts.
     pub async fn with_certificate(inventory: &str) -> Result<Self> {
-        let mut endpoints = Self::without_files(inventory)?.endpoints;
+        let Self { mut endpoints, prefix, .. } = Self::without_files(inventory)?;
         let files = log_in(&mut endpoints, &Fingerprints::read(inventory), SystemTime::now().into()).await?;
-        Ok(Self { endpoints, files })
+        Ok(Self { endpoints, files, prefix })
     }
 
     /// Returns whether every endpoint completes a TLS handshake with this machine.
@@ -107,13 +109,19 @@ pub(super) fn settings(has_files: bool) -> Result<Option<Vec<String>>> {
         let _ = INVENTORY_ACCESS.set(inventory.and_then(|inventory| open(&inventory, has_files)));
     }
 
-    let Some(Some(Access { endpoints, files })) = INVENTORY_ACCESS.get() else { return Ok(None) };
+    let Some(Some(Access { endpoints, files, .. })) = INVENTORY_ACCESS.get() else { return Ok(None) };
     Ok(Some([endpoints.join(",")].into_iter().chain(files.iter().map(|file| file.path.clone())).collect()))
 }
 
 /// Returns whether this command took its endpoints from `weft.hosts`.
 pub fn is_found() -> bool {
     matches!(INVENTORY_ACCESS.get(), Some(Some(_)))
+}
+
+/// Returns the network's prefix, if this command took its endpoints from `weft.hosts`.
+pub(super) fn prefix() -> Option<&'static str> {
+    let access = INVENTORY_ACCESS.get()?.as_ref()?;
+    Some(access.prefix.as_deref().unwrap_or(hosts::NETWORK_PREFIX))
 }
 
 /// Returns whether `path` is one of the in-memory files created for this command.

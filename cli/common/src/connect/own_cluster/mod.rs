@@ -10,6 +10,7 @@ mod local;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;
+use std::sync::LazyLock;
 
 use overlay_api::wire::env::variables;
 use pki::cluster::file_names;
@@ -67,6 +68,17 @@ pub fn has_endpoints() -> bool {
 /// Returns whether this machine belongs to a cluster that was installed with `cli cluster`.
 pub fn is_managed() -> bool {
     Path::new(crate::hosts::FILE).exists() || uses_inventory_file()
+}
+
+/// Returns the store prefix of the network of the cluster that [`is_managed`].
+pub fn own_prefix() -> &'static str {
+    static OF_HOST: LazyLock<String> = LazyLock::new(|| {
+        let settings = weft_common::text::read_lossy(Path::new(SETTINGS).join("overlayd.env"));
+        let prefix = variables(&settings.unwrap_or_default()).remove("FLANNELD_ETCD_PREFIX");
+        let prefix = prefix.as_deref().filter(|prefix| !prefix.is_empty());
+        prefix.unwrap_or(crate::hosts::NETWORK_PREFIX).trim_end_matches('/').to_owned()
+    });
+    admin::prefix().unwrap_or_else(|| OF_HOST.as_str())
 }
 
 /// Returns whether variables name the CA, a certificate and its key.

@@ -4,14 +4,22 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
-use cli_common::hosts;
+use cli_common::hosts::{self, Host};
 use cli_protocol::cluster::{
-    adoption::{RECORD, Switch, staged_key},
+    adoption::{
+        RECORD, Switch,
+        cutover::{Engine, Plan},
+        staged_key,
+    },
     files, requests,
     wire::{OptionalLine, Service},
 };
 
-use super::{certificates, cluster::Cluster};
+use super::{
+    certificates,
+    cluster::Cluster,
+    cutover::{self, Part},
+};
 use crate::cluster::{
     authority::Authority,
     planning::{
@@ -40,9 +48,13 @@ impl Step<'_> {
             Self::Switch { host, switch, restricts } => {
                 cluster.switch(host, switch, *restricts, authority).await?
             }
+            Self::Cutover(members) => cluster.replace_etcd(members, authority).await?,
             Self::Record(hosts) => cluster.record_adoption(hosts).await?,
             // The next plan finds the hosts in the inventory.
-            Self::PlanRemainingWork(_) => cluster.session.write_inventory(&cluster.layout.inventory())?,
+            Self::PlanRemainingWork(_) => {
+                cluster.session.write_inventory(&cluster.layout.inventory())?;
+                cluster.session.write_prefix(&cluster.layout.roster)?;
+            }
         }
         ensure!(cluster.unfinished.is_empty(), UNFINISHED);
         Ok(())
@@ -55,6 +67,40 @@ async fn back_up(remote: &impl Remote, Candidate { machine, installation }: &Can
     let saved = remote.request(machine, requests::BackUpExistingStore { member }).await;
     let OptionalLine(file) = saved.context("the store's keys cannot be saved")?;
     Ok(file.unwrap_or_default())
+}
+
+impl PlannedSwitch {
+    /// Issues the certificates of this switch, for keys that the host generates.
+    async fn sign(
+        &self,
+        remote: &impl Remote,
+        host: &AdoptedHost,
+        target: &Target,
+        all: &[Host],
+        restricts: bool,
+        authority: &Authority,
+    ) -> Result<Switch> {
+        let identity = certificates::identity(target, all, restricts);
+        let mut certificates = BTreeMap::new();
+        for name in &self.certificates {
+            let request = target.request(remote, requests::Key { path: staged_key(name).into() }).await?;
+            let names = &host.record.server_names;
+            let signed = authority.sign_with_names(name, &target.host, &identity, names, &request)?;
+            certificates.insert((*name).to_owned(), signed);
+        }
+
+        let Self { daemon, settings, .. } = self.clone();
+        Ok(Switch { daemon, settings, ca: authority.pem.clone(), certificates })
+    }
+}
+
+/// Updates a target whose host has installed the certificates of a switch.
+fn note_certificates(target: &mut Target, switch: Switch) {
+    for (name, pem) in switch.certificates {
+        let [path, _] = files::certificate(&name);
+        target.machine.facts.weft.files.insert(path, pem);
+    }
+    target.credentials = Credentials::new(&target.machine, &TrustedCas::new(&switch.ca));
 }
 
 impl<R: Remote> Cluster<'_, R> {
@@ -86,24 +132,9 @@ impl<R: Remote> Cluster<'_, R> {
         self.screen.progress(&format!("{name}: {}", service.name()));
 
         let switch = async |target: &mut Target| {
-            let identity = certificates::identity(target, &all, restricts);
-            let mut certificates = BTreeMap::new();
-            for name in &planned.certificates {
-                let request = target.request(remote, requests::Key { path: staged_key(name).into() }).await?;
-                let names = &host.record.server_names;
-                let signed = authority.sign_with_names(name, &target.host, &identity, names, &request)?;
-                certificates.insert((*name).to_owned(), signed);
-            }
-
-            let PlannedSwitch { daemon, settings, .. } = planned.clone();
-            let switch = Switch { daemon, settings, ca: authority.pem.clone(), certificates };
+            let switch = planned.sign(remote, host, target, &all, restricts, authority).await?;
             target.request(remote, requests::SwitchDaemon { switch: switch.clone() }).await?;
-
-            for (name, pem) in switch.certificates {
-                let [path, _] = files::certificate(&name);
-                target.machine.facts.weft.files.insert(path, pem);
-            }
-            target.credentials = Credentials::new(&target.machine, &TrustedCas::new(&authority.pem));
+            note_certificates(target, switch);
             Ok(())
         };
         self.for_each_target(|target| target.id == host.id, switch).await?;
@@ -114,6 +145,40 @@ impl<R: Remote> Cluster<'_, R> {
             Service::Overlayd => "The host has kept its subnet".to_owned(),
         };
         self.screen.step(&format!("{name}: {}.service runs. {status}", service.name()));
+        Ok(())
+    }
+
+    async fn replace_etcd(
+        &mut self,
+        members: &[(&AdoptedHost, &PlannedSwitch)],
+        authority: &Authority,
+    ) -> Result<()> {
+        let all = self.roster.list();
+        let mut switches = Vec::new();
+        for &(host, planned) in members {
+            let index = self.targets.iter().position(|target| target.id == host.id).context(UNFINISHED)?;
+            let target = &self.targets[index];
+            let signed = planned.sign(self.remote, host, target, &all, false, authority).await;
+            switches.push((index, signed.with_context(|| target.host.name.clone())?));
+        }
+
+        let id = cutover::new_id(self.session);
+        let address = |index: usize| self.targets[index].host.reached_at();
+        let names =
+            switches.iter().map(|(index, switch)| (switch.daemon.member_name().to_owned(), address(*index)));
+        let names: Vec<_> = names.collect();
+        let parts = switches.iter().map(|(index, switch)| {
+            let (etcd, members) = (switch.daemon.clone(), names.clone());
+            let plan = Plan { id: id.clone(), to: Engine::Store, etcd, address: address(*index), members };
+            Part { machine: &self.targets[*index].machine, plan, switch: Some(switch.clone()) }
+        });
+        cutover::run(self.session, &parts.collect::<Vec<_>>()).await?;
+
+        for (index, switch) in switches {
+            note_certificates(&mut self.targets[index], switch);
+        }
+        let status = self.wait_for_store().await?;
+        self.screen.step(&status);
         Ok(())
     }
 

@@ -200,6 +200,7 @@ pub(crate) fn settings(
         machine.file(files::OVERLAYD_ENV).unwrap_or(include_str!("../../../../../packaging/overlayd.env"));
     let mut variables = vec![(files::ENDPOINTS, files::endpoints(all_hosts))];
     variables.extend(tunnel::settings(host, &machine.facts));
+    variables.extend(changes.prefix.clone().map(|prefix| (files::PREFIX, prefix)));
     variables.extend(changes.dns.clone());
     variables.extend(machine.cni_setting());
     variables.extend(changes.discovery.as_ref().map(Discovery::variable));

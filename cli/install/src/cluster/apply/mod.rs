@@ -7,6 +7,7 @@ mod adoption;
 mod certificates;
 mod clients;
 pub(super) mod cluster;
+pub(super) mod cutover;
 mod direct_routing;
 pub(super) mod host;
 pub(super) mod members;

@@ -88,7 +88,10 @@ impl Step {
                 }
             }
             Self::RecordRoster => cluster.record_roster().await?,
-            Self::WriteInventory => session.write_inventory(&layout.inventory())?,
+            Self::WriteInventory => {
+                session.write_inventory(&layout.inventory())?;
+                session.write_prefix(&layout.roster)?;
+            }
             Self::StartMembers(hosts) => session.screen.step(&cluster.start_members(hosts).await?),
             Self::RemoveHosts => results.removed = cluster.remove_leavers().await?,
             Self::MoveAside(hosts) => cluster.move_stale_files_aside(hosts).await?,

@@ -8,16 +8,20 @@ use std::{fmt::Write as _, net::Ipv4Addr};
 
 use anyhow::{Context as _, Result};
 use cli_common::{exit::Exit, hosts::Host, output::with_causes};
-use cli_protocol::cluster::{adoption::ExistingStore, requests, wire::Service};
+use cli_protocol::cluster::{
+    adoption::{ExistingStore, Stage},
+    requests,
+    wire::Service,
+};
 use cli_ssh::finding::Finding;
 use futures_util::future::join_all;
 
 use super::{
-    clients, survey,
+    clients, survey, undo_adoption,
     up::{self, PlanRequest},
 };
 use crate::cluster::{
-    apply::cluster::Cluster,
+    apply::{cluster::Cluster, cutover::Cutover},
     args::{AdoptArgs, ConsentArgs},
     authority::Authority,
     planning::{
@@ -38,11 +42,11 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &AdoptArgs) -
     let (survey, candidates) = Box::pin(inspect(session, consent)).await?;
     let count = candidates.len();
 
-    require_none(session, count, &adoption::reported_obstacles(&candidates))?;
+    require_none(session, count, adoption::reported_obstacles(&candidates))?;
     let found = read_store(session.remote, &candidates).await;
-    let (store, through) = found.map_err(|finding| refuse(session, count, &[finding]))?;
+    let (store, through) = found.map_err(|finding| refuse(session, count, vec![finding]))?;
     let planned = adoption::plan(survey, &candidates, &store, &session.seed);
-    let (adoption, mut layout) = planned.map_err(|findings| refuse(session, count, &findings))?;
+    let (adoption, mut layout) = planned.map_err(|findings| refuse(session, count, findings))?;
 
     let network = NetworkOptions::default();
     let desired = DesiredChange {
@@ -57,7 +61,8 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &AdoptArgs) -
         return Box::pin(complete(session, consent, layout, false)).await;
     }
     layout.findings.retain(|finding| !adoption.resolves(finding));
-    session.accept_findings(count, layout.findings.clone())?;
+    let shown = layout.findings.iter().filter(|finding| !adoption.is_about_unused_runtime(finding));
+    session.accept_findings(count, adoption::merged(shown.cloned().collect()))?;
 
     let authority = find_authority(session, &layout, &candidates, consent)?;
     let steps = adoption.steps(&layout, through, session.default_features().restrict_workers);
@@ -83,69 +88,116 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &AdoptArgs) -
 }
 
 /// Prints the problems of this many hosts, none of which `--ignore` overrides.
-fn refuse<R>(session: &Session<'_, R>, count: usize, problems: &[Finding]) -> Refusal {
-    session.screen.print_check_results(count, problems);
+pub(super) fn refuse<R>(session: &Session<'_, R>, count: usize, problems: Vec<Finding>) -> Refusal {
+    session.screen.print_check_results(count, &adoption::merged(problems));
     Refusal::Problems
 }
 
-fn require_none<R>(session: &Session<'_, R>, count: usize, problems: &[Finding]) -> Result<(), Refusal> {
+fn require_none<R>(session: &Session<'_, R>, count: usize, problems: Vec<Finding>) -> Result<(), Refusal> {
     if problems.is_empty() { Ok(()) } else { Err(refuse(session, count, problems)) }
 }
 
-/// Inspects the hosts and their daemons. If a switch was cut short, finishes it first, because the store may
-/// need that member.
-async fn inspect<R: Remote>(
+pub(super) async fn find_daemons(
+    remote: &impl Remote,
+    machines: &[&InspectedHost],
+) -> Result<Vec<Candidate>> {
+    let find = async |machine: &InspectedHost| {
+        let installation = remote.request(machine, requests::FindDaemons).await;
+        let installation = installation.with_context(|| machine.facts.name.clone())?;
+        anyhow::Ok(Candidate { machine: machine.clone(), installation })
+    };
+    join_all(machines.iter().map(|&machine| find(machine))).await.into_iter().collect()
+}
+
+/// Inspects the hosts and their daemons. If a change of a daemon was cut short, finishes it first, because
+/// the store may need that member.
+pub(super) async fn inspect<R: Remote>(
     session: &Session<'_, R>,
     consent: &ConsentArgs,
 ) -> Result<(Survey, Vec<Candidate>)> {
     loop {
         let survey = survey::survey(session, false).await?;
         let failures = survey.failures.iter().map(|(login, why)| Finding::fatal("login", login, why));
-        require_none(session, survey.machines.len(), &failures.collect::<Vec<_>>())?;
+        require_none(session, survey.machines.len(), failures.collect())?;
 
-        let find = async |machine: &InspectedHost| {
-            let installation = session.remote.request(machine, requests::FindDaemons).await;
-            let installation = installation.with_context(|| machine.facts.name.clone())?;
-            anyhow::Ok(Candidate { machine: machine.clone(), installation })
-        };
-        let found = join_all(survey.machines.iter().map(|machine| find(&machine.inspected))).await;
-        let candidates = found.into_iter().collect::<Result<Vec<_>>>()?;
-        require_none(session, candidates.len(), &adoption::unsupported_releases(&candidates))?;
+        let machines: Vec<_> = survey.machines.iter().map(|machine| &machine.inspected).collect();
+        let candidates = find_daemons(session.remote, &machines).await?;
+        require_none(session, candidates.len(), adoption::unsupported_releases(&candidates))?;
 
-        let unfinished = candidates
-            .iter()
-            .find_map(|candidate| Some((&candidate.machine, candidate.installation.unfinished.as_ref()?)));
-        let Some((machine, switch)) = unfinished else { return Ok((survey, candidates)) };
-
-        // The plan names its cluster by these hosts. Their addresses are not known without the store.
+        // A plan names its cluster by these hosts. Their addresses are not known without the store.
         let named = candidates
             .iter()
             .map(|candidate| Host::new(&candidate.machine.facts.name, Ipv4Addr::UNSPECIFIED));
         session.hosts.replace(named.collect());
 
-        let name = &machine.facts.name;
-        let service = switch.daemon.service.name();
-        let text = format!("  {name}: finish the change to {service}.service. Then plan the remaining work");
-        session.confirm(consent, &text, false)?;
-        let request = requests::SwitchDaemon { switch: switch.clone() };
-        session.remote.request(machine, request).await.with_context(|| name.clone())?;
-        session.screen.step(&format!("{name}: {service}.service runs"));
+        if !Box::pin(finish_interrupted(session, consent, &candidates)).await? {
+            return Ok((survey, candidates));
+        }
     }
+}
+
+/// Finishes one change that was cut short. Returns whether there was one.
+async fn finish_interrupted<R: Remote>(
+    session: &Session<'_, R>,
+    consent: &ConsentArgs,
+    candidates: &[Candidate],
+) -> Result<bool> {
+    let confirm =
+        |work: &str| session.confirm(consent, &format!("  {work}. Then plan the remaining work"), false);
+
+    let mut cutovers = candidates.iter().filter_map(|host| host.installation.cutover.as_ref());
+    if let Some(unfinished) = cutovers.find(|progress| !progress.has_ended()) {
+        confirm("end the change between etcd and the store that was cut short, as the members decide")?;
+        let takes_part = |host: &&Candidate| {
+            host.installation.cutover.as_ref().is_some_and(|progress| progress.id == unfinished.id)
+        };
+        let machines = candidates.iter().filter(takes_part).map(|host| &host.machine).collect();
+        let outcome = Cutover { session, id: &unfinished.id, machines }.settle().await?;
+        outcome.require_all_hosts()?;
+        session.screen.step(&format!("the members run {}", outcome.winner.name()));
+        return Ok(true);
+    }
+
+    for host @ Candidate { machine, installation } in candidates {
+        let name = &machine.facts.name;
+        if let Some(way_back) = installation.ways_back.iter().find(|way| way.stage == Stage::Returning) {
+            confirm(&format!("{name}: finish the return of {} to its old unit", way_back.service.name()))?;
+            undo_adoption::restore(session, host, way_back.service).await?;
+            return Ok(true);
+        }
+        if let Some(switch) = &installation.unfinished {
+            let service = switch.daemon.service.name();
+            confirm(&format!("{name}: finish the change to {service}.service"))?;
+            let request = requests::SwitchDaemon { switch: switch.clone() };
+            session.remote.request(machine, request).await.with_context(|| name.clone())?;
+            session.screen.step(&format!("{name}: {service}.service runs"));
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Reads the store through one of the members, and returns that member's host too. Prefers a host with
 /// `admin.pem`, which authentication needs.
-async fn read_store<'a>(
+pub(super) async fn read_store<'a>(
     remote: &impl Remote,
     candidates: &'a [Candidate],
 ) -> Result<(ExistingStore, &'a Candidate), Finding> {
+    let prefix = adoption::prefix(candidates);
     let mut found = Vec::new();
-    let mut failure = String::new();
+    let mut failure = "no member runs".to_owned();
     for candidate @ Candidate { machine, installation } in candidates {
-        let Some(member) = installation.daemon(Service::Store) else { continue };
-        match remote.request(machine, requests::ReadExistingStore { member: member.clone() }).await {
+        let name = &machine.facts.name;
+        let Some(member) = installation.daemon(Service::Store) else {
+            if let Some(obstacle) = installation.obstacles.first() {
+                failure = format!("{name}: {obstacle}");
+            }
+            continue;
+        };
+        let request = requests::ReadExistingStore { member: member.clone(), prefix: prefix.to_owned() };
+        match remote.request(machine, request).await {
             Ok(store) => found.push((store, candidate)),
-            Err(error) => failure = format!("{}: {}", machine.facts.name, with_causes(&error)),
+            Err(error) => failure = format!("{name}: {}", with_causes(&error)),
         }
     }
 

@@ -16,5 +16,6 @@ pub(super) mod renew;
 pub(super) mod restore;
 pub(super) mod selection;
 pub(super) mod survey;
+pub(super) mod undo_adoption;
 pub(super) mod up;
 pub(super) mod upgrade;

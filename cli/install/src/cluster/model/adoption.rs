@@ -1,13 +1,13 @@
 //! Simulates clusters that were installed by hand, and tests their adoption with interruptions and faults.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use anyhow::{Result, bail, ensure};
 use cli_common::exit::Exit::{Success, Unchanged};
 use cli_protocol::cluster::{
-    adoption::{Daemon, ExistingStore, Installation, OwnUnit, Switch, flags, staged_key},
-    files,
-    wire::{Facts, Service},
+    adoption::{Daemon, ExistingStore, Installation, OwnUnit, Stage, Switch, WayBack, flags, staged_key},
+    files, settings,
+    wire::{DnsFacts, Facts, Service},
 };
 use rand::RngExt as _;
 
@@ -23,12 +23,21 @@ use crate::cluster::planning::releases::VERSION;
 #[derive(Debug, Clone, Default)]
 pub(super) struct ManualSetup {
     /// The services that run under the operator's own units.
-    own_units: Vec<Service>,
+    pub(super) own_units: Vec<Service>,
+    /// Whether those units run etcd and flanneld.
+    pub(super) is_foreign: bool,
     /// The simulated files that stand for those of the operator's units, which have other paths.
     pub(super) own_files: BTreeSet<String>,
-    /// Whether the machine has the scripts that undo its adoption.
-    pub(super) is_prepared: bool,
+    originals: Vec<Original>,
     unfinished: Option<Switch>,
+}
+
+/// A service before the adoption.
+#[derive(Debug, Clone)]
+struct Original {
+    way_back: WayBack,
+    /// The path and the contents of each file, and whether it was one of [`ManualSetup::own_files`].
+    files: Vec<(String, Option<String>, bool)>,
 }
 
 fn own_unit(service: Service) -> String {
@@ -36,6 +45,15 @@ fn own_unit(service: Service) -> String {
 }
 
 impl ManualSetup {
+    fn original(&mut self, service: Service) -> Option<&mut Original> {
+        self.originals.iter_mut().find(|original| original.way_back.service == service)
+    }
+
+    fn is_prepared(&self, service: Service) -> bool {
+        let mut ways_back = self.originals.iter().map(|original| &original.way_back);
+        ways_back.any(|way_back| way_back.service == service && way_back.stage == Stage::Adopted)
+    }
+
     /// Removes from `facts` what an inspection does not see under the operator's own units.
     pub(super) fn conceal(&self, facts: &mut Facts) {
         let weft = &mut facts.weft;
@@ -62,6 +80,9 @@ impl World {
             let is_own = disk.manual.own_units.contains(&service);
             Daemon {
                 service,
+                is_foreign: is_own && disk.manual.is_foreign,
+                program: String::new(),
+                clients: BTreeSet::new(),
                 own_unit: is_own.then(|| OwnUnit { name: own_unit(service), files: Vec::new() }),
                 version: VERSION.to_owned(),
                 flags: names.iter().filter_map(flag).collect(),
@@ -84,7 +105,93 @@ impl World {
         if disk.overlayd.is_some() {
             daemons.push(daemon(Service::Overlayd, "overlay", &["iface", "ip-masq"]));
         }
-        Installation { daemons, unfinished: disk.manual.unfinished.clone(), ..Installation::default() }
+        Installation {
+            daemons,
+            unfinished: disk.manual.unfinished.clone(),
+            cutover: self.members.progress(at),
+            ways_back: disk.manual.originals.iter().map(|original| original.way_back.clone()).collect(),
+            ..Installation::default()
+        }
+    }
+
+    pub(super) fn prepare_adoption(&mut self, at: usize, daemons: &[Daemon]) {
+        let disk = &mut self.machines[at].disk;
+        let certificate = |name: &str| files::certificate(name)[0].clone();
+        for (service, paths) in [
+            (Service::Store, vec![files::CLI_ENV.to_owned(), certificate("server"), certificate("admin")]),
+            (Service::Overlayd, vec![settings::FILE.to_owned(), certificate("overlay")]),
+        ] {
+            let daemon = daemons.iter().find(|daemon| daemon.service == service).cloned();
+            if disk.manual.is_prepared(service) || service == Service::Store && daemon.is_none() {
+                continue;
+            }
+
+            let paths = paths.into_iter().chain([files::env_file(service).to_owned()]);
+            let keep = |path: String| {
+                let (contents, is_own) =
+                    (disk.files.get(&path).cloned(), disk.manual.own_files.contains(&path));
+                (path, contents, is_own)
+            };
+            let files = paths.map(keep).collect();
+            let (stage, was_absent) = (Stage::Adopted, daemon.is_none());
+            let way_back =
+                WayBack { service, stage, daemon, was_absent, restarts_docker: false, missing: Vec::new() };
+            disk.manual.originals.retain(|original| original.way_back.service != service);
+            disk.manual.originals.push(Original { way_back, files });
+        }
+    }
+
+    pub(super) fn restore_daemon(&mut self, at: usize, service: Service) -> Result<()> {
+        let disk = &mut self.machines[at].disk;
+        let original = disk.manual.original(service).expect("the service must have been recorded");
+        original.way_back.stage = Stage::Returning;
+        let Original { way_back, files } = original.clone();
+
+        disk.files.remove(files::HOSTS);
+        for (path, contents, is_own) in files {
+            disk.files.remove(&path);
+            disk.files.extend(contents.map(|contents| (path.clone(), contents)));
+            disk.manual.own_files.extend(is_own.then_some(path));
+        }
+        disk.manual.own_units.retain(|own| *own != service);
+        if way_back.daemon.as_ref().is_some_and(|daemon| daemon.own_unit.is_some()) {
+            disk.manual.own_units.push(service);
+        }
+
+        if service == Service::Store {
+            disk.backup = None;
+        } else {
+            (disk.overlayd, disk.dns) = (None, DnsFacts::default());
+            if !way_back.was_absent {
+                self.start_overlayd(at)?;
+            }
+        }
+        self.machines[at].disk.manual.original(service).unwrap().way_back.stage = Stage::Returned;
+        Ok(())
+    }
+
+    pub(super) fn release_store(&mut self, addresses: &[IpAddr]) -> Result<()> {
+        ensure!(self.has_quorum(), "the store cannot accept writes");
+        self.store.leases.retain(|address| !addresses.contains(&(*address).into()));
+        (self.store.roster, self.store.revision) = (None, 0);
+        Ok(())
+    }
+
+    pub(super) fn forget_adoption(&mut self, at: usize) {
+        let originals = std::mem::take(&mut self.machines[at].disk.manual.originals);
+        assert!(originals.iter().all(|original| original.way_back.stage == Stage::Returned));
+    }
+
+    pub(super) fn install_files(&mut self, at: usize, switch: &Switch) {
+        self.write(at, files::CA, &switch.ca);
+        self.write(at, files::env_file(switch.daemon.service), &switch.settings);
+        for (name, pem) in &switch.certificates {
+            let [certificate, key] = files::certificate(name);
+            self.write(at, &certificate, pem);
+            let keys = &mut self.machines[at].disk.keys;
+            let staged = keys.remove(&staged_key(name)).expect("the certificate must be for a staged key");
+            keys.insert(key, staged);
+        }
     }
 
     pub(super) fn read_existing_store(&self) -> Result<ExistingStore> {
@@ -109,7 +216,7 @@ impl World {
             );
         }
         let before = self.machines[at].disk.clone();
-        assert!(before.manual.is_prepared, "the switch could not be undone");
+        assert!(before.manual.is_prepared(service), "the switch could not be undone");
         assert!(before.binaries.is_some(), "there is no packaged unit");
 
         if self.has_faults && self.rng.random_bool(0.15) {
@@ -123,15 +230,7 @@ impl World {
             bail!("the connection is lost");
         }
 
-        self.write(at, files::CA, &switch.ca);
-        self.write(at, files::env_file(service), &switch.settings);
-        for (name, pem) in &switch.certificates {
-            let [certificate, key] = files::certificate(name);
-            self.write(at, &certificate, pem);
-            let keys = &mut self.machines[at].disk.keys;
-            let staged = keys.remove(&staged_key(name)).expect("the certificate must be for a staged key");
-            keys.insert(key, staged);
-        }
+        self.install_files(at, switch);
         let manual = &mut self.machines[at].disk.manual;
         manual.own_units.retain(|own| *own != service);
         manual.unfinished = None;
@@ -190,6 +289,19 @@ impl Simulation {
         (1..=count).fold("adopt".to_owned(), |command, number| format!("{command} @{number}"))
     }
 
+    /// Asserts that the hosts run their old daemons, and that `cli cluster` has left nothing behind.
+    pub(super) fn assert_is_not_managed(&self) {
+        let world = self.world();
+        assert_eq!(world.store.roster, None);
+        assert!(self.admins[0].inventory().is_empty());
+        assert!(world.store.members.iter().all(|member| world.running(member).is_some()));
+        for machine in &world.machines {
+            assert!(machine.disk.manual.originals.is_empty());
+            assert_eq!(machine.file(files::HOSTS), "");
+            assert_eq!(world.store.leases.contains(&machine.address), machine.disk.overlayd.is_some());
+        }
+    }
+
     fn member_ids(&self) -> Vec<u64> {
         self.world().store.members.iter().map(|member| member.id).collect()
     }
@@ -211,6 +323,40 @@ fn adoption_can_be_interrupted_at_every_step() {
                 break;
             }
         }
+    }
+}
+
+#[test]
+fn return_to_the_old_units_can_be_interrupted_at_every_step() {
+    for has_own_units in [true, false] {
+        let mut sim = Simulation::new(0, 4);
+        let adopt = sim.create_manual_cluster(4, has_own_units);
+        let undo = format!("{adopt} --undo");
+        for steps in 0.. {
+            sim.expect(0, &adopt, Success, "");
+            let mut command = sim.start(0, "adopt --undo");
+            let has_ended = (0..steps).any(|_| sim.step(0, &mut command).is_some());
+            drop(command);
+
+            sim.expect(0, &undo, Success, "");
+            sim.assert_is_not_managed();
+            if has_ended {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn return_is_refused_after_a_new_ca_or_a_new_host() {
+    for (change, expected) in
+        [("renew --new-ca --ignore clients", "CA has changed"), ("up @4", "it was not adopted")]
+    {
+        let mut sim = Simulation::new(0, 4);
+        let adopt = sim.create_manual_cluster(3, true);
+        sim.expect(0, &adopt, Success, "");
+        sim.expect(0, change, Success, "");
+        sim.expect(0, "adopt --undo", Unchanged, expected);
     }
 }
 

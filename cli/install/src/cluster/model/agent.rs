@@ -96,6 +96,8 @@ impl World {
             Request::FindDaemons(call) => call.respond(self.find_daemons(at)),
             Request::ReadExistingStore(call) => call.respond(self.read_existing_store()?),
             Request::BackUpExistingStore(call) => call.respond(OptionalLine(Some("backup.db".to_owned()))),
+            Request::LeadCutover(call) => call.respond(self.lead_cutover(at, &call.id, &call.order)?),
+            Request::ReadExcerpt(call) => call.respond(self.read_excerpt(at, &call.id, call.excerpt)?),
             Request::StartNames(call) => {
                 self.start_dns(at, &call.services);
                 call.respond(VerifiedFeatures(String::new()))
@@ -105,6 +107,7 @@ impl World {
             | Request::ConfigureDocker(_)
             | Request::DeleteSecrets(_)
             | Request::Purge(_)
+            | Request::RestoreDaemon(_)
             | Request::TearDown(_) => {
                 self.change(at, request, payload).map(|()| json!(PartialFailures::default()))
             }
@@ -188,7 +191,12 @@ impl World {
                 self.machines[at].disk = Disk::default();
                 self.machines[at].disk.binaries = binaries;
             }
-            Request::PrepareAdoption(_) => self.machines[at].disk.manual.is_prepared = true,
+            Request::PrepareAdoption(call) => self.prepare_adoption(at, &call.daemons),
+            Request::PrepareCutover(call) => self.prepare_cutover(at, call),
+            Request::WriteChunk(call) => self.write_chunk(at, &call.id, &call.chunk)?,
+            Request::RestoreDaemon(call) => self.restore_daemon(at, call.service)?,
+            Request::ReleaseStore(call) => self.release_store(&call.addresses)?,
+            Request::ForgetAdoption(_) => self.forget_adoption(at),
             Request::SwitchDaemon(call) => self.switch_daemon(at, &call.switch)?,
             _ => panic!("the model does not simulate {request:?}"),
         }

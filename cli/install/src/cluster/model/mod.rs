@@ -5,6 +5,7 @@
 //! | No current member's data is moved aside, no second store is bootstrapped, only hosts in the roster are installed, and every host list can be parsed | [`world`], [`agent`] |
 //! | A restore ends no protection, only a protection that a command line names is acknowledged, and hosts report exactly the other downgrades | [`world`] |
 //! | An adoption keeps every member's data and every subnet, and stops one daemon at a time | [`adoption`] |
+//! | Neither the replacement of etcd nor the return to it loses an acknowledged write, and the hosts serve again without a command | [`cutover`] |
 //! | No command locks out a foreign client, unless it has `--ignore clients` or says that it cannot tell | [`clients`], [`registered`] |
 //! | Statements about certificates and members, and "nothing was changed", are true when they are printed | [`Simulation::step`] |
 //! | Once fault injection stops, following the printed advice produces a working cluster in a few commands | [`advice`], [`Simulation::assert_works`] |
@@ -23,6 +24,7 @@ mod agent;
 mod changes;
 mod choices;
 mod clients;
+mod cutover;
 mod encryption;
 mod incidents;
 mod recovery;

@@ -34,6 +34,7 @@ use serde_json::{Value, json};
 use super::{
     adoption::ManualSetup,
     clients::{ForeignClient, Tables},
+    cutover::Members,
 };
 use crate::cluster::planning::{credentials::certificates, journal::Journal, releases::VERSION};
 
@@ -230,6 +231,8 @@ pub(super) struct World {
     pub(super) rng: StdRng,
     pub(super) machines: Vec<SimulatedMachine>,
     pub(super) store: Store,
+    /// The members' programs and writes, if the cluster has begun with etcd.
+    pub(super) members: Members,
     /// All backups taken so far. A simulated backup file contains only an index into this list.
     pub(super) backups: Vec<Store>,
     /// Whether responses are randomly lost, and members lag.
@@ -286,6 +289,7 @@ impl World {
             rng: StdRng::seed_from_u64(seed),
             machines: (1..=count).map(machine).collect(),
             store: Store::default(),
+            members: Members::default(),
             backups: Vec::new(),
             has_faults: false,
             probe_overrides: VecDeque::new(),
@@ -351,6 +355,7 @@ impl World {
     /// Simulates the store's background progress: new members become voters, removed members stop, and
     /// revocations propagate.
     pub(super) fn settle(&mut self) {
+        self.run_members();
         if !self.has_quorum() {
             return;
         }

@@ -36,7 +36,12 @@ fn has_full_permissions(Target { host, credentials, .. }: &Target) -> bool {
 
 /// Returns why the host's overlayd would not work with a worker certificate, and the fix.
 fn obstacle(layout: &Layout, Target { machine, .. }: &Target) -> Option<String> {
-    let prefix = files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), "FLANNELD_ETCD_PREFIX");
+    if let Some(prefix) = &layout.roster.choices.network_prefix {
+        let text =
+            format!("a worker certificate allows only the network under {NETWORK_PREFIX}, not {prefix}");
+        return Some(text);
+    }
+    let prefix = files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), files::PREFIX);
     if prefix.is_some_and(|prefix| prefix != NETWORK_PREFIX) {
         return Some(format!(
             "a worker certificate allows only the network under {NETWORK_PREFIX}: remove \

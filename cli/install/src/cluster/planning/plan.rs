@@ -376,6 +376,7 @@ impl Planner<'_> {
             machine.file(files::HOSTS) != Some(&hosts::print(&all)) || machine.file(files::CRL) != crl;
 
         let settings = OverlaySettings {
+            prefix: self.layout.roster.choices.network_prefix.clone(),
             dns: dns.variable(machine),
             discovery,
             metrics,

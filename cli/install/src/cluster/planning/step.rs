@@ -124,6 +124,8 @@ pub(crate) struct MemberSettings {
 /// The changes to the optional settings of a host's overlayd. The others follow from the roster.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct OverlaySettings {
+    /// The network's prefix in the store, if that is not the usual one.
+    pub(crate) prefix: Option<String>,
     pub(crate) dns: Option<(&'static str, String)>,
     pub(crate) discovery: Option<Discovery>,
     pub(crate) metrics: Variables,

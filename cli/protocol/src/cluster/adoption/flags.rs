@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::ensure;
 use weft_common::flags::{self, Alias, Flag, Kind};
 
 use crate::cluster::{files, service::Service};
@@ -107,7 +108,6 @@ const OVERLAYD: &[Row] = &[
     ("saved-subnet-file", Value, Managed(Some(OVERLAYD_STATE))),
     ("cni-conf", Value, Only(&[files::CNI_CONF[1]])),
     ("cni-state-dir", Value, Only(&["/var/lib/weft/cni"])),
-    ("etcd-prefix", Value, Only(&["/coreos.com/network"])),
     ("subnet-file", Value, Only(&[files::SUBNET_ENV])),
     ("datapath", Value, Kept),
     ("datapath-cpus", Value, Kept),
@@ -125,6 +125,7 @@ const OVERLAYD: &[Row] = &[
     ("docker-forward-rules", Bool, Kept),
     ("etcd-api", Value, Kept),
     ("etcd-password", Value, Kept),
+    ("etcd-prefix", Value, Kept),
     ("etcd-username", Value, Kept),
     ("healthz-ip", Value, Kept),
     ("healthz-port", Value, Kept),
@@ -169,6 +170,33 @@ fn table(service: Service) -> (&'static [Row], &'static [Alias], &'static str) {
 fn treatment(service: Service, flag: &str) -> Option<Treatment> {
     let (rows, ..) = table(service);
     rows.iter().find(|(name, ..)| *name == flag).map(|(.., treatment)| *treatment)
+}
+
+/// Returns the first two numbers of a version, such as `(3, 4)` for `3.4.23`.
+pub fn minor_version(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.split('.').map(str::parse::<u32>);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+}
+
+/// Checks that this release of etcd or flanneld can be replaced.
+///
+/// # Errors
+/// Fails for an old release, and for one of etcd whose data may have an unknown format.
+pub fn check_foreign_version(service: Service, version: &str) -> anyhow::Result<()> {
+    let minor = minor_version(version);
+    match service {
+        Service::Store => ensure!(
+            (Some((3, 2))..=Some((3, 8))).contains(&minor),
+            "it is etcd {version}, and the adoption takes etcd 3.2 to 3.8: see `cli help migration`"
+        ),
+        // A build without a release tag has no version.
+        Service::Overlayd => ensure!(
+            minor.is_none_or(|minor| minor >= (0, 10)),
+            "its version is {version}, and the adoption takes flanneld from 0.10 on and overlayd from 0.8 \
+             on: replace it, as in `cli help migration`"
+        ),
+    }
+    Ok(())
 }
 
 /// Returns the environment variable that sets a flag.
@@ -271,9 +299,25 @@ mod tests {
             ["--kube-subnet-mgr", "--new", "FLANNELD_SITE", "WIREGUARD_KEY_FILE"]
         );
         assert_eq!(
-            read_overlayd("-iface a -iface b -etcd-prefix /blue", &[]).unwrap_err(),
-            ["--etcd-prefix with a value other than /coreos.com/network", "a repeated --iface"]
+            read_overlayd("-iface a -iface b -subnet-file /blue", &[]).unwrap_err(),
+            ["--subnet-file with a value other than /run/flannel/subnet.env", "a repeated --iface"]
         );
+    }
+
+    #[test]
+    fn only_known_releases_of_etcd_and_flanneld_are_replaced() {
+        for (service, version, expected) in [
+            (Service::Store, "3.1.20", false),
+            (Service::Store, "3.2.12", true),
+            (Service::Store, "3.8.0-alpha.0", true),
+            (Service::Store, "3.10.0", false),
+            (Service::Store, "dev", false),
+            (Service::Overlayd, "0.9.1", false),
+            (Service::Overlayd, "0.10.0", true),
+            (Service::Overlayd, "0.29.0", true),
+        ] {
+            assert_eq!(check_foreign_version(service, version).is_ok(), expected, "{version}");
+        }
     }
 
     /// The reference is generated from the daemons' flag tables.

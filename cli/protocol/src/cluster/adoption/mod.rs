@@ -2,12 +2,16 @@
 //! the packaged units. These modules perform no I/O.
 //!
 //! [`flags`] and [`units`] list the settings that an adoption keeps or replaces. Any other setting is an
-//! obstacle.
+//! obstacle. [`cutover`] has the rules by which all members change between etcd and the store.
 
+pub mod cutover;
 pub mod flags;
 pub mod units;
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
@@ -19,7 +23,7 @@ use super::{
     wire::{Docker, DockerOption},
 };
 
-/// The directory with the scripts that undo an adoption, and with copies of the files that it has replaced.
+/// The directory with everything that is needed to undo an adoption, such as copies of the replaced files.
 pub const DIR: &str = "/etc/weft/adoption";
 /// The file with the host's [`Record`].
 pub const RECORD: &str = "/etc/weft/adoption/record.json";
@@ -53,11 +57,21 @@ pub struct Installation {
     pub docker_options: Vec<DockerOption>,
     /// A switch that has begun and not ended, as after a power loss.
     pub unfinished: Option<Switch>,
+    /// The host's last cutover.
+    pub cutover: Option<cutover::Progress>,
+    /// How the host's services can return to their state before the adoption.
+    pub ways_back: Vec<WayBack>,
+    /// Whether `cli deploy` has left projects on the host.
+    pub has_projects: bool,
 }
 
 impl Installation {
     pub fn daemon(&self, service: Service) -> Option<&Daemon> {
         self.daemons.iter().find(|daemon| daemon.service == service)
+    }
+
+    pub fn way_back(&self, service: Service) -> Option<&WayBack> {
+        self.ways_back.iter().find(|way_back| way_back.service == service)
     }
 
     /// Returns the state of Docker once it no longer reads [`Self::docker_subnet_files`].
@@ -66,10 +80,19 @@ impl Installation {
     }
 }
 
-/// A running store member or overlayd.
+/// A running member or overlay daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Daemon {
     pub service: Service,
+    /// Whether this is etcd or flanneld itself.
+    #[serde(default)]
+    pub is_foreign: bool,
+    /// The path of its binary.
+    #[serde(default, deserialize_with = "checked::line")]
+    pub program: String,
+    /// The addresses that are connected to a member's client port.
+    #[serde(default)]
+    pub clients: BTreeSet<IpAddr>,
     /// The operator's own unit, or `None` if the packaged unit runs the daemon.
     pub own_unit: Option<OwnUnit>,
     #[serde(deserialize_with = "checked::word")]
@@ -95,6 +118,24 @@ impl Daemon {
         self.flags.get(name).map(String::as_str)
     }
 
+    /// Returns the name of the unit that runs the daemon, without `.service`.
+    pub fn unit(&self) -> &str {
+        self.own_unit.as_ref().map_or(self.service.name(), |unit| &unit.name)
+    }
+
+    pub fn member_name(&self) -> &str {
+        self.flag("name").unwrap_or("default")
+    }
+
+    /// Returns the name of the daemon's program.
+    pub fn name(&self) -> &'static str {
+        match (self.service, self.is_foreign) {
+            (Service::Store, true) => "etcd",
+            (Service::Overlayd, true) => "flanneld",
+            (service, false) => service.name(),
+        }
+    }
+
     /// Returns the path of the kubeconfig that the adoption copies to [`KUBECONFIG`].
     pub fn kubeconfig_to_copy(&self) -> Option<&str> {
         self.flag("kubeconfig-file").filter(|path| self.own_unit.is_some() && !path.is_empty())
@@ -110,6 +151,33 @@ pub struct OwnUnit {
     /// The paths of the unit, its drop-ins and its environment files.
     #[serde(deserialize_with = "checked::lines")]
     pub files: Vec<String>,
+}
+
+/// How far a service has returned to its state before the adoption.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Stage {
+    Adopted,
+    /// The return has begun, so neither unit may be running.
+    Returning,
+    Returned,
+}
+
+/// A service's state before the adoption.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WayBack {
+    pub service: Service,
+    pub stage: Stage,
+    /// The former daemon, with the certificates that its files have now. An adoption by release 0.8.0 has not
+    /// recorded it.
+    pub daemon: Option<Daemon>,
+    /// Whether the host is known to have had no such daemon.
+    pub was_absent: bool,
+    /// Whether Docker must restart, because it has got the network `weft` since.
+    pub restarts_docker: bool,
+    /// The former daemon's files that no longer exist.
+    #[serde(deserialize_with = "checked::lines")]
+    pub missing: Vec<String>,
 }
 
 /// The store, as read with a certificate from before the adoption.
@@ -147,4 +215,7 @@ pub struct Record {
     /// The path of a copy of the CA's key on this host.
     #[serde(deserialize_with = "checked::optional_line", skip_serializing_if = "Option::is_none")]
     pub ca_key: Option<String>,
+    /// The network config with which flanneld has run, if any host had flanneld.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flannel_config: Option<String>,
 }

@@ -35,12 +35,15 @@ const REPLACED: [&str; 25] = [
 const KNOWN_DEPENDENCIES: [&str; 8] =
     ["containerd.", "docker.", "etcd", "firewalld.", "flannel", "network", "overlayd", "store."];
 
-/// The variables that systemd or a shell sets, that the packaged units set too, or that only Go programs
-/// and etcdctl read. A name that ends with `_` is a prefix.
-const IRRELEVANT_VARIABLES: [&str; 21] = [
+/// The variables that systemd or a shell sets, that the packaged units set too, or that only Go programs,
+/// etcdctl and the start scripts of flannel's packages read. A name that ends with `_` is a prefix.
+const IRRELEVANT_VARIABLES: [&str; 24] = [
     "ETCDCTL_",
     "ETCD_UNSUPPORTED_ARCH",
+    "FLANNEL_",
+    "GOGC",
     "GOMAXPROCS",
+    "GOMEMLIMIT",
     "HOME",
     "INVOCATION_ID",
     "JOURNAL_STREAM",

@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Once;
 
 use super::ask::Found;
-use crate::connect::{self, StoreArgs, own_cluster::is_managed};
+use crate::connect::{
+    self, StoreArgs,
+    own_cluster::{is_managed, own_prefix},
+};
 use crate::hosts::NETWORK_PREFIX;
 use crate::output::print_stderr;
 use crate::section::english_list;
@@ -64,7 +67,7 @@ impl LocalNetworks {
 
         // The cluster's own network is meant, even while only the overlayd of a second network runs.
         if is_managed() {
-            return NETWORK_PREFIX;
+            return own_prefix();
         }
         let Some(prefix) = self.choose() else {
             let all = english_list(&self.in_store);

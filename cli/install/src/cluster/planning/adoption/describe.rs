@@ -1,10 +1,10 @@
 //! Formats the steps of an adoption, and its warnings.
 
-use std::fmt::Write as _;
+use std::{collections::BTreeSet, fmt::Write as _};
 
 use cli_common::output::to_line;
 use cli_protocol::cluster::{
-    adoption::{DIR, KUBECONFIG, flags},
+    adoption::{DIR, Daemon, KUBECONFIG, flags},
     dockerd::{self, Setup},
     files,
     wire::Service,
@@ -41,63 +41,111 @@ impl Adoption {
     }
 }
 
+/// Joins the findings that differ only in their host.
+pub(crate) fn merged(findings: Vec<Finding>) -> Vec<Finding> {
+    let mut merged: Vec<Finding> = Vec::new();
+    for finding in findings {
+        let is_same = |other: &Finding| *other == Finding { host: other.host.clone(), ..finding.clone() };
+        match merged.iter().position(is_same) {
+            Some(same) => merged[same].host.extend([", ", finding.host.as_str()]),
+            None => merged.push(finding),
+        }
+    }
+    merged
+}
+
 /// The parts of the text, in the order in which they are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Topic {
-    Backup,
-    /// The lines about the target with this index.
-    Host(usize),
-    Restarts,
+    Beforehand,
+    Members,
+    Overlay,
     Afterwards,
 }
 
-/// Formats the plan.
+/// A line of the plan, with the host that it is about.
+type Line<'a> = (Topic, Option<&'a str>, String);
+
+/// Formats the plan. A line that applies to several hosts appears once.
 pub(crate) fn describe(steps: &[Step<'_>], layout: &Layout) -> String {
-    let mut lines: Vec<(Topic, String)> = steps.iter().flat_map(|step| step.describe(layout)).collect();
-    lines.sort_by_key(|(topic, _)| *topic);
-    // All switches of a service have the same line about their order.
-    lines.dedup();
+    let mut lines: Vec<(Topic, BTreeSet<&str>, String)> = Vec::new();
+    for (topic, host, text) in steps.iter().flat_map(|step| step.describe(layout)) {
+        match lines.iter().position(|(other_topic, _, other)| *other_topic == topic && *other == text) {
+            Some(same) => lines[same].1.extend(host),
+            None => lines.push((topic, host.into_iter().collect(), text)),
+        }
+    }
+    lines.sort_by_key(|(topic, hosts, _)| (*topic, hosts.is_empty()));
 
     let mut text = String::new();
-    for (_, line) in lines {
-        let _ = writeln!(text, "  {line}");
+    for (_, hosts, line) in lines {
+        let names = Vec::from_iter(hosts).join(", ");
+        let _ = writeln!(text, "  {names}{}{line}", if names.is_empty() { "" } else { ": " });
     }
     text
 }
 
-impl Step<'_> {
-    fn describe(&self, layout: &Layout) -> Vec<(Topic, String)> {
-        let about = |host: &AdoptedHost, line: String| {
-            let index = layout.targets.iter().position(|target| target.id == host.id);
-            (Topic::Host(index.unwrap_or_default()), format!("{}: {line}", host.candidate.name()))
-        };
+/// Names the machines that are connected to the members.
+fn describe_clients(hosts: &[AdoptedHost]) -> Option<String> {
+    let mut names = BTreeSet::new();
+    for AdoptedHost { candidate, .. } in hosts {
+        for address in candidate.daemon(Service::Store).into_iter().flat_map(|member| &member.clients) {
+            let mut all = hosts.iter().map(|host| &host.candidate);
+            let host = if address.is_loopback() {
+                Some(candidate)
+            } else {
+                all.find(|host| host.has_address(*address))
+            };
+            names.insert(host.map_or_else(|| address.to_string(), |host| host.name().to_owned()));
+        }
+    }
+    if names.is_empty() {
+        return None;
+    }
+    let names = Vec::from_iter(names).join(", ");
+    Some(format!("clients are connected from {names}. They keep their URLs and certificates"))
+}
 
+fn switch_lines<'a>(host: &'a AdoptedHost, switch: &PlannedSwitch, layout: &Layout) -> Vec<Line<'a>> {
+    let topic = if switch.daemon.service == Service::Store { Topic::Members } else { Topic::Overlay };
+    let lines =
+        describe_switch(host, switch).into_iter().map(|line| (topic, Some(host.candidate.name()), line));
+    lines.chain([(topic, None, describe_restarts(&switch.daemon, layout))]).collect()
+}
+
+impl Step<'_> {
+    fn describe(&self, layout: &Layout) -> Vec<Line<'_>> {
         match self {
             Self::BackUp(_) => {
                 let line = "back up the store. Keep its members and keys, the CA, the network config and the \
                     hosts' subnets";
-                vec![(Topic::Backup, line.to_owned())]
+                vec![(Topic::Beforehand, None, line.to_owned())]
             }
             Self::Prepare(hosts) => {
-                hosts.iter().filter_map(|host| Some(about(host, describe_installation(host)?))).collect()
+                let installations = hosts.iter().filter_map(|host| {
+                    Some((Topic::Beforehand, Some(host.candidate.name()), describe_installation(host)?))
+                });
+                installations
+                    .chain(describe_clients(hosts).map(|line| (Topic::Beforehand, None, line)))
+                    .collect()
             }
-            Self::Switch { host, switch, .. } => {
-                let lines = describe_switch(host, switch).into_iter().map(|line| about(host, line));
-                lines.chain([(Topic::Restarts, describe_restarts(switch.daemon.service, layout))]).collect()
+            Self::Switch { host, switch, .. } => switch_lines(host, switch, layout),
+            Self::Cutover(members) => {
+                members.iter().flat_map(|&(host, switch)| switch_lines(host, switch, layout)).collect()
             }
             Self::Record(_) => {
                 let line = format!(
                     "the earlier certificates stay valid. The old units stay in place, and {DIR} gets copies \
-                     of the replaced settings and keys: `cli help adoption` says how to return to them"
+                     of the replaced settings and keys: `cli cluster adopt --undo` returns to them"
                 );
-                vec![(Topic::Afterwards, line)]
+                vec![(Topic::Afterwards, None, line)]
             }
             Self::PlanRemainingWork(joining) => {
                 let mut text = "then plan and do the remaining work of `cli cluster up`, such as DNS and \
                     daily backups\n"
                     .to_owned();
                 text.extend(joining.iter().map(|(name, docker)| docker.describe(name)));
-                text.lines().map(|line| (Topic::Afterwards, line.trim().to_owned())).collect()
+                text.lines().map(|line| (Topic::Afterwards, None, line.trim().to_owned())).collect()
             }
         }
     }
@@ -109,18 +157,22 @@ fn describe_installation(host: &AdoptedHost) -> Option<String> {
     machine.needs_binaries().then(|| format!("install the binaries and units of Weft {VERSION}{replaces}"))
 }
 
-fn describe_restarts(service: Service, layout: &Layout) -> String {
-    let text = match service {
+fn describe_restarts(daemon: &Daemon, layout: &Layout) -> String {
+    let text = match daemon.service {
+        Service::Store if daemon.is_foreign => {
+            "rehearse the conversion. Then stop all members, convert the newest data, and start the store. \
+             Reads and writes pause meanwhile. If the store does not start, etcd runs again"
+        }
         Service::Store if layout.store.members.len() < 3 => {
             "restart the members one at a time. The store has fewer than three, and pauses meanwhile"
         }
         Service::Store => "restart the members one at a time, so that the store keeps its quorum",
         Service::Overlayd if may_pause_traffic(layout) => {
-            "restart overlayd on one host at a time. Containers keep running. Where overlayd itself forwards \
+            "change the overlay on one host at a time. Containers keep running. Where its daemon forwards \
              or encrypts their packets, they pause for some seconds"
         }
         Service::Overlayd => {
-            "restart overlayd on one host at a time. Containers keep running, and stay connected"
+            "change the overlay on one host at a time. Containers keep running, and stay connected"
         }
     };
     text.to_owned()
@@ -144,7 +196,12 @@ fn describe_switch(host: &AdoptedHost, switch: &PlannedSwitch) -> Vec<String> {
 
     if let Some(unit) = &daemon.own_unit {
         let files = unit.files.join(", ");
-        lines.push(format!("replace {}.service ({files}) with {}.service", unit.name, service.name()));
+        let program = format!("{} {}", daemon.name(), daemon.version);
+        lines.push(format!(
+            "replace {}.service ({program}, {files}) with {}.service",
+            unit.name,
+            service.name()
+        ));
         let kept = daemon.flags.keys().filter(|flag| flags::is_kept(service, flag));
         let kept: Vec<String> = kept.map(|flag| format!("--{flag}")).collect();
         if !kept.is_empty() {
@@ -158,7 +215,8 @@ fn describe_switch(host: &AdoptedHost, switch: &PlannedSwitch) -> Vec<String> {
         lines.push(format!("copy the current context of {} to {KUBECONFIG}", to_line(path)));
     }
     if let (Service::Store, Some(dir)) = (service, &daemon.state_dir) {
-        lines.push(format!("move the member's data from {dir} to {}", files::DATA));
+        let verb = if daemon.is_foreign { "convert a copy of" } else { "move" };
+        lines.push(format!("{verb} the member's data from {dir} to {}", files::DATA));
     }
 
     let mut replaced = Vec::new();
@@ -175,14 +233,13 @@ fn describe_switch(host: &AdoptedHost, switch: &PlannedSwitch) -> Vec<String> {
     }
 
     if !certificates.is_empty() {
-        lines.push(format!("its own keys and certificates in /etc/weft/ssl: {}", certificates.join(", ")));
+        lines.push(format!("give {} its own keys and certificates in /etc/weft/ssl", service.name()));
     }
 
-    let names = &host.record.server_names;
     if service == Service::Overlayd {
         lines.extend(describe_docker(host));
-    } else if !names.is_empty() {
-        lines.push(format!("keep {} in its member's certificate", to_line(&names.join(", "))));
+    } else if !host.record.server_names.is_empty() {
+        lines.push("keep all names and addresses in the member's certificate".to_owned());
     }
     lines
 }

@@ -26,7 +26,7 @@ pub(super) fn stored_roster(store: &ExistingStore) -> Result<Option<Roster>, Fin
 }
 
 /// Returns the address of a member whose peer URL has the form that `cli cluster` uses.
-fn address_of(member: &Member) -> Option<Ipv4Addr> {
+pub(super) fn address_of(member: &Member) -> Option<Ipv4Addr> {
     let [url] = &member.peer_urls[..] else { return None };
     files::address_of_peer(url)
 }
@@ -53,24 +53,25 @@ pub(super) fn host(candidate: &Candidate, store: &ExistingStore) -> Result<Host,
     let host = |address| Host { ssh: candidate.machine.ssh.clone(), ..Host::new(&facts.name, address) };
 
     let leased = lease_address(candidate, store);
-    if candidate.daemon(Service::Overlayd).is_some() && leased.is_none() {
+    if let (Some(daemon), None) = (candidate.daemon(Service::Overlayd), leased) {
         return Err(format!(
-            "the store has no lease of this host for the IPv4 subnet in {}: check that overlayd belongs to \
-             this cluster, and restart it",
-            files::SUBNET_ENV
+            "the store has no lease of this host for the IPv4 subnet in {}: check that {}.service belongs \
+             to this cluster, and restart it",
+            files::SUBNET_ENV,
+            daemon.unit()
         ));
     }
     let has_lease = store.leases.iter().any(|(_, holder)| matches!(holder, IpAddr::V4(ip) if is_own(ip)));
     if candidate.daemon(Service::Overlayd).is_none() && has_lease {
         return Err(
-            "it has a subnet lease, but overlayd does not run: start it. If the host has no containers, \
-            you can delete its key below /coreos.com/network/subnets instead"
+            "it has a subnet lease, but flanneld or overlayd does not run: start it. If the host has no \
+            containers, you can delete its key below the network's `subnets` instead"
                 .to_owned(),
         );
     }
 
     if let Some(daemon) = candidate.daemon(Service::Store) {
-        let name = daemon.flag("name").unwrap_or("default");
+        let name = daemon.member_name();
         let named = store.state.members.iter().filter(|member| member.name == name);
         let address = named.filter_map(address_of).find(is_own).ok_or(
             "the store has no member with its name and the peer URL https://ADDRESS:2380, where ADDRESS is \
@@ -80,7 +81,7 @@ pub(super) fn host(candidate: &Candidate, store: &ExistingStore) -> Result<Host,
     }
 
     let leased = leased.ok_or(
-        "it runs neither a store member nor overlayd: start them, or leave the host out and add it later \
+        "it runs neither a member nor an overlay: start them, or leave the host out and add it later \
          with `cli cluster up`",
     )?;
     if is_own(&leased) {

@@ -12,6 +12,7 @@
 //! | [`steps`] | Lists the steps |
 //! | [`describe`] | Formats the steps |
 //! | [`record`] | Keeps what later commands must know about the earlier certificates |
+//! | [`way_back`] | Plans the return to the old units |
 
 mod describe;
 mod identify;
@@ -21,6 +22,9 @@ mod settings;
 mod steps;
 #[cfg(test)]
 mod tests;
+pub(crate) mod way_back;
+
+use std::net::IpAddr;
 
 use cli_common::hosts::{self, Entry, Host, Roster};
 use cli_protocol::cluster::{
@@ -33,7 +37,11 @@ use overlay_api::wire::env::{Previous, SubnetFile};
 use overlay_types::Family;
 use pki::identity::HostId;
 
-pub(crate) use self::{describe::describe, obstacles::unsupported_releases, steps::Step};
+pub(crate) use self::{
+    describe::{describe, merged},
+    obstacles::unsupported_releases,
+    steps::Step,
+};
 use super::{
     checks,
     credentials::{Credentials, TrustedCas},
@@ -58,6 +66,10 @@ impl Candidate {
     /// Returns whether `cli cluster` manages the host already.
     fn is_managed(&self) -> bool {
         self.machine.file(files::HOSTS).is_some()
+    }
+
+    fn has_address(&self, address: IpAddr) -> bool {
+        self.machine.facts.addresses.iter().any(|own| own.ip == address)
     }
 
     fn daemon(&self, service: Service) -> Option<&Daemon> {
@@ -109,6 +121,31 @@ impl Adoption {
             _ => false,
         }
     }
+
+    /// Returns whether a finding only warns that a host lacks a container runtime, although the operator has
+    /// kept it outside the overlay.
+    pub(crate) fn is_about_unused_runtime(&self, finding: &Finding) -> bool {
+        let mut candidates = self.hosts.iter().map(|host| &host.candidate);
+        let is_unused = |host: &Candidate| {
+            host.daemon(Service::Overlayd).is_none() && host.machine.facts.docker.is_none()
+        };
+        finding.check == "docker"
+            && !finding.is_problem
+            && candidates.any(|host| host.name() == finding.host && is_unused(host))
+    }
+}
+
+/// Returns the store prefix of each overlay daemon's network.
+fn prefixes(candidates: &[Candidate]) -> impl Iterator<Item = (&Candidate, &str)> {
+    candidates.iter().filter_map(|candidate| {
+        let prefix = candidate.daemon(Service::Overlayd)?.flag("etcd-prefix").filter(|text| !text.is_empty());
+        Some((candidate, prefix.unwrap_or(hosts::NETWORK_PREFIX).trim_end_matches('/')))
+    })
+}
+
+/// Returns the store prefix of the cluster's network.
+pub(crate) fn prefix(candidates: &[Candidate]) -> &str {
+    prefixes(candidates).next().map_or(hosts::NETWORK_PREFIX, |(_, prefix)| prefix)
 }
 
 /// Returns a problem that `--ignore` cannot override, because the adoption would lose or break something.
@@ -128,6 +165,7 @@ pub(crate) fn reported_obstacles(candidates: &[Candidate]) -> Vec<Finding> {
             hosts of the cluster. `cli cluster up` creates a new cluster";
         findings.push(obstacle("all hosts", text));
     }
+    findings.extend(obstacles::of_mixture(candidates));
     findings
 }
 
@@ -147,6 +185,10 @@ pub(crate) fn plan(
     let mut roster = survey.roster.clone().unwrap_or_default();
 
     let mut findings = obstacles::of_store(store);
+    if prefix(candidates) != hosts::NETWORK_PREFIX {
+        roster.choices.network_prefix = Some(prefix(candidates).to_owned());
+        findings.extend(roster.check().err().map(|why| obstacle("all hosts", why.to_string())));
+    }
     let mut identified = Vec::new();
     for candidate in candidates {
         let credentials = Credentials::new(&candidate.machine, &survey.trusted);
@@ -180,7 +222,10 @@ pub(crate) fn plan(
     for (entry, candidate, credentials) in identified {
         if !candidate.is_managed() {
             let switches = switches(&entry, candidate, &credentials, &all, store);
-            let record = record::of_host(&entry.host, candidate, candidates);
+            let mut record = record::of_host(&entry.host, candidate, candidates);
+            if candidate.daemon(Service::Overlayd).is_some_and(|daemon| daemon.is_foreign) {
+                record.flannel_config.clone_from(&store.state.network);
+            }
             adoption.hosts.push(AdoptedHost { id: entry.id, candidate: candidate.clone(), switches, record });
         }
         targets.push(Target::new(&entry, candidate.machine.clone(), credentials));

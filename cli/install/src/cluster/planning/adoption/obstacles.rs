@@ -10,7 +10,7 @@ use cli_protocol::cluster::{
 use cli_ssh::finding::Finding;
 use weft_common::flags::parse_bool;
 
-use super::{Candidate, obstacle, subnet_env_after_switch};
+use super::{Candidate, obstacle, prefix, prefixes, subnet_env_after_switch};
 use crate::cluster::planning::{
     credentials::{Credentials, certificates},
     recognize::listens_at,
@@ -41,6 +41,28 @@ pub(super) fn common_ca(candidates: &[Candidate]) -> Result<&str, Finding> {
     }
 }
 
+/// Reports the daemons that cannot belong to the same cluster as the others.
+pub(super) fn of_mixture(candidates: &[Candidate]) -> Vec<Finding> {
+    let first = prefix(candidates);
+    let mut findings = Vec::new();
+    for (host, other) in prefixes(candidates).filter(|(_, other)| *other != first) {
+        let text = format!(
+            "its network is under {}, and that of other hosts under {}: name only the hosts of one network",
+            quoted(other),
+            quoted(first)
+        );
+        findings.push(obstacle(host.name(), text));
+    }
+
+    let members = || candidates.iter().filter_map(|candidate| candidate.daemon(Service::Store));
+    if members().any(|member| member.is_foreign) && members().any(|member| !member.is_foreign) {
+        let text = "some members run etcd and others the store, which cannot form one cluster: finish the \
+            manual migration, or roll it back, as in `cli help migration`";
+        findings.push(obstacle("all hosts", text));
+    }
+    findings
+}
+
 pub(super) fn of_store(store: &ExistingStore) -> Vec<Finding> {
     let state = &store.state;
     let text = if !state.has_quorum {
@@ -52,10 +74,7 @@ pub(super) fn of_store(store: &ExistingStore) -> Vec<Finding> {
             quoted(&member.peer_urls.join(","))
         )
     } else if state.network.is_none() {
-        format!(
-            "the store has no network config: write {} as in `cli help manual-install`",
-            files::CONFIG_KEY
-        )
+        "the store has no network config: write it as in `cli help manual-install`".to_owned()
     } else if store.has_authentication && !store.was_read_as_admin {
         "the store requires users, and `cli cluster` needs the user admin: create it as in `cli help \
          authentication`, and put its admin.pem and ca.pem into /etc/weft/ssl on a store host"
@@ -121,12 +140,13 @@ fn of_member(host: &Host, daemon: &Daemon, store: &ExistingStore) -> Vec<String>
 
 fn of_overlayd(daemon: &Daemon, store: &ExistingStore) -> Vec<String> {
     let mut texts = Vec::new();
-    if daemon.network_config != store.state.network {
-        texts.push(
+    // flanneld does not tell with which config it has started.
+    if !daemon.is_foreign && daemon.network_config != store.state.network {
+        texts.push(format!(
             "its overlayd runs with another network config than the one in the store, which the adoption \
-             would apply: correct the stored one with `cli overlay config`, or restart overlayd"
-                .to_owned(),
-        );
+             would apply: correct the stored one with `cli overlay config`, or restart {}.service",
+            daemon.unit()
+        ));
     }
 
     let is_overlay_user = certificates(&daemon.certificate).first().is_some_and(|certificate| {
@@ -159,13 +179,21 @@ fn of_docker(candidate: &Candidate, overlayd: &Daemon) -> Option<String> {
              give it to Docker: connect Docker to the overlay, or uninstall it"
                 .to_owned(),
         ),
-        Setup::DropIns(_) if !is_on(overlayd, "ip-masq") && docker.option("ip-masq").is_none() => Some(
-            "Weft's drop-in leaves masquerading to overlayd, which runs without -ip-masq: add that flag, or \
-             set \"ip-masq\" in Docker's daemon.json"
-                .to_owned(),
-        ),
+        Setup::DropIns(_) if !is_on(overlayd, "ip-masq") && docker.option("ip-masq").is_none() => {
+            Some(format!(
+                "Weft's drop-in leaves masquerading to the overlay, and {}.service runs without \
+             -ip-masq: add that flag, or set \"ip-masq\" in Docker's daemon.json",
+                overlayd.unit()
+            ))
+        }
         Setup::DropIns(_) | Setup::ByOperator | Setup::Impossible(_) => None,
     }
+}
+
+/// Returns the releases of Weft that run on a host.
+fn running_releases(candidate: &Candidate) -> impl Iterator<Item = &str> {
+    let ours = candidate.installation.daemons.iter().filter(|daemon| !daemon.is_foreign);
+    ours.map(|daemon| daemon.version.as_str())
 }
 
 /// Checks that no daemon is downgraded, and that all hosts end with the same release.
@@ -175,7 +203,7 @@ pub(super) fn of_releases(candidates: &[Candidate]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for candidate in candidates {
         let next = releases::installed(&candidate.machine).unwrap_or(VERSION);
-        let mut running = candidate.installation.daemons.iter().map(|daemon| &daemon.version);
+        let mut running = running_releases(candidate);
 
         let text =
             if let Some(newer) = running.find(|version| releases::parse(version) > releases::parse(next)) {
@@ -192,9 +220,9 @@ pub(super) fn of_releases(candidates: &[Candidate]) -> Vec<Finding> {
 
 /// Reports the hosts that run a release which is too old, or that would keep one.
 pub(crate) fn unsupported_releases(candidates: &[Candidate]) -> Vec<Finding> {
-    let check = |Candidate { machine, installation }: &Candidate| {
-        let running = installation.daemons.iter().map(|daemon| daemon.version.as_str());
-        let mut versions = running.chain(releases::installed(machine));
+    let check = |candidate: &Candidate| {
+        let machine = &candidate.machine;
+        let mut versions = running_releases(candidate).chain(releases::installed(machine));
         let version = versions.find(|version| releases::is_too_old(version))?;
         Some(releases::refusal(machine, version, "replace its binaries as `cli help upgrading` describes"))
     };

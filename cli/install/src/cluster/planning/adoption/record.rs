@@ -17,7 +17,7 @@ use crate::cluster::planning::{
 /// The names that every member's certificate has.
 const LOCAL_NAMES: [&str; 3] = ["DNS:localhost", "IP:127.0.0.1", "IP:::1"];
 
-fn read(machine: &InspectedHost) -> Record {
+pub(super) fn read(machine: &InspectedHost) -> Record {
     serde_json::from_str(machine.facts.weft.file(RECORD)).unwrap_or_default()
 }
 

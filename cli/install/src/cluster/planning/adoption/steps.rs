@@ -10,10 +10,12 @@ use crate::cluster::planning::{access, docker, layout::Layout, recognize::member
 pub(crate) enum Step<'a> {
     /// Saves a backup through this host's member.
     BackUp(&'a Candidate),
-    /// Gives these hosts their records, the scripts that undo their adoption, and the binaries.
+    /// Gives these hosts the binaries, and records how their adoption is undone.
     Prepare(&'a [AdoptedHost]),
     /// Moves a daemon to its packaged unit. With `restricts`, the host gets a worker certificate.
     Switch { host: &'a AdoptedHost, switch: &'a PlannedSwitch, restricts: bool },
+    /// Replaces all members of etcd at once.
+    Cutover(Vec<(&'a AdoptedHost, &'a PlannedSwitch)>),
     /// Records the hosts in the store, and then marks these as managed.
     Record(&'a [AdoptedHost]),
     /// Hands over to `cli cluster up`, which restarts Docker on these hosts to connect it to the overlay.
@@ -41,8 +43,15 @@ impl Adoption {
             member_on(machine, Some(host), &layout.store).is_some_and(|member| member.is_leader)
         });
 
-        let mut steps = vec![Step::BackUp(through), Step::Prepare(&self.hosts)];
-        for service in [Service::Store, Service::Overlayd] {
+        let members = self.hosts.iter().filter_map(|host| Some((host, host.switch(Service::Store)?)));
+        let etcd: Vec<_> = members.filter(|(_, switch)| switch.daemon.is_foreign).collect();
+        // etcd's data stays as it is, so it needs no backup.
+        let (mut steps, one_by_one) = if etcd.is_empty() {
+            (vec![Step::BackUp(through), Step::Prepare(&self.hosts)], vec![Service::Store, Service::Overlayd])
+        } else {
+            (vec![Step::Prepare(&self.hosts), Step::Cutover(etcd)], vec![Service::Overlayd])
+        };
+        for service in one_by_one {
             for target in &order {
                 let Some(host) = self.hosts.iter().find(|host| host.id == target.id) else { continue };
                 let restricts = restrict_workers && access::is_overprivileged(layout, target);

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, net::Ipv4Addr};
 
 use cli_protocol::cluster::{
-    adoption::{OwnUnit, RECORD},
+    adoption::{OwnUnit, RECORD, Stage, Switch, WayBack},
     store_wire::{Enforcement, Member, StoreState},
     wire::{Address, Container, Docker, DockerOption, Facts},
 };
@@ -44,6 +44,9 @@ fn tutorial() -> Site {
     let (ca, server) = certificates();
     let daemon = |service, unit: &str, flags: &[(&str, &str)]| Daemon {
         service,
+        is_foreign: false,
+        program: String::new(),
+        clients: [address(2).into(), address(9).into()].into(),
         own_unit: Some(OwnUnit { name: unit.to_owned(), files: vec![format!("/opt/{unit}")] }),
         version: "0.8.0".to_owned(),
         flags: flags.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect(),
@@ -143,15 +146,106 @@ fn members_and_containers_are_kept() {
     let text = describe(&steps, &layout);
     assert_eq!(text.matches("restart the members one at a time").count(), 1);
     for line in [
-        "web2: replace etcd.service (/opt/etcd) with store.service\n",
-        "web2: carry over --listen-client-urls, --name to /etc/weft/store.env\n",
-        "web2: move the member's data from /var/lib/etcd to /var/lib/weft/store\n",
-        "web2: replace flanneld.service (/opt/flanneld) with overlayd.service\n",
-        "web1: its own keys and certificates in /etc/weft/ssl: server, admin, overlay\n",
+        "clients are connected from 10.0.0.9, web2.",
+        "web1, web2, web3: replace etcd.service (store 0.8.0, /opt/etcd) with store.service\n",
+        "web1, web2, web3: carry over --listen-client-urls, --name to /etc/weft/store.env\n",
+        "web1, web2, web3: move the member's data from /var/lib/etcd to /var/lib/weft/store\n",
+        "  web2, web3: replace flanneld.service (overlayd 0.8.0, /opt/flanneld) with overlayd.service\n",
         "It stops reading /run/flannel/subnet.env\n",
     ] {
         assert!(text.contains(line), "no {line} in {text}");
     }
+}
+
+#[test]
+fn members_of_etcd_change_at_once_and_the_prefix_is_kept() {
+    let mut site = tutorial();
+    for daemon in site.candidates.iter_mut().flat_map(|host| &mut host.installation.daemons) {
+        (daemon.is_foreign, daemon.network_config) = (true, None);
+        "3.2.12".clone_into(&mut daemon.version);
+        daemon.flags.extend([("etcd-prefix".to_owned(), "/atomic.io/network/".to_owned())]);
+    }
+    let (adoption, layout) = site.plan().unwrap();
+    assert!(layout.findings.iter().all(|finding| !finding.is_problem), "{:?}", layout.findings);
+    assert_eq!(merged(layout.findings.clone()).len(), 1, "the plaintext port is one warning");
+    assert_eq!(layout.roster.choices.prefix(), "/atomic.io/network");
+    assert_eq!(site.setting(Service::Overlayd, files::PREFIX).unwrap(), "/atomic.io/network/");
+
+    let steps = adoption.steps(&layout, &site.candidates[0], true);
+    assert!(matches!(&steps[..], [Step::Prepare(_), Step::Cutover(members), ..] if members.len() == 3));
+
+    site.daemon(Service::Store).is_foreign = false;
+    site.flags(Service::Overlayd).remove("etcd-prefix");
+    let found = reported_obstacles(&site.candidates);
+    assert!(found[0].text.contains("the hosts of one network"), "{found:?}");
+    assert!(found[1].text.contains("some members run etcd"), "{found:?}");
+}
+
+/// Returns the tutorial's cluster after an adoption of Weft's binaries.
+fn adopted() -> Site {
+    let mut site = tutorial();
+    for Candidate { machine, installation } in &mut site.candidates {
+        machine.facts.weft.files.insert(files::HOSTS.to_owned(), String::new());
+        for daemon in &installation.daemons {
+            installation.ways_back.push(WayBack {
+                service: daemon.service,
+                stage: Stage::Adopted,
+                daemon: Some(daemon.clone()),
+                was_absent: false,
+                restarts_docker: true,
+                missing: Vec::new(),
+            });
+        }
+    }
+    site
+}
+
+#[test]
+fn return_is_refused_if_the_old_units_would_not_work() {
+    type Change = fn(&mut Installation, &mut Facts);
+    let cases: [(Change, &str); 8] = [
+        (|host, _| host.ways_back.clear(), "it was not adopted"),
+        (|host, _| drop(host.ways_back.remove(0)), "it has had no member before"),
+        (|host, _| host.has_projects = true, "cli undeploy"),
+        (|host, _| host.ways_back[0].missing.push("/opt/etcd".into()), "needs /opt/etcd"),
+        (|host, _| host.daemons[0].authorities[0] += &certificates().0, "CA has changed"),
+        (|_, facts| facts.unix_ms = 4_000_000_000_000, "has expired"),
+        (|_, facts| facts.docker.as_mut().unwrap().containers[0].is_in_weft = true, "uses the network weft"),
+        (|_, facts| facts.addresses.clear(), "name this host too"),
+    ];
+    let site = adopted();
+    assert_eq!(way_back::check(&site.candidates, &site.store), []);
+
+    for (change, expected) in cases {
+        let mut site = adopted();
+        let Candidate { machine, installation } = &mut site.candidates[1];
+        change(installation, &mut machine.facts);
+        let findings = way_back::check(&site.candidates, &site.store);
+        let is_refused = findings.iter().any(|finding| finding.is_fatal && finding.text.contains(expected));
+        assert!(is_refused, "no {expected} in {findings:?}");
+    }
+}
+
+#[test]
+fn records_of_0_8_0_open_and_guard_the_return() {
+    let record = include_str!("../../../../../tests/released/adoption-0.8.0/record.json");
+    let unfinished = include_str!("../../../../../tests/released/adoption-0.8.0/unfinished.json");
+    let Switch { daemon, ca, .. } = serde_json::from_str(unfinished).unwrap();
+    assert_eq!((daemon.unit(), daemon.is_foreign), ("etcd", false));
+
+    // That release has left scripts instead of its daemons' settings.
+    let mut site = adopted();
+    for Candidate { machine, installation } in &mut site.candidates {
+        machine.facts.weft.files.insert(RECORD.to_owned(), record.to_owned());
+        installation.ways_back.iter_mut().for_each(|way_back| way_back.daemon = None);
+    }
+    assert_eq!(record::ca_key(&site.candidates[0].machine).unwrap(), "/opt/etcd/ssl/ca-key.pem");
+    assert!(way_back::check(&site.candidates, &site.store)[0].text.contains("CA has changed"));
+
+    for host in &mut site.candidates {
+        host.installation.daemons[0].authorities = vec![ca.clone()];
+    }
+    assert_eq!(way_back::check(&site.candidates, &site.store), []);
 }
 
 #[test]

@@ -1,0 +1,194 @@
+//! Inspects the programs that run on this host, and the certificates that their flags name.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    net::IpAddr,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, Result};
+use cli_common::run::SUBPROCESS_TIMEOUT;
+use cli_protocol::cluster::wire::Service;
+use overlay_types::sockets;
+use tokio::{process::Command, time::timeout};
+
+use crate::host::{system::read_trimmed, unit::service_of_cgroup};
+
+/// The flags of both daemons that name a file.
+pub(super) const FILE_FLAGS: [&str; 10] = [
+    "cert-file",
+    "key-file",
+    "trusted-ca-file",
+    "peer-cert-file",
+    "peer-key-file",
+    "peer-trusted-ca-file",
+    "etcd-cafile",
+    "etcd-certfile",
+    "etcd-keyfile",
+    "kubeconfig-file",
+];
+
+/// The units that run only a part of overlayd.
+const PARTIAL_OVERLAYD_UNITS: [&str; 2] = ["overlayd-names", "overlayd-filter"];
+
+/// A process in the host's network namespace, by its directory in /proc.
+pub(super) struct Process(pub(super) PathBuf);
+
+impl Process {
+    pub(super) fn all() -> Result<Vec<Self>> {
+        let own_network = fs::read_link("/proc/self/ns/net")?;
+        let is_on_host =
+            |dir: &PathBuf| fs::read_link(dir.join("ns/net")).is_ok_and(|net| net == own_network);
+        Ok(fs::read_dir("/proc")?.flatten().map(|entry| entry.path()).filter(is_on_host).map(Self).collect())
+    }
+
+    fn text(&self, file: &str) -> String {
+        String::from_utf8_lossy(&fs::read(self.0.join(file)).unwrap_or_default()).into_owned()
+    }
+
+    pub(super) fn name(&self) -> String {
+        self.text("comm").trim().to_owned()
+    }
+
+    /// Returns whether a daemon has just forked this process, in order to run another program.
+    pub(super) fn is_fork(&self) -> bool {
+        let status = self.text("status");
+        let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"));
+        parent.is_none_or(|parent| Self(Path::new("/proc").join(parent.trim())).name() == self.name())
+    }
+
+    /// Returns the name of the systemd service whose cgroup has the process.
+    pub(super) fn unit(&self) -> Option<String> {
+        service_of_cgroup(&self.text("cgroup"))
+    }
+
+    pub(super) fn arguments(&self) -> Vec<String> {
+        self.text("cmdline").split_terminator('\0').skip(1).map(str::to_owned).collect()
+    }
+
+    pub(super) fn environment(&self) -> BTreeMap<String, String> {
+        let text = self.text("environ");
+        let pairs = text.split('\0').filter_map(|variable| variable.split_once('='));
+        pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+    }
+
+    /// Resolves a path in the daemon's settings.
+    pub(super) fn resolve(&self, path: &str) -> Result<PathBuf> {
+        Ok(fs::read_link(self.0.join("cwd"))?.join(path))
+    }
+
+    /// Returns whether the process is overlayd or flanneld.
+    pub(super) fn is_overlay_daemon(&self) -> bool {
+        let name = self.name();
+        let is_partial = || self.unit().is_some_and(|unit| PARTIAL_OVERLAYD_UNITS.contains(&unit.as_str()));
+        (name.contains("overlayd") || name.contains("flanneld")) && !is_partial()
+    }
+
+    /// Returns the path of the binary, even if that has been replaced since the start.
+    pub(super) fn program(&self) -> Result<String> {
+        let path = fs::read_link(self.0.join("exe"))?.display().to_string();
+        Ok(path.trim_end_matches(" (deleted)").to_owned())
+    }
+
+    /// Returns the release that the process runs, and whether that is one of etcd or flanneld. Returns `None`
+    /// for any other program.
+    pub(super) async fn version(&self, service: Service) -> Result<Option<(String, bool)>> {
+        // flanneld prints its version in the same form as overlayd, but rejects `-reserve-subnet`.
+        let questions: [(&[&str], &str); 2] = match service {
+            Service::Store => [(&["--version"], "Git SHA: weft-store-"), (&["--version"], "etcd Version: ")],
+            Service::Overlayd => [(&["-reserve-subnet", "-version"], "v"), (&["-version"], "")],
+        };
+        for ((arguments, prefix), is_foreign) in questions.into_iter().zip([false, true]) {
+            let text = self.run(arguments).await?;
+            let version = text.lines().find_map(|line| line.strip_prefix(prefix)?.split([' ', '+']).next());
+            if let Some(version) = version {
+                return Ok(Some((version.trim_start_matches('v').to_owned(), is_foreign)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Runs the process's binary. Returns its output, or nothing if it fails.
+    async fn run(&self, arguments: &[&str]) -> Result<String> {
+        // The binary's owner must not gain root, so it runs as the process's user. That user may not follow
+        // the link `exe` of a process with capabilities, but can execute a file that is already open.
+        let owner = fs::metadata(&self.0)?;
+        let mut command = Command::new("/proc/self/fd/0");
+        command.stdin(fs::File::open(self.0.join("exe"))?).uid(owner.uid()).gid(owner.gid());
+
+        // On ARM, etcd before 3.5 exits without this variable.
+        let architecture = self.environment().remove_entry("ETCD_UNSUPPORTED_ARCH");
+        command.args(arguments).env_clear().envs(architecture).kill_on_drop(true);
+        let output = timeout(SUBPROCESS_TIMEOUT, command.output()).await;
+        let output = output.context("it does not print its version")??;
+        if !output.status.success() {
+            return Ok(String::new());
+        }
+        Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+    }
+}
+
+pub(super) fn has_overlay_daemon() -> Result<bool> {
+    Ok(Process::all()?.iter().any(Process::is_overlay_daemon))
+}
+
+/// Returns the addresses that are connected to a TCP port of this host.
+pub(super) fn clients_of(port: u16) -> BTreeSet<IpAddr> {
+    let client = |line: &str| {
+        sockets::parse(line).filter(|socket| socket.is_open && socket.address.port() == port)?;
+        // The column of the remote address follows that of the local one, and has the same form.
+        let mut columns: Vec<&str> = line.split_whitespace().collect();
+        columns.swap(1, 2);
+        Some(sockets::parse(&columns.join(" "))?.address.ip().to_canonical())
+    };
+    let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(read_trimmed);
+    tables.iter().flat_map(|table| table.lines()).filter_map(client).collect()
+}
+
+/// Returns the flags that name a daemon's CA files.
+pub(super) fn ca_flags(service: Service) -> &'static [&'static str] {
+    match service {
+        Service::Store => &["trusted-ca-file", "peer-trusted-ca-file"],
+        Service::Overlayd => &["etcd-cafile"],
+    }
+}
+
+/// Reads a daemon's CA files and its certificate. `locate` says where the file with a given path is.
+pub(super) fn certificates(
+    service: Service,
+    flags: &BTreeMap<String, String>,
+    locate: impl Fn(&str) -> String,
+) -> Result<(Vec<String>, String)> {
+    let read = |flag: &str| {
+        let missing =
+            || format!("it has no --{flag}, and `cli cluster` needs TLS: see `cli help manual-install`");
+        let path = locate(flags.get(flag).with_context(missing)?);
+        let file = fs::read(&path).with_context(|| path.clone())?;
+        only_certificates(&file).context(path)
+    };
+    let authorities = ca_flags(service).iter().map(|flag| read(flag)).collect::<Result<_>>()?;
+    Ok((authorities, read(if service == Service::Store { "cert-file" } else { "etcd-certfile" })?))
+}
+
+/// Returns the certificates in a PEM file. The file may also have a private key, which must not leave the
+/// host.
+pub(in crate::host) fn only_certificates(file: &[u8]) -> Result<String> {
+    let mut blocks = pem::parse_many(file)?;
+    blocks.retain(|block| block.tag() == "CERTIFICATE");
+    Ok(pem::encode_many_config(&blocks, pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn private_key_beside_a_certificate_stays_on_the_host() -> Result<()> {
+        let block = |kind| format!("-----BEGIN {kind}-----\nAAAA\n-----END {kind}-----\n");
+        let pem = [block("PRIVATE KEY"), block("CERTIFICATE"), block("EC PRIVATE KEY")].concat();
+        assert_eq!(only_certificates(pem.as_bytes())?, block("CERTIFICATE"));
+        Ok(())
+    }
+}
