@@ -32,15 +32,15 @@ fn follow_the_readme(machines: &[Machine]) -> Result<()> {
     let run = |machine: &Machine, lines: &str| machine.run(&format!("set -e; cd /root\n{lines}"));
 
     for (machine, me) in machines.iter().zip(["me=$a", "me=$b", "me=$c"]) {
-        let start_store = block("README.md#in-place-of-etcd-and-flannel", 0)?.with("me=$a", me)?;
+        let start_store = block("README.md#a-trial-on-hosts-without-etcd", 0)?.with("me=$a", me)?;
         run(machine, &start_store.to_string())?.ok()?;
     }
 
     // A reader would need this time to read on.
-    let [health, mesh] = block("README.md#in-place-of-etcd-and-flannel", 2)?.commands()?;
+    let [health, mesh] = block("README.md#a-trial-on-hosts-without-etcd", 2)?.commands()?;
     wait_for("a quorum", TIMEOUT, || run(&machines[0], "./cli cluster-health")?.ok().map(drop))?;
 
-    let start_network = block("README.md#in-place-of-etcd-and-flannel", 1)?.to_string();
+    let start_network = block("README.md#a-trial-on-hosts-without-etcd", 1)?.to_string();
     for machine in machines {
         run(machine, &start_network)?.ok()?;
         expect_stdout(&machine.run("ip -brief address show flannel.1")?, "172.17.")?;

@@ -25,13 +25,15 @@ const STARTED: &str = "docker inspect --format '{{.State.StartedAt}}' hello";
 
 fn adopt() -> Result<String> {
     let command = block("docs/install/adoption.md#adopting-a-cluster", 0)?.command()?;
-    let readme = block("README.md#in-place-of-etcd-and-flannel", 3)?.command()?;
-    ensure!(readme == command, "the README and the guide differ");
+    let readme = block("README.md#in-place-of-etcd-and-flannel", 0)?.command()?;
+    let migration = block("docs/install/migration.md#migrating-from-etcd-and-flannel", 0)?.command()?;
+    ensure!(readme == command && migration == command, "the README and the guides differ");
     Ok(format!("{command} --yes"))
 }
 
 fn way_back() -> Result<String> {
-    Ok(block("docs/install/adoption.md#returning-to-the-old-units", 0)?.to_string())
+    let command = block("docs/install/adoption.md#returning-to-the-old-units", 0)?.command()?;
+    Ok(format!("{command} --yes"))
 }
 
 /// Adopts the cluster, and checks that `hello` has kept running and is reachable. Returns the output.
@@ -78,12 +80,7 @@ fn manual_installation_is_adopted_and_restored() -> Result<()> {
         );
         site.run(as_admin)?;
 
-        let subnet = "sed -n 's|^FLANNEL_SUBNET=\\(.*\\)\\.1/|\\1.0-|p' /run/flannel/subnet.env";
-        let subnet = site.on_first(subnet)?.stdout;
-        site.run(format!("{{\n{}}} </dev/null", way_back()?))?;
-
-        // The first host had no overlayd before.
-        site.on_first(format!("cli rm /coreos.com/network/subnets/{subnet}"))?;
+        site.run(format!("{} </dev/null", way_back()?))?;
         ensure!(sums()? == before, "the settings or certificates differ from those before the adoption");
         site.on_first("cli health")?;
         site.reaches_address("IPAddress")
@@ -108,7 +105,6 @@ fn migrated_cluster_is_adopted_with_its_encryption() -> Result<()> {
     let steps = || {
         starts_etcd_and_flanneld(&site)?;
         site.run("mkdir ~/weft-ssl; cp ca-key.pem ~/weft-ssl")?;
-        expect_stdout(&site.run(format!("{} </dev/null || true", adopt()?))?, "cli help migration")?;
 
         site.run(installs_for_migration()?)?;
         site.run(replaces_etcd()?)?;
@@ -123,7 +119,7 @@ fn migrated_cluster_is_adopted_with_its_encryption() -> Result<()> {
         ensure!(kept.ok()? == key, "the host has another WireGuard key");
         expect_stdout(&site.on_first("cli ping-mesh")?, "packets were seen encrypted on 6 of 6 paths")?;
 
-        site.run(format!("{{\n{}}} </dev/null", way_back()?))?;
+        site.run(format!("{} </dev/null", way_back()?))?;
         site.on_container_hosts("systemctl is-active etcd; systemctl is-active flanneld")?;
         site.reaches_address("IPAddress")
     };

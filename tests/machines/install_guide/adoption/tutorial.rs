@@ -4,10 +4,12 @@
 //! With `WEFT_OLD_BIN_DIR`, the tutorial's daemons are those of an earlier release.
 
 mod api_server;
+mod etcd;
 mod registered;
 
 use std::fs;
 use std::ops::Deref;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use weft_tests::cluster::Server;
@@ -22,12 +24,14 @@ use weft_tests::wait::{ONE_TRY, TIMEOUT, wait_for};
 
 use super::{adopt, way_back};
 
+const FLANNELD: &str = "/opt/kubernetes/bin/flanneld";
+
 /// Writes keys through both APIs until the file `stop` exists, and lists the acknowledged ones in the files
-/// `v2` and `v3`.
+/// `v2` and `v3`. The file `times` gets the time of each v3 acknowledgement, in milliseconds.
 const WRITER: &str = "
     while [ ! -e stop ]; do
         key=/shop/$(date +%s%N)
-        ! ./client kv put $key 1 || echo $key >>v3
+        ! ./client kv put $key 1 || { echo $key >>v3; date +%s%3N >>times; }
         ! ./client set $key 1 || echo $key >>v2
         sleep 0.3
     done
@@ -82,6 +86,14 @@ impl Site<'_> {
         .map(drop)
     }
 
+    /// Checks that the store has every key that the [`WRITER`] has listed so far.
+    fn has_all_acknowledged_keys(&self) -> Result<()> {
+        self.ok("cp v2 v2.written; cp v3 v3.written
+            ./client kv get --prefix --keys-only /shop/ >v3.kept; ./client ls --quorum /shop >v2.kept
+            for api in v2 v3; do test -s $api.written; ! grep -vxFf $api.kept $api.written || exit; done")
+            .map(drop)
+    }
+
     fn with_journals(&self, result: Result<()>) -> Result<()> {
         let command = "journalctl -u store -u overlayd -u etcd -u flanneld -u docker -u 'weft-*' -n 25";
         result.with_context(|| {
@@ -92,6 +104,27 @@ impl Site<'_> {
 
 /// Follows the tutorial on the first three hosts, and starts the container `sink` on web2.
 fn install(fabric: &Fabric) -> Result<Site<'_>> {
+    install_with(fabric, Server::Weft, "/coreos.com/network", |files| {
+        let Some(old) = std::env::var_os("WEFT_OLD_BIN_DIR").map(PathBuf::from) else { return Ok(()) };
+        replace_program(files, "/opt/etcd/bin/etcd", &old.join("store"))?;
+        replace_program(files, FLANNELD, &old.join("overlayd"))
+    })
+}
+
+fn replace_program(files: &Installation<'_>, path: &str, program: &Path) -> Result<()> {
+    // The file may be a hard link to the binary under test.
+    fs::remove_file(files.file(path))?;
+    fs::copy(program, files.file(path))?;
+    Ok(())
+}
+
+/// Works like [`install`], with the network below `prefix`. `adapt` may change each host's files.
+fn install_with<'f>(
+    fabric: &'f Fabric,
+    server: Server,
+    prefix: &str,
+    adapt: impl Fn(&Installation<'_>) -> Result<()>,
+) -> Result<Site<'f>> {
     let site = Site(ComposeHosts::new(fabric)?);
     let dir = site.directory();
     tutorial::make_certificates(&dir)?;
@@ -104,16 +137,8 @@ fn install(fabric: &Fabric) -> Result<Site<'_>> {
     ))?;
 
     for (number, host) in (1..).zip(&fabric.hosts[..HOSTS.len()]) {
-        let files = Installation::new(host, &dir.join("files"), number, &dir, Server::Weft)?;
-        if let Some(old) = std::env::var_os("WEFT_OLD_BIN_DIR").map(std::path::PathBuf::from) {
-            for (binary, path) in
-                [("store", "/opt/etcd/bin/etcd"), ("overlayd", "/opt/kubernetes/bin/flanneld")]
-            {
-                // The file may be a hard link to the binary under test.
-                fs::remove_file(files.file(path))?;
-                fs::copy(old.join(binary), files.file(path))?;
-            }
-        }
+        let files = Installation::new(host, &dir.join("files"), number, &dir, server)?;
+        adapt(&files)?;
         for (name, text) in [
             ("etcd", tutorial::ETCD_UNIT),
             ("flanneld", tutorial::FLANNELD_UNIT),
@@ -136,8 +161,12 @@ fn install(fabric: &Fabric) -> Result<Site<'_>> {
         "systemctl disable --now containerd; rm /usr/bin/docker /usr/bin/containerd /usr/sbin/dockerd
         ip link delete docker0",
     )?;
-    let configure = format!("./client set /coreos.com/network/config '{NETWORK_CONFIG}'");
+    let configure = format!("./client set {prefix}/config '{NETWORK_CONFIG}'");
     wait_for("the store", TIMEOUT, || site.ok(&configure))?;
+    if server == Server::Debian && std::env::var_os("WEFT_FLANNELD").is_some() {
+        // flannel reads a v3 key from 0.18 on.
+        site.ok(&configure.replace(" set ", " kv put "))?;
+    }
     for index in [1, 2] {
         site.on(
             index,
@@ -190,7 +219,7 @@ fn interrupted_adoption(site: &mut Site<'_>) -> Result<()> {
 
     // A daemon that does not start returns to its old unit.
     site.obstruct(2, "overlayd", "/bin/false")?;
-    site.expect(&adopt, 1, "It runs with its old unit and settings again")?;
+    site.expect(&adopt, 1, "flanneld.service runs with its old settings again")?;
     site.on(2, "systemctl is-active flanneld; rm -r /run/systemd/system/overlayd.service.d")?;
 
     site.expect(&adopt, 0, "mesh is complete: 3 hosts")?;
@@ -199,7 +228,7 @@ fn interrupted_adoption(site: &mut Site<'_>) -> Result<()> {
     site.expect("./client member list | cut -d' ' -f1-4", 0, &members)?;
     for index in 0..HOSTS.len() {
         site.on(index, "cmp /opt/etcd/ssl/ca.pem /etc/weft/ssl/ca.pem")?;
-        site.on(index, "systemctl start etcd; ! systemctl is-active etcd")?;
+        site.on(index, "systemctl restart etcd && exit 1; ! systemctl is-active etcd")?;
         site.on(index, "weft-cli --endpoints http://127.0.0.1:2379 get /coreos.com/network/config")?;
     }
     nothing_is_lost(site)
@@ -219,8 +248,7 @@ fn nothing_is_lost(site: &Site<'_>) -> Result<()> {
     // The earlier certificate must still work for both APIs.
     site.ok("./client kv put /shop/last 1; ./client set /shop/last 1; touch stop")?;
     wait_for("the writer to stop", TIMEOUT, || site.ok("test -e stopped"))?;
-    site.ok("./client kv get --prefix --keys-only /shop/ >v3.kept; ./client ls --quorum /shop >v2.kept
-        for api in v2 v3; do test -s $api; test -z \"$(grep -vxFf $api.kept $api)\"; done")?;
+    site.has_all_acknowledged_keys()?;
 
     let echoes = || -> Result<Vec<usize>> {
         let log = site.on(2, "docker logs ping")?;
@@ -240,7 +268,11 @@ fn returns_to_the_old_units(site: &Site<'_>) -> Result<()> {
     site.expect(&format!("{restart_docker} --yes"), 0, "Docker has the network weft")?;
 
     site.on(1, "rm -r /var/lib/etcd")?;
-    site.ok(&way_back()?)?;
+    site.on(2, "mv /opt/etcd/bin/etcd /opt/etcd/bin/moved")?;
+    let way_back = format!("{} --restart-docker", way_back()?);
+    site.expect(&way_back, 3, "/opt/etcd/bin/etcd")?;
+    site.on(2, "mv /opt/etcd/bin/moved /opt/etcd/bin/etcd")?;
+    site.ok(&way_back)?;
     for index in 0..HOSTS.len() {
         site.on(index, "systemctl is-active etcd; ! systemctl is-active store overlayd weft-containers")?;
     }
