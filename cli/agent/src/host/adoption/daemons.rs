@@ -17,13 +17,11 @@ use cli_protocol::cluster::{
 };
 use overlay_api::wire::env::{sibling_file, variables};
 
-use super::{
-    cutover,
-    process::{self, Process},
-    switch, undo,
-};
+use super::{cutover, process, switch, undo};
 use crate::host::{
-    aside, docker, projects,
+    aside, docker,
+    process::Process,
+    projects,
     system::{port_owner, read_trimmed},
     unit::Unit,
 };
@@ -39,7 +37,7 @@ pub(in crate::host) async fn find() -> Result<Installation> {
     };
     let peer_port_owner = port_owner(PEER, &[]);
 
-    for process in Process::all()? {
+    for process in Process::on_host()? {
         let name = process.name();
         if process.is_fork() || process.name() != name {
             continue;
@@ -78,7 +76,7 @@ async fn inspect(process: &Process, service: Service) -> Result<Daemon> {
         could return: start it from a unit, as in `cli help manual-install`";
     let name = process.unit().context(NO_UNIT)?;
     let unit = Unit::loaded(&name).await.context(NO_UNIT)?;
-    ensure!(process.0.ends_with(unit.get("MainPID")) && unit.get("Transient") != "yes", NO_UNIT);
+    ensure!(process.is_main_of(&unit) && unit.get("Transient") != "yes", NO_UNIT);
 
     let version = process.version(service).await?;
     let (version, is_foreign) = version.context("it is neither etcd, flanneld nor one of Weft's binaries")?;

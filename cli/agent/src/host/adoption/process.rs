@@ -5,7 +5,7 @@ use std::{
     fs,
     net::IpAddr,
     os::unix::fs::MetadataExt as _,
-    path::{Path, PathBuf},
+    path::Path,
 };
 
 use anyhow::{Context as _, Result};
@@ -14,7 +14,7 @@ use cli_protocol::cluster::wire::Service;
 use overlay_types::sockets;
 use tokio::{process::Command, time::timeout};
 
-use crate::host::{system::read_trimmed, unit::service_of_cgroup};
+use crate::host::{process::Process, system::read_trimmed};
 
 /// The flags of both daemons that name a file.
 pub(super) const FILE_FLAGS: [&str; 10] = [
@@ -33,23 +33,13 @@ pub(super) const FILE_FLAGS: [&str; 10] = [
 /// The units that run only a part of overlayd.
 const PARTIAL_OVERLAYD_UNITS: [&str; 2] = ["overlayd-names", "overlayd-filter"];
 
-/// A process in the host's network namespace, by its directory in /proc.
-pub(super) struct Process(pub(super) PathBuf);
-
 impl Process {
-    pub(super) fn all() -> Result<Vec<Self>> {
+    /// Returns the processes in the host's network namespace.
+    pub(super) fn on_host() -> Result<Vec<Self>> {
         let own_network = fs::read_link("/proc/self/ns/net")?;
-        let is_on_host =
-            |dir: &PathBuf| fs::read_link(dir.join("ns/net")).is_ok_and(|net| net == own_network);
-        Ok(fs::read_dir("/proc")?.flatten().map(|entry| entry.path()).filter(is_on_host).map(Self).collect())
-    }
-
-    fn text(&self, file: &str) -> String {
-        String::from_utf8_lossy(&fs::read(self.0.join(file)).unwrap_or_default()).into_owned()
-    }
-
-    pub(super) fn name(&self) -> String {
-        self.text("comm").trim().to_owned()
+        let mut all = Self::all();
+        all.retain(|process| fs::read_link(process.0.join("ns/net")).is_ok_and(|net| net == own_network));
+        Ok(all)
     }
 
     /// Returns whether a daemon has just forked this process, in order to run another program.
@@ -57,26 +47,6 @@ impl Process {
         let status = self.text("status");
         let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"));
         parent.is_none_or(|parent| Self(Path::new("/proc").join(parent.trim())).name() == self.name())
-    }
-
-    /// Returns the name of the systemd service whose cgroup has the process.
-    pub(super) fn unit(&self) -> Option<String> {
-        service_of_cgroup(&self.text("cgroup"))
-    }
-
-    pub(super) fn arguments(&self) -> Vec<String> {
-        self.text("cmdline").split_terminator('\0').skip(1).map(str::to_owned).collect()
-    }
-
-    pub(super) fn environment(&self) -> BTreeMap<String, String> {
-        let text = self.text("environ");
-        let pairs = text.split('\0').filter_map(|variable| variable.split_once('='));
-        pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
-    }
-
-    /// Resolves a path in the daemon's settings.
-    pub(super) fn resolve(&self, path: &str) -> Result<PathBuf> {
-        Ok(fs::read_link(self.0.join("cwd"))?.join(path))
     }
 
     /// Returns whether the process is overlayd or flanneld.
@@ -131,7 +101,7 @@ impl Process {
 }
 
 pub(super) fn has_overlay_daemon() -> Result<bool> {
-    Ok(Process::all()?.iter().any(Process::is_overlay_daemon))
+    Ok(Process::on_host()?.iter().any(Process::is_overlay_daemon))
 }
 
 /// Returns the addresses that are connected to a TCP port of this host.
