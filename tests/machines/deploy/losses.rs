@@ -193,7 +193,7 @@ fn database_host(operator: &mut Operator<'_>) -> Result<()> {
         1,
         &[contents, "Install restic on web4", KEPT_SECRETS],
     )?;
-    ensure!(output.matches("follow these steps").count() == 2, "the steps are not repeated");
+    ensure!(output.matches("follow these steps").count() == 1, "the steps are repeated");
 
     // An operator who deploys too early is sent to the same command.
     let restore = advised(&output, "cli volume restore")?;

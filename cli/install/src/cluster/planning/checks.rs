@@ -3,7 +3,7 @@
 
 use std::{cmp::Ordering, time::Duration};
 
-use cli_common::hosts::Host;
+use cli_common::hosts::{self, Host};
 use cli_protocol::cluster::{dockerd, files, packages::Software, ports::CLUSTER_PORTS, wire::Facts};
 use cli_ssh::finding::Finding;
 use overlay_types::Subnet;
@@ -243,6 +243,10 @@ fn runtimes(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
     let docker = match docker {
         Some(docker) => docker,
         None if !has_other_runtime && inspected.facts.dns.has_netavark => return Vec::new(),
+        // A host that has joined without a runtime may have none on purpose, like a Kubernetes master.
+        None if !has_other_runtime && !hosts::parse_lenient(weft.file(files::HOSTS)).is_empty() => {
+            return Vec::new();
+        }
         None if !has_other_runtime => {
             let fix = inspected.facts.docker_source.docker_advice(*package_manager);
             return vec![warn(&format!(
@@ -536,6 +540,11 @@ mod tests {
             assert!(!findings[0].is_problem);
             assert!(findings[0].text.ends_with(commands), "{findings:?}");
         }
+
+        // The advice to install Docker ends when the host has joined.
+        let web1 = host("web1", 1);
+        machine.facts.weft.files.insert(files::HOSTS.to_owned(), hosts::print(std::slice::from_ref(&web1)));
+        assert_eq!(hosts(&[(&web1, &machine)]), []);
     }
 
     #[test]

@@ -261,11 +261,16 @@ pub(crate) fn missing(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let check_host = |(host, machine): &(&Host, &InspectedHost)| {
         let work = Some(Work::new(machine, Scope::Everywhere))
             .filter(|work| work.is_pending() && !machine.needs_binaries())?;
-        Some(Finding::warning(
-            "names",
-            &host.name,
-            format!("it lacks {}: run `cli cluster up`", work.describe()),
-        ))
+        let text = if is_postponed(machine, Scope::WithoutStops) {
+            format!(
+                "it lacks {}, which needs a restart of Docker that stops its containers: run `cli cluster up \
+                 --restart-docker`",
+                work.describe()
+            )
+        } else {
+            format!("it lacks {}: run `cli cluster up`", work.describe())
+        };
+        Some(Finding::warning("names", &host.name, text))
     };
     hosts.iter().filter_map(check_host).collect()
 }
@@ -346,6 +351,18 @@ mod tests {
         dockerd.bridge_len = Some(25);
         dockerd.asks_overlayd = true;
         assert_eq!(docker::Work::new(&inspected, None), docker::Work::default());
+    }
+
+    #[test]
+    fn check_advises_the_restart_of_docker_only_where_it_stops_containers() {
+        let mut inspected = host();
+        inspected.facts.weft.version = Some("cli 0.8.0".to_owned());
+        inspected.facts.weft.package = Some("weft".to_owned());
+        let web1 = Host::new("web1", [10, 0, 0, 1].into());
+        assert!(missing(&[(&web1, &inspected)])[0].text.ends_with("`cli cluster up --restart-docker`"));
+
+        inspected.facts.docker.as_mut().unwrap().containers.clear();
+        assert!(missing(&[(&web1, &inspected)])[0].text.ends_with("`cli cluster up`"));
     }
 
     #[test]

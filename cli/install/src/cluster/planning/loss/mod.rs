@@ -141,15 +141,19 @@ impl Loss {
         }
     }
 
-    /// Returns the text that ends the command, when the host has left.
+    /// Returns the text that ends the command, when the host has left. It repeats nothing of
+    /// [`Self::describe`].
     pub(crate) fn describe_remaining_work(&self) -> String {
-        let (host, rest) = (&self.host, self.describe_secrets() + &self.way_back());
+        let (host, rest) = (&self.host, self.way_back());
         match &self.kind {
             Kind::Running { ssh } if !self.projects_with_data().is_empty() => format!(
                 "{host} still has its data, which is newer than any backup. To keep that data, add the host \
                  again with `cli cluster up {ssh}`, and move its services. The following steps do without \
                  it.\n{rest}"
             ),
+            Kind::Dead if !rest.is_empty() && !self.describe_contents().is_empty() => {
+                "To bring the applications back, follow the numbered steps below the plan now.".to_owned()
+            }
             _ => rest,
         }
     }

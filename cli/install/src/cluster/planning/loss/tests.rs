@@ -102,7 +102,7 @@ To bring the applications back when web3 has left, follow these steps.
   7. When shop works, back it up from web4: `cli volume schedule shop`
 ";
     assert_says(&loss, expected);
-    assert!(loss.describe().ends_with(&loss.describe_remaining_work()));
+    assert!(loss.describe_remaining_work().ends_with("follow the numbered steps below the plan now."));
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn store_host_has_the_credentials_of_all_backups_and_a_running_host_deletes_them
     loss.scheduled.insert(shop_name());
     for secret in ["the backups of shop", "cli ingress up --new-key"] {
         assert_says(&loss, secret);
-        assert!(loss.describe_remaining_work().contains(secret));
+        assert!(!loss.describe_remaining_work().contains(secret));
     }
 
     assert!(loss.kept_secrets().is_some());
@@ -147,7 +147,7 @@ fn host_without_projects_gets_advice_only_about_former_secrets() {
   if it has ever been an entry host, the certificates that it has served
 ";
     assert_eq!(loss.describe(), expected);
-    assert_eq!(loss.describe_remaining_work(), expected);
+    assert_eq!(loss.describe_remaining_work(), "");
     assert!(loss.projects_with_data().is_empty());
 }
 
