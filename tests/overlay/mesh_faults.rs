@@ -187,6 +187,23 @@ fn tunnel_probes_decide_when_container_traffic_cannot_be_probed() -> Result<()> 
 }
 
 #[test]
+fn host_without_containers_need_not_forward() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let pair = ContainerPair::new(&fabric, &[])?;
+    let ns = &fabric.hosts[1].ns;
+    ns.ip("link del docker0")?;
+    ns.sysctl("net/ipv4/ip_forward", "0")?;
+    ns.run("iptables", "-I INPUT -p udp --dport 8472 -j DROP")?.ok()?;
+
+    wait_for("the firewall rule as the only cause", SOON, || {
+        let out = pair.cli(&["ping-mesh"])?;
+        ensure!(out.exits(1)?.contains("--dport 8472 -j DROP"), "{out}");
+        ensure!(!out.stdout.contains("ip_forward"), "{out}");
+        Ok(())
+    })
+}
+
+#[test]
 fn host_that_does_not_forward_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let pair = ContainerPair::new(&fabric, &["-iptables-forward-rules=false"])?;

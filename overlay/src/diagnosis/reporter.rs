@@ -229,6 +229,7 @@ impl Reporter {
             public_ip: self.me.public_ip,
             hostname: self.me.hostname.clone(),
             overlayd: env!("CARGO_PKG_VERSION").to_owned(),
+            unit: own_unit(),
             time_s: i64::try_from(since_1970.as_secs()).unwrap_or(i64::MAX),
             interface: self.external.name.clone(),
             address: self.external.address,
@@ -260,6 +261,17 @@ fn unusable_tls_file(files: &TlsFiles) -> Option<Fault> {
 
     let what = format!("a TLS file cannot be loaded, so its previous contents are still in use: {error}");
     Some(Fault::new(Code::Certificate, what, "correct the file, or let overlayd's user read it"))
+}
+
+/// Returns the systemd service that has started this process, such as `flanneld`, unless it is `overlayd`.
+fn own_unit() -> Option<String> {
+    // A process that somebody has started by hand may be in the control group of an unrelated service.
+    if std::os::unix::process::parent_id() != 1 {
+        return None;
+    }
+    let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
+    let unit = groups.lines().find_map(|group| group.rsplit('/').next()?.strip_suffix(".service"))?;
+    (unit != "overlayd").then(|| unit.to_owned())
 }
 
 /// Returns a fault if another file has taken the place of the running binary.

@@ -113,7 +113,8 @@ pub fn fix_hint(error: &str) -> &'static str {
              its members have started"
         }
         FailureCause::Refused => {
-            "\nNo store is running there: `systemctl status store` on its hosts shows why"
+            "\nNo store is running there: `systemctl status store` on its hosts shows why. If you have \
+             installed it by hand, its unit may be etcd"
         }
         FailureCause::NoSocket => {
             "\nNo store is running there, or its --listen-client-urls names another path"
@@ -400,7 +401,7 @@ mod tests {
         };
         let message = |endpoint| ConnectError::Sync(refused(endpoint)).to_string();
         assert!(message("127.0.0.1:2379").ends_with("specify it with --endpoints or WEFT_ENDPOINTS"));
-        assert!(message("10.0.0.1:2379").ends_with("`systemctl status store` on its hosts shows why"));
+        assert!(message("10.0.0.1:2379").contains("`systemctl status store` on its hosts shows why"));
     }
 
     #[test]

@@ -58,8 +58,7 @@ impl EncryptedPaths {
         let paths_seen =
             hosts.iter().filter_map(|(_, families)| families.iter().map(encrypted_peers).min()).sum();
         let unfiltered = hosts.iter().filter(|(_, families)| !families.iter().all(is_filtered));
-        let text =
-            "no firewall rule keeps packets in the tunnel: run `journalctl -u overlayd` there to see why";
+        let text = "no firewall rule keeps packets in the tunnel: overlayd's log there shows why";
         let mut problems = Problems::default();
         problems
             .add_each(unfiltered.map(|(name, _)| ((*name).to_owned(), Code::Encryption, text.to_owned())));

@@ -288,6 +288,7 @@ fn evaluate(
             uses.extend(hosts.certificates());
             clock_offsets.extend(hosts.clocks());
 
+            overlay.needs.is_managed = !roster.is_empty();
             let mut section = hosts.evaluate(&overlay.needs);
             section.problems.append(releases::evaluate(hosts.releases(), checks, !roster.is_empty()));
             sections.nodes = Some(section);

@@ -294,15 +294,19 @@ impl<'a> Hosts<'a> {
         let HostReports { fresh, failures, .. } = &self.responses;
         let is_unresponsive =
             |lease: &&Lease| !fresh.contains_key(&lease.subnet) && !failures.contains_key(&lease.subnet);
+        let unit = |lease: &Lease| self.responses.previous_report(lease).map_or("overlayd", NodeReport::unit);
         let unresponsive: BTreeMap<_, Vec<_>> = grouped(
-            self.leases.iter().filter(is_unresponsive).map(|lease| (self.why_no_report(lease), lease)),
+            self.leases
+                .iter()
+                .filter(is_unresponsive)
+                .map(|lease| ((self.why_no_report(lease), unit(lease)), lease)),
         );
         let mut problems = Problems::default();
-        for ((why, code), leases) in unresponsive {
+        for (((why, code), unit), leases) in unresponsive {
             problems.add(
                 code,
                 leases.iter().map(|lease| self.short_name(lease.subnet)),
-                self.describe_unresponsive(&leases, &why),
+                self.describe_unresponsive(&leases, &why, unit),
             );
         }
         problems.add_each(
@@ -311,7 +315,7 @@ impl<'a> Hosts<'a> {
         problems
     }
 
-    fn describe_unresponsive(&self, unresponsive: &[&Lease], why: &str) -> String {
+    fn describe_unresponsive(&self, unresponsive: &[&Lease], why: &str, unit: &str) -> String {
         let min_ttl_s = unresponsive.iter().filter_map(|lease| lease.ttl_s).min();
         let expiry_note = min_ttl_s.map_or_else(String::new, |left_s| {
             let until = if left_s < 2 * 3600 {
@@ -323,7 +327,7 @@ impl<'a> Hosts<'a> {
             format!("; {lease} expires in {until}")
         });
         let names = english_list(unresponsive.iter().map(|lease| self.holder(lease)));
-        format!("no report from {names}: {why}; run `systemctl status overlayd` there{expiry_note}")
+        format!("no report from {names}: {why}; run `systemctl status {unit}` there{expiry_note}")
     }
 }
 
@@ -377,9 +381,10 @@ fn problems(lease: &Lease, report: &NodeReport, requirements: &Requirements) -> 
     }
     if let Some(left_s) = lease.ttl_s.filter(|left_s| left_s + RENEWAL_GRACE_S < report.renew_margin_s) {
         let text = format!(
-            "the lease of {subnet} expires in {} min and is not being renewed: run `journalctl -u overlayd` \
+            "the lease of {subnet} expires in {} min and is not being renewed: run `journalctl -u {}` \
              there to see why",
-            left_s / 60
+            left_s / 60,
+            report.unit()
         );
         problems.push((Code::LeaseNotRenewed, text));
     }
@@ -405,6 +410,9 @@ fn describe_fault(code: Code, report: &NodeReport, requirements: &Requirements) 
         Code::ContainerMtu => {
             let fix = match Runtime::from_bridge(bridge.name.as_deref().unwrap_or(DOCKER_BRIDGE)) {
                 Runtime::Cni if requirements.is_kubernetes => RECREATE_PODS.to_owned(),
+                Runtime::Docker if requirements.is_managed => {
+                    "run `cli cluster up --restart-docker`, which stops them for a moment".to_owned()
+                }
                 runtime => runtime.new_mtu_advice(*wanted),
             };
             let mtu = bridge.containers_mtu?;

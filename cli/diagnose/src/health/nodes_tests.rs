@@ -24,6 +24,7 @@ fn report(n: u8) -> NodeReport {
         public_ip: [10, 0, 0, n].into(),
         hostname: format!("web{n}"),
         overlayd: "0.1.0".into(),
+        unit: None,
         time_s: 0,
         interface: "eth0".into(),
         address: [10, 0, 0, n].into(),
@@ -170,6 +171,26 @@ fn oversized_report_is_truncated() {
     assert_eq!((read.errors.len(), read.certificate.as_deref().map(str::len)), (MAX_LIST_LEN, Some(3000)));
     let text = render_fresh(&[lease(1, 80_000)], vec![read]);
     assert!(text.len() < 5000, "{} bytes", text.len());
+}
+
+#[test]
+fn advice_fits_the_way_in_which_a_host_is_installed() {
+    let advice = |report: &NodeReport, is_managed: bool| {
+        let mut requirements = Requirements::default();
+        requirements.is_managed = is_managed;
+        problems(&lease(1, 3000), report, &requirements).into_iter().map(|(_, text)| text).collect::<String>()
+    };
+
+    let mut host = report(1);
+    host.mtu = 1420;
+    assert!(advice(&host, true).contains("`cli cluster up --restart-docker`"));
+    assert!(!advice(&host, true).contains("dockerd"));
+    assert!(advice(&host, false).contains("dockerd with --mtu=1420"));
+
+    for (unit, shown) in [("flanneld", "flanneld"), ("x; reboot", "overlayd"), ("--rotate", "overlayd")] {
+        host.unit = Some(unit.to_owned());
+        assert!(advice(&host, false).contains(&format!("`journalctl -u {shown}`")), "{unit}");
+    }
 }
 
 #[test]

@@ -277,6 +277,7 @@ fn exited_hosts_are_reported_with_their_exit_reason() {
         public_ip: ip(number),
         hostname: format!("web{number}"),
         overlayd: "0.1.0".to_owned(),
+        unit: None,
         time_s: 0,
         interface: "eth0".to_owned(),
         address: ip(number),

@@ -39,6 +39,8 @@ pub(crate) struct Requirements {
     pub(super) keepalive_interval: Option<Duration>,
     /// Whether the subnets are Kubernetes podCIDRs, in which case some fixes differ.
     pub(crate) is_kubernetes: bool,
+    /// Whether `cli cluster` manages the hosts, and so configures their Docker.
+    pub(crate) is_managed: bool,
     pub(crate) isolation: IsolationMode,
 }
 
@@ -51,6 +53,7 @@ impl Requirements {
             is_encrypted: backend.is_encrypted(),
             keepalive_interval: backend.keepalive_interval(),
             is_kubernetes: false,
+            is_managed: false,
             isolation: if config.is_isolated { IsolationMode::Isolation } else { IsolationMode::Labels },
         }
     }

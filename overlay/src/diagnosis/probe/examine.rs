@@ -374,7 +374,8 @@ impl Prober {
             return Some(vec![complaint]);
         }
         let family = self.me.subnet.family();
-        if sysctl::forwards(family) == Some(false) {
+        // A host without a container bridge answers the probes itself, and so forwards nothing.
+        if sysctl::forwards(family) == Some(false) && !self.bridge(None).await.is_empty() {
             return Some(vec![not_forwarding(family)]);
         }
         let netlink = self.me.netlink().ok()?;

@@ -45,6 +45,9 @@ pub struct NodeReport {
     pub hostname: String,
     /// The version of overlayd.
     pub overlayd: String,
+    /// The systemd service that runs overlayd, without `.service`, if that is not `overlayd`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unit: Option<String>,
     /// The host's clock, as a Unix timestamp in seconds.
     pub time_s: i64,
     /// The interface through which packets leave.
@@ -148,6 +151,16 @@ impl NodeReport {
         let paths = self.failing_paths.iter().map(|path| path.code);
         let docker = self.is_docker_down.then_some(Code::DockerDown);
         self.codes.iter().copied().chain(self.faults()).chain(docker).chain(paths).chain(warnings).collect()
+    }
+
+    /// Returns the name of overlayd's unit. It is safe in a command, although the host may be malicious.
+    pub fn unit(&self) -> &str {
+        let is_name = |unit: &&str| {
+            unit.starts_with(|first: char| first.is_ascii_alphanumeric())
+                && unit.len() <= 64
+                && unit.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte))
+        };
+        self.unit.as_deref().filter(is_name).unwrap_or("overlayd")
     }
 
     /// Returns whether overlayd wrote this report on exit.
