@@ -20,6 +20,10 @@ use weft_tests::{flannel, manual};
 const MASTER: usize = 0;
 const NODE: usize = 1;
 const CA: &str = "--ca-file /opt/etcd/ssl/ca.pem";
+/// Runs a command as root of a container in the host's network.
+const CONTAINER: &str = "sh -ec 'for d in usr lib lib64 etc opt dev proc run/3100; do \
+    [ -e /$d ] || continue; mkdir -p /run/container/$d; mount --rbind /$d /run/container/$d; done; \
+    exec chroot /run/container \"$@\"' -";
 
 /// Builds a root shell on a host. It finds `cli`, but no binary with the name `store`.
 fn shell(setup: &TutorialHosts<'_>, host: usize, script: &str) -> Result<std::process::Command> {
@@ -211,17 +215,52 @@ fn the_commands_for_the_network_use_the_prefix_of_overlayd() -> Result<()> {
 }
 
 #[test]
+fn health_finds_real_etcd_and_the_network_of_a_container() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let setup = TutorialHosts::new(&fabric, Server::Weft)?;
+    let url = format!("https://{}:2379", HOSTS[MASTER]);
+    let script = format!(
+        "cd /opt/etcd/ssl; exec /usr/bin/etcd --name real --data-dir /run/real --listen-client-urls {url} \
+         --advertise-client-urls {url} --cert-file server.pem --key-file server-key.pem --client-cert-auth \
+         --trusted-ca-file ca.pem"
+    );
+    let _etcd = Process::spawn("etcd", shell(&setup, MASTER, &script)?, &setup.log("etcd"))?;
+    wait_prints(&setup, MASTER, "cli health", "real")?;
+
+    // The container's overlayd cannot reach its store, and so only supplies the prefix.
+    let put = |prefix: &str, config: &str| -> Result<()> {
+        let files = "--ca-file ca.pem --cert-file server.pem --key-file server-key.pem";
+        let script =
+            format!("cd /opt/etcd/ssl; cli --endpoints {url} {files} kv put {prefix}/config '{config}'");
+        run(&setup, MASTER, &script)?.ok().map(drop)
+    };
+    put("/own/net", r#"{"Network": "10.99.0.0/16"}"#)?;
+    let script = format!(
+        "exec {CONTAINER} /opt/kubernetes/bin/flanneld -etcd-endpoints http://127.0.0.1:9 \
+         -etcd-prefix /own/net"
+    );
+    let _overlayd = Process::spawn("overlayd", shell(&setup, MASTER, &script)?, &setup.log("overlayd"))?;
+    for script in ["cli health", "cli overlay config"] {
+        wait_prints(&setup, MASTER, script, "10.99.0.0/16")?;
+    }
+
+    // A container cannot draw the commands away from the usual network.
+    put("/coreos.com/network", NETWORK_CONFIG)?;
+    for script in ["cli health", "cli overlay config"] {
+        wait_prints(&setup, MASTER, script, "172.17.0.0/16")?;
+    }
+    Ok(())
+}
+
+#[test]
 fn only_a_trusted_daemon_directs_cli() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
     let setup = TutorialHosts::new(&fabric, Server::Weft)?;
     let endpoint = || run(&setup, MASTER, "cli member list --no-sync");
 
     // The real binary is not trusted as another user, or as root of a container in the host's network.
-    let container = "sh -ec 'for d in usr lib lib64 etc opt dev proc run/3100; do [ -e /$d ] || continue; \
-                     mkdir -p /run/container/$d; mount --rbind /$d /run/container/$d; done; \
-                     exec chroot /run/container \"$@\"' -";
     let _of_user = start_lone_member(&setup, &as_user("nobody"), 3000, "")?;
-    let _in_container = start_lone_member(&setup, container, 3100, "")?;
+    let _in_container = start_lone_member(&setup, CONTAINER, 3100, "")?;
     let out = endpoint()?;
     ensure!(out.ok().is_err() && out.stderr.contains("dial tcp 127.0.0.1:2379"), "{out}");
 

@@ -6,7 +6,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use overlay_api::{
     config::EtcdApi,
-    keys::{Keys, search},
+    keys::{
+        Keys,
+        search::{self, FoundNetwork},
+    },
 };
 use store_client::v3::Client;
 
@@ -44,12 +47,17 @@ impl Network {
             // twice.
             store => store.map_err(|error| anyhow!("{error}"))?,
         };
-        let prefix = match prefix {
-            Some(given) => given.trim_end_matches('/').to_owned(),
-            None => LocalNetworks::find(args, store.endpoints()).default_prefix().to_owned(),
-        };
-        let found = with_timeout(limit, search::find(&store, &prefix, EtcdApi::Auto)).await?;
-        let found = found.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?;
+        let local = prefix.is_none().then(|| LocalNetworks::find(args, store.endpoints()));
+        let prefix = local.as_ref().map_or(prefix.unwrap_or_default(), LocalNetworks::default_prefix);
+        let prefix = prefix.trim_end_matches('/');
+        let found = with_timeout(limit, search::find(&store, prefix, EtcdApi::Auto)).await?;
+        let mut found = found.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?;
+
+        let fallbacks = local.as_ref().map_or_default(LocalNetworks::fallback_prefixes);
+        if let Some(other) = with_timeout(limit, Box::pin(fall_back(&store, &found, &fallbacks))).await? {
+            print_stderr(format_args!("network {} (from a container on this host)", other.prefix));
+            found = other;
+        }
         let report_timeout = connect::report_timeout(args);
         Ok(Some(Self { store, keys: found.keys, prefix: found.prefix, limit, report_timeout }))
     }
@@ -57,6 +65,25 @@ impl Network {
     pub fn with_timeout<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = Result<T>> {
         with_timeout(self.limit, Box::pin(work))
     }
+}
+
+/// Returns the first network with a config under one of these prefixes, if the `usual` one has no config.
+async fn fall_back(store: &Client, usual: &FoundNetwork, prefixes: &[&str]) -> Option<FoundNetwork> {
+    let read_config = async |network: &FoundNetwork| {
+        let key = format!("{}/config", network.prefix);
+        network.keys.get(&key).await.map(drop)
+    };
+    if prefixes.is_empty() || !read_config(usual).await.is_err_and(|error| error.is_key_not_found()) {
+        return None;
+    }
+
+    for prefix in prefixes {
+        let network = search::find(store, prefix, EtcdApi::Auto).await.ok()?;
+        if read_config(&network).await.is_ok() {
+            return Some(network);
+        }
+    }
+    None
 }
 
 /// Warns if the v2 key that a command has written is the network config, and the hosts read that from v3.

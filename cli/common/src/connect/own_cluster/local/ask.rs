@@ -77,6 +77,19 @@ pub(super) fn unverified_daemons(daemon: Daemon) -> Vec<Found> {
     socket_names(daemon).iter().filter_map(ask).collect()
 }
 
+/// Asks the overlayd processes that would be trusted if they did not run in a container.
+pub(super) fn overlayds_in_containers() -> Vec<Found> {
+    let ask = |name: &String| {
+        let stream = connect(name).ok()?;
+        let listener = socket::getsockopt(&stream, sockopt::PeerCredentials).ok()?;
+        if !is_trusted(Uid::from_raw(listener.uid())) || shares_root_directory(listener.pid()) {
+            return None;
+        }
+        Some(Found { pid: listener.pid(), is_root: false, settings: Some(read(&stream)?) })
+    };
+    socket_names(Daemon::Overlayd).iter().filter_map(ask).collect()
+}
+
 /// Returns the TCP addresses on which the processes of root and of the daemons' accounts listen.
 pub(super) fn trusted_listeners() -> Vec<SocketAddr> {
     const UID_COLUMN: usize = 7;
@@ -126,13 +139,13 @@ fn read(stream: &UnixStream) -> Option<LocalSettings> {
     LocalSettings::decode(&message)
 }
 
-fn is_trusted(uid: Uid) -> bool {
+pub(super) fn is_trusted(uid: Uid) -> bool {
     uid.is_root() || User::from_uid(uid).ok().flatten().is_some_and(|user| ACCOUNTS.contains(&&*user.name))
 }
 
 /// Returns whether a process has the same `/`. That holds in systemd's sandboxes, but not in a container,
 /// whose root user is not the host's administrator, and whose paths mean other files.
-fn shares_root_directory(pid: i32) -> bool {
+pub(super) fn shares_root_directory(pid: i32) -> bool {
     let identity = |path: &str| fs::metadata(path).ok().map(|directory| (directory.dev(), directory.ino()));
     identity(&format!("/proc/{pid}/root")).is_some_and(|theirs| Some(theirs) == identity("/"))
 }

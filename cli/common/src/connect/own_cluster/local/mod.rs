@@ -4,12 +4,17 @@
 //! 2. If a trusted process listens on the default endpoint, that store is used, as etcdctl would use it.
 //! 3. Otherwise the store of this host's members is used, or else that of its overlayd.
 //!
+//! flanneld stands in for a missing overlayd. etcd stands in for a missing member, but only in a command for
+//! the network or its health, because scripts rely on the default endpoint of the others.
+//!
 //! [`LocalNetworks`] supplies the default of `--prefix` from the same answers.
 
 mod ask;
 mod choose;
 mod networks;
+mod processes;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -65,31 +70,55 @@ fn overlayds() -> &'static [Found] {
     static FOUND: OnceLock<Vec<Found>> = OnceLock::new();
 
     FOUND.get_or_init(|| {
-        if geteuid().is_root() {
-            ask::daemons(Daemon::Overlayd)
-        } else {
-            ask::unverified_daemons(Daemon::Overlayd)
+        if !geteuid().is_root() {
+            return ask::unverified_daemons(Daemon::Overlayd);
         }
+        let overlayds = ask::daemons(Daemon::Overlayd);
+        if overlayds.is_empty() { outside_containers(processes::flannelds()) } else { overlayds }
     })
+}
+
+fn outside_containers(mut daemons: Vec<Found>) -> Vec<Found> {
+    daemons.retain(|daemon| ask::shares_root_directory(daemon.pid));
+    daemons
+}
+
+/// Returns the prefixes of the overlayd and flanneld processes in containers that share the host's network.
+/// Nothing else is taken from them, because root in a container is not the host's administrator.
+fn prefixes_in_containers() -> BTreeSet<String> {
+    static FOUND: OnceLock<BTreeSet<String>> = OnceLock::new();
+
+    if !geteuid().is_root() {
+        return BTreeSet::new();
+    }
+    let find = || {
+        let mut daemons = processes::flannelds();
+        daemons.retain(|daemon| !ask::shares_root_directory(daemon.pid));
+        daemons.extend(ask::overlayds_in_containers());
+        daemons.into_iter().filter_map(|daemon| daemon.settings?.prefix).collect()
+    };
+    FOUND.get_or_init(find).clone()
 }
 
 fn find() -> Result<Option<LocalSettings>, Undecided> {
     let of_overlayd = || Ok(choose::unanimous(overlayds())?.cloned());
-    if IS_FOR_NETWORK.load(Ordering::Relaxed)
-        && let Ok(Some(settings)) = of_overlayd()
-    {
+    let is_for_network = IS_FOR_NETWORK.load(Ordering::Relaxed);
+    if is_for_network && let Ok(Some(settings)) = of_overlayd() {
         return Ok(Some(settings));
     }
 
     let members = ask::daemons(Daemon::Store);
-    if let Some(member) = choose::on_default_endpoint(&members) {
+    let mut etcds = if is_for_network { outside_containers(processes::etcds()) } else { Vec::new() };
+    // Weft's own binary may have that name.
+    etcds.retain(|etcd| members.iter().all(|member| member.pid != etcd.pid));
+    if let Some(member) = choose::on_default_endpoint(&members).or(choose::on_default_endpoint(&etcds)) {
         return Ok(Some(for_client(member)));
     }
     // etcd may run there, and scripts rely on reaching it.
     if ask::trusted_listeners().iter().any(choose::is_default) {
         return Ok(None);
     }
-    match choose::unanimous(&members)? {
+    match choose::unanimous(if members.is_empty() { &etcds } else { &members })? {
         Some(member) => Ok(Some(for_client(member))),
         None => of_overlayd(),
     }

@@ -13,12 +13,14 @@ use crate::output::print_stderr;
 use crate::section::english_list;
 
 /// The key prefixes of the overlayd processes on this host. One whose prefix is unknown has the default.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct LocalNetworks {
     /// The prefixes of the daemons that use the command's store, or that do not respond.
     in_store: BTreeSet<String>,
     /// The prefixes of the daemons with other endpoints.
     elsewhere: BTreeSet<String>,
+    /// The prefixes of the daemons in containers.
+    in_containers: BTreeSet<String>,
 }
 
 impl LocalNetworks {
@@ -28,7 +30,7 @@ impl LocalNetworks {
         if let Ok(config) = connect::settings_from_environment(args) {
             urls.extend(config.endpoints);
         }
-        Self::new(super::overlayds(), &urls)
+        Self { in_containers: super::prefixes_in_containers(), ..Self::new(super::overlayds(), &urls) }
     }
 
     fn new(daemons: &[Found], store_urls: &[String]) -> Self {
@@ -36,7 +38,7 @@ impl LocalNetworks {
             store_urls.iter().any(|url| url.trim_end_matches('/') == endpoint.trim_end_matches('/'))
         };
 
-        let mut networks = Self { in_store: BTreeSet::new(), elsewhere: BTreeSet::new() };
+        let mut networks = Self::default();
         for daemon in daemons {
             let settings = daemon.settings.as_ref();
             let prefix = settings.and_then(|settings| settings.prefix.as_deref()).unwrap_or(NETWORK_PREFIX);
@@ -54,10 +56,19 @@ impl LocalNetworks {
         !self.in_store.is_empty()
     }
 
-    /// Returns the prefixes of the daemons with other endpoints. These may still lead to the same store, for
-    /// example through a proxy.
+    /// Returns the prefixes of the daemons with other endpoints, and of those in containers. They may still
+    /// use the same store, for example through a proxy.
     pub fn other_prefixes(&self) -> impl Iterator<Item = &str> {
-        self.elsewhere.iter().map(String::as_str)
+        self.elsewhere.union(&self.in_containers).map(String::as_str)
+    }
+
+    /// Returns the prefixes to try if the default one has no network. A daemon in a container is not trusted,
+    /// so it must not draw a command away from a network that exists, or that this host is meant to use.
+    pub fn fallback_prefixes(&self) -> Vec<&str> {
+        if self.is_store_used() || is_managed() {
+            return Vec::new();
+        }
+        self.in_containers.iter().map(String::as_str).filter(|prefix| *prefix != NETWORK_PREFIX).collect()
     }
 
     /// Returns the prefix for a command without `--prefix`, and tells the user if it is not the usual one.
