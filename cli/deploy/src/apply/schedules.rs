@@ -102,25 +102,29 @@ pub(crate) async fn follow(session: &Session<'_>, upcoming: Option<&Release>) {
 }
 
 /// Makes a backup on these hosts as their timers do, and returns the failures. The project must not be
-/// locked. After a failure, the connections to the hosts are of no further use.
+/// locked. After a failure, the connections to the hosts are of no further use. With `leaves_trial`, a
+/// host goes on to try new dumps by itself, and `cli health` has the result.
 pub(crate) async fn back_up_now(
     cluster: &Cluster,
     screen: &Screen,
     project: &Name,
     hosts: &[String],
+    leaves_trial: bool,
 ) -> Vec<String> {
     screen.progress("making a backup, which goes on even if you interrupt this command");
     let has_failed = watch::Sender::new(false);
     let back_up = async |name: &String| {
         let (host, project) = (cluster.host(name)?, project.clone());
-        let mut status =
-            host.request(requests::BackUpNow { project: project.clone(), reports_wait: true }).await?;
+        let mut status = host
+            .request(requests::BackUpNow { project: project.clone(), reports_wait: true, leaves_trial })
+            .await?;
         if let Some(why) = &status.waiting {
             screen.step(&format!("{name} is waiting, because {}", to_line(why.as_str())));
 
             // A host with live copies would wait an hour for one that has failed.
             let mut failure = has_failed.subscribe();
-            let ended = host.request(requests::AwaitBackup { project, attempts: status.attempts });
+            let ended =
+                host.request(requests::AwaitBackup { project, attempts: status.attempts, leaves_trial });
             status = tokio::select! {
                 status = ended => status?,
                 _ = failure.wait_for(|has_failed| *has_failed) => return Ok(()),

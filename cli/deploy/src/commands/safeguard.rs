@@ -88,9 +88,9 @@ impl Safeguard {
         let Self::Backup { hosts, repository } = self else { return Ok(None) };
         let (screen, project) = (session.screen, session.project.clone());
 
-        // The backup takes the lock itself.
+        // The backup takes the lock itself. A restore would lose all that is written during a trial.
         let backup = session.without_locks(async |cluster| {
-            let failures = schedules::back_up_now(cluster, screen, &project, &hosts).await;
+            let failures = schedules::back_up_now(cluster, screen, &project, &hosts, true).await;
             ensure!(
                 failures.is_empty(),
                 "the backup has failed: {}. To deploy without one, add --no-backup",

@@ -68,9 +68,17 @@ requests! {
         /// Whether to answer as soon as the backup waits for a lock. Only such an answer has `waiting`.
         #[serde(default)]
         reports_wait: bool,
+        /// Whether a checked snapshot counts as the outcome, if the trial of its dumps is still to follow.
+        #[serde(default)]
+        leaves_trial: bool,
     } -> Status;
     /// Waits for the outcome of a backup, which follows this number of `attempts`.
-    AwaitBackup { project: Name, attempts: u64 } -> Status;
+    AwaitBackup {
+        project: Name,
+        attempts: u64,
+        #[serde(default)]
+        leaves_trial: bool,
+    } -> Status;
     /// Reads a whole snapshot, whose manifest has this number of `items`, and verifies its checksums.
     VerifySnapshot { project: Name, repository: Repository, snapshot: String, items: usize } -> ();
     /// Reads this host's copy of a project's history, without the project's lock.

@@ -14,7 +14,7 @@ use cli_protocol::{
     cluster::files::CLI,
     projects::{
         backups::{Assignment, RUN_COMMAND, Schedule, TimeOfDay, files},
-        requests::BackUpNow,
+        requests::{AwaitBackup, BackUpNow},
     },
 };
 use cli_restic::Restic;
@@ -190,13 +190,17 @@ pub(super) async fn back_up_now(call: &BackUpNow) -> Result<Status> {
 
     // A backup that is running has older data, and may go to the previous repository.
     systemctl(&["stop", &service]).await?;
-    let before = require_status(&call.project)?.attempts;
+    system::remove(&files::trial_marker(&call.project).to_string_lossy())?;
+    let attempts = require_status(&call.project)?.attempts;
     systemctl(&["start", &service]).await?;
-    await_backup(&call.project, before, call.reports_wait).await
+
+    let awaited = AwaitBackup { project: call.project.clone(), attempts, leaves_trial: call.leaves_trial };
+    await_backup(&awaited, call.reports_wait).await
 }
 
 /// Waits until more than `attempts` have ended or, with `reports_wait`, until the backup waits for a lock.
-pub(super) async fn await_backup(project: &Name, attempts: u64, reports_wait: bool) -> Result<Status> {
+pub(super) async fn await_backup(call: &AwaitBackup, reports_wait: bool) -> Result<Status> {
+    let AwaitBackup { ref project, attempts, leaves_trial } = *call;
     let service = unit_name(project, "service");
     loop {
         sleep(POLL_INTERVAL).await;
@@ -204,6 +208,9 @@ pub(super) async fn await_backup(project: &Name, attempts: u64, reports_wait: bo
         // The service keeps running after a failed attempt, in order to repeat it.
         let is_running = !system::active(&[&service]).await.is_empty();
         let status = require_status(project)?;
+        if leaves_trial && files::trial_marker(project).exists() {
+            return Ok(Status { waiting: None, failure: None, ..status });
+        }
         if status.attempts != attempts {
             return Ok(Status { waiting: None, ..status });
         }

@@ -109,7 +109,7 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &ScheduleArgs) -> Resu
     }
 
     // The backup takes the lock itself.
-    for why in schedules::back_up_now(&session.unlock().await?, screen, project, &names).await {
+    for why in schedules::back_up_now(&session.unlock().await?, screen, project, &names, false).await {
         screen.fail(&format!(
             "the backup has failed: {why}. When that is fixed, run `cli volume schedule {project}`"
         ));

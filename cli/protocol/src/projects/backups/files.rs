@@ -87,6 +87,11 @@ pub fn write_status(project: &Name, status: Option<&Status>) -> Result<()> {
     write_durably(&path, 0o600, &serde_json::to_vec(status)?).context(STATUSES)
 }
 
+/// Returns the file that a complete and checked backup creates when it goes on to try its dumps.
+pub fn trial_marker(project: &Name) -> PathBuf {
+    format!("/run/weft-volume-backup-{project}.trial").into()
+}
+
 fn trials_path(project: &Name) -> PathBuf {
     format!("{STATUSES}/{project}.trials").into()
 }

@@ -125,9 +125,7 @@ impl Agent {
             BackupRequest::ReadManifest(call) => call.respond(snapshots::read_manifest(&call)?),
             BackupRequest::VerifySnapshot(call) => call.respond(snapshots::verify(&call)?),
             BackupRequest::BackUpNow(call) => call.respond(schedules::back_up_now(&call).await?),
-            BackupRequest::AwaitBackup(call) => {
-                call.respond(schedules::await_backup(&call.project, call.attempts, false).await?)
-            }
+            BackupRequest::AwaitBackup(call) => call.respond(schedules::await_backup(&call, false).await?),
         }
     }
 

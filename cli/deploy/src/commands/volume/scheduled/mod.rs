@@ -182,7 +182,9 @@ impl Run<'_> {
             (Phase::Checking, _) => return Ok(self.check(&restic, schedule)?),
             (Phase::Loading, _) => {
                 let Some(manifest) = &self.manifest else { return Ok(()) };
-                let tried = load::try_new_dumps(&restic, self.screen, host, schedule, manifest).await;
+                let is_complete = self.fault.is_none();
+                let tried =
+                    load::try_new_dumps(&restic, self.screen, host, schedule, manifest, is_complete).await;
                 return Ok(tried.context("the snapshot is saved, but a restore may fail")?);
             }
             (_, None) => {}
