@@ -5,6 +5,7 @@ use cli_protocol::projects::{
     CopyMode,
     release::{History, LastRestore},
 };
+use overlay_api::containers::Name;
 
 use super::{World, dumps, item::Item, volumes};
 
@@ -32,6 +33,24 @@ pub(crate) fn record(history: &History, items: &[Item], world: &World, now_s: i6
         }
     }
     record
+}
+
+/// Says how to undo a restore, if that is possible.
+pub(crate) fn advice(project: &Name, last: &LastRestore) -> Option<String> {
+    if last.replaced.is_empty() {
+        return None;
+    }
+
+    let undo = format!("cli volume restore {project} --undo");
+    let steps = if last.release.is_some() {
+        format!("run `{undo}`")
+    } else {
+        // No recorded release has the images that have written that data, so none may start on it.
+        format!(
+            "run `cli stop {project}` and `{undo} --keep-release`, and deploy the release that has written it"
+        )
+    };
+    Some(format!("To return to the data from before this restore, {steps}."))
 }
 
 /// Returns the data that the restore has replaced. An item whose dump is not loaded has that mode, because
@@ -89,6 +108,20 @@ mod tests {
         world.hosts.get_mut("web1").unwrap().survey.dumps.insert("shop_data".to_owned(), DumpState::Failed);
         assert_eq!(record(&history, &own, &world, 200), first);
         assert_eq!(items(&first, &world).unwrap()[0].mode, CopyMode::Dump);
+    }
+
+    #[test]
+    fn no_release_starts_on_the_data_of_an_unfinished_deployment() {
+        let (history, world) = deployed();
+        let advised = |phase| {
+            let history = History { phase, ..history.clone() };
+            let last = record(&history, &volumes::items(&world.ledger), &world, 100);
+            advice(&"shop".parse().unwrap(), &last).unwrap()
+        };
+        assert!(advised(Phase::Settled).ends_with("run `cli volume restore shop --undo`."));
+        assert!(
+            advised(Phase::Unfinished).contains("`cli stop shop` and `cli volume restore shop --undo --k")
+        );
     }
 
     #[test]

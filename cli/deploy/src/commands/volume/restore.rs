@@ -159,10 +159,8 @@ async fn carry_out(
     });
     schedules::follow(&session, None).await;
 
-    if session.history.last_restore.as_ref().is_some_and(|last| !last.replaced.is_empty()) {
-        screen.print(&format!(
-            "To return to the data from before this restore, run `cli volume restore {project} --undo`."
-        ));
+    if let Some(advice) = session.history.last_restore.as_ref().and_then(|last| undo::advice(project, last)) {
+        screen.print(&advice);
     }
     Ok(exit)
 }
