@@ -29,12 +29,14 @@ const POSTGRES: Database = Database {
     word: "postgres",
     images: &["postgres", "postgis", "pgvector", "pgvecto-rs"],
     directory: "/var/lib/postgresql/data",
-    dump: r#"pg_dumpall --clean --if-exists -U "${POSTGRES_USER:-postgres}""#,
+    dump: r#"user=${POSTGRES_USER:-${POSTGRES_USER_FILE:+$(cat "$POSTGRES_USER_FILE")}}
+pg_dumpall --clean --if-exists -U "${user:-postgres}""#,
     // The image and its init scripts have created some roles already.
-    restore: r#"sed -E '1,/^-- Databases/{
+    restore: r#"user=${POSTGRES_USER:-${POSTGRES_USER_FILE:+$(cat "$POSTGRES_USER_FILE")}}
+sed -E '1,/^-- Databases/{
   /^DROP ROLE IF EXISTS /d
   s/^CREATE ROLE .*;$/DO $r$BEGIN & EXCEPTION WHEN duplicate_object THEN END$r$;/
-}' | psql -v ON_ERROR_STOP=1 -U "${POSTGRES_USER:-postgres}" postgres"#,
+}' | psql -v ON_ERROR_STOP=1 -U "${user:-postgres}" postgres"#,
 };
 
 const MARIADB: Database = Database {

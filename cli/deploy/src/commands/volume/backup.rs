@@ -25,7 +25,7 @@ use cli_common::{
 };
 use cli_protocol::projects::{
     CopyMode, Secret, format_size,
-    release::{Data, History, Release},
+    release::{ALL_MOUNTS, Data, History, Release},
     requests, section,
     stream::Consumer,
     write_behind::WriteBehind,
@@ -201,7 +201,10 @@ pub(super) fn select(manifest: &Manifest, excluded: &[String], world: &World) ->
 
 /// Fails if a backup would lack a writable path that the operator has not `excluded`.
 pub(super) fn require_complete(excluded: &[String], world: &World) -> Result<()> {
-    let paths = volumes::uncopied(world.containers(), |path| excluded.contains(path));
+    let skips_all =
+        |name: &str| world.current_service(name).is_some_and(|own| own.backup.contains_key(ALL_MOUNTS));
+    let saved = world.containers().filter(|(_, container)| !skips_all(&container.service));
+    let paths = volumes::uncopied(saved, |path| excluded.contains(path));
     let all = excluded.iter().chain(paths.keys().copied());
     let options: Vec<String> = all.map(|name| format!("--exclude {}", shell_word(name))).collect();
     ensure!(

@@ -101,7 +101,7 @@ struct Data<'a> {
     writers: BTreeSet<&'a str>,
     /// Whether a replica on another host has its own copy.
     is_replicated: bool,
-    /// Whether the schedule leaves it out.
+    /// Whether the backups leave it out.
     is_excluded: bool,
 }
 
@@ -202,6 +202,18 @@ impl Loss {
         backups::newest(snapshots.iter().filter(|snapshot| snapshot.host == self.host))
     }
 
+    /// Returns whether the backups are known to lack some data. Only the snapshots show what `x-backup`
+    /// skips.
+    fn is_left_out(&self, data: &str, backups: &Backups) -> bool {
+        let Backups::Scheduled(schedule, snapshots) = backups else { return false };
+        let snapshots = snapshots.as_deref().unwrap_or_default();
+        let lacks_data =
+            |snapshot: &Snapshot| snapshot.contents.as_ref().is_some_and(|own| !own.data.contains(data));
+
+        schedule.excluded.iter().any(|name| name == data)
+            || self.newest_snapshot(snapshots).is_some() && snapshots.iter().all(lacks_data)
+    }
+
     fn is_entry_host(&self) -> bool {
         self.registry.entry_hosts().any(|name| *name == self.host)
     }
@@ -241,7 +253,7 @@ impl Loss {
             data.push(Data {
                 writers: writers.map(String::as_str).collect(),
                 is_replicated: record.current.keys().any(|host| self.survivors.contains(host)),
-                is_excluded: matches!(backups, Backups::Scheduled(own, _) if own.excluded.contains(&shown)),
+                is_excluded: self.is_left_out(&shown, backups),
                 shown,
             });
         }

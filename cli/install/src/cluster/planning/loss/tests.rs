@@ -1,4 +1,4 @@
-use cli_protocol::projects::backups::Order;
+use cli_protocol::projects::backups::{Contents, Order};
 use serde_json::{Value, from_value, json};
 
 use super::*;
@@ -135,6 +135,20 @@ fn store_host_has_the_credentials_of_all_backups_and_a_running_host_deletes_them
     assert_says(&loss, "shop: the variables in the containers of db and in /srv/weft/shop/revisions");
     assert_says(&loss, "the secret files in /srv/weft/shop/files");
     assert!(loss.kept_secrets().is_some());
+}
+
+#[test]
+fn data_that_no_snapshot_has_is_given_up_in_the_deployment() {
+    let mut loss = loss(&json!({"web1": 1}));
+    add_data(&mut loss, "shop_cache", json!({"current": {"web3": "1"}, "writers": {"web": []}}));
+    assert!(!loss.describe().contains("--accept-data"));
+
+    let Some(Backups::Scheduled(_, Ok(snapshots))) = loss.backups.get_mut("shop") else { panic!("no list") };
+    for snapshot in snapshots {
+        snapshot.contents = Some(Contents { data: ["shop_data".to_owned()].into(), ..Contents::default() });
+    }
+    assert_says(&loss, "`cli volume restore shop --missing --host web4`");
+    assert_says(&loss, "`cli deploy DIR --host web4 --accept-data web`");
 }
 
 #[test]
