@@ -69,7 +69,12 @@ async fn apply(switch: &Switch) -> Result<()> {
     let old_subnet = subnet();
 
     if let Some(unit) = &daemon.own_unit {
-        write(&adoption::drop_in(&unit.name), 0o644, &disabling_drop_in(&unit.name, service))?;
+        let mut text = disabling_drop_in(&unit.name, service);
+        if daemon.is_foreign {
+            // On SIGTERM, some releases of flanneld delete the firewall rules that the containers still need.
+            text += "[Service]\nKillSignal=SIGKILL\n";
+        }
+        write(&adoption::drop_in(&unit.name), 0o644, &text)?;
         systemctl(&["daemon-reload"]).await?;
     }
     install_files(switch).await?;
@@ -82,6 +87,7 @@ async fn apply(switch: &Switch) -> Result<()> {
         systemctl(&["stop", "--job-mode=ignore-dependencies", daemon.unit()]).await?;
     }
     if let Some(unit) = &daemon.own_unit {
+        systemctl(&["reset-failed", &unit.name]).await.ok();
         // Enabling the packaged unit reloads systemd.
         retire(&unit.name, service)?;
     }

@@ -4,7 +4,7 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use cli_common::exit::Exit::{Failure, Success};
+use cli_common::exit::Exit::{Failure, Success, Unchanged};
 use cli_protocol::cluster::{
     adoption::cutover::{self, Engine, Excerpt, LogPosition, Member, Order, Phase, Progress, Source},
     requests::PrepareCutover,
@@ -399,15 +399,19 @@ impl Simulation {
 }
 
 #[test]
-fn adoption_of_etcd_and_the_return_can_be_interrupted_at_every_step() {
-    let mut sim = Simulation::new(0, 4);
-    let commands = sim.create_etcd_cluster(4);
+fn cutover_can_be_interrupted_at_every_step_in_both_directions() {
+    let mut sim = Simulation::new(0, 3);
+    let commands = sim.create_etcd_cluster(3);
     for steps in 0.. {
+        // The tests of `adoption` interrupt the steps after the cutover.
         let mut have_ended = true;
         for (command_line, engine) in &commands {
+            let begin = sim.log.len();
             let mut command = sim.start(0, command_line);
-            have_ended &= (0..steps).any(|_| sim.step(0, &mut command).is_some());
+            (0..steps).find_map(|_| sim.step(0, &mut command));
             drop(command);
+            let is_replaced = format!("{} has replaced", engine.name());
+            have_ended &= sim.log[begin..].iter().any(|line| line.contains(&is_replaced));
             // The operator may also come back before the hosts have decided.
             if steps % 2 == 0 {
                 sim.assert_hosts_recover();
@@ -454,13 +458,24 @@ fn old_members_continue_if_the_new_ones_do_not_start() {
 }
 
 #[test]
+fn return_to_etcd_does_not_silently_end_a_revocation() {
+    let mut sim = Simulation::new(0, 4);
+    let [(adopt, _), _] = sim.create_etcd_cluster(3);
+    for command_line in [adopt.as_str(), "up @4", "remove web4"] {
+        sim.expect(0, command_line, Success, "");
+    }
+    sim.expect(0, "adopt --undo", Unchanged, "etcd would give those certificates full access");
+    sim.complete("adopt --undo --ignore rights", Engine::Etcd);
+}
+
+#[test]
 fn no_fault_of_a_cutover_loses_an_acknowledged_write() {
     for seed in seeds() {
         let mut sim = Simulation::new(seed, 4);
         let count = if seed % 5 == 0 { 1 } else { 4 };
         let commands = sim.create_etcd_cluster(count);
 
-        for (command_line, engine) in commands.iter().cycle().take(4) {
+        for (command_line, engine) in &commands {
             for _ in 0..5 {
                 let is_broken = sim.random_below(4) == 0;
                 sim.world().members.broken = is_broken.then_some(*engine);

@@ -68,6 +68,8 @@ const STORE: &[Row] = &[
     ("experimental-enable-lease-checkpoint", Bool, Kept),
     ("experimental-max-learners", Value, Kept),
     ("experimental-watch-progress-notify-interval", Value, Kept),
+    ("experimental-warning-apply-duration", Value, Kept),
+    ("experimental-warning-unary-request-duration", Value, Kept),
     ("feature-gates", Value, Kept),
     ("heartbeat-interval", Value, Kept),
     ("host-whitelist", Value, Kept),
@@ -97,6 +99,38 @@ const STORE: &[Row] = &[
     ("tls-max-version", Value, Kept),
     ("tls-min-version", Value, Kept),
     ("v2-deprecation", Value, Kept),
+    // The store accepts these without effect.
+    ("backend-batch-interval", Value, Kept),
+    ("backend-batch-limit", Value, Kept),
+    ("backend-bbolt-freelist-type", Value, Kept),
+    ("compact-hash-check-enabled", Bool, Kept),
+    ("compact-hash-check-time", Value, Kept),
+    ("compaction-batch-limit", Value, Kept),
+    ("grpc-keepalive-interval", Value, Kept),
+    ("grpc-keepalive-min-time", Value, Kept),
+    ("grpc-keepalive-timeout", Value, Kept),
+    ("initial-corrupt-check", Bool, Kept),
+    ("initial-election-tick-advance", Bool, Kept),
+    ("memory-mlock", Bool, Kept),
+    ("snapshot-catchup-entries", Value, Kept),
+    ("socket-reuse-address", Bool, Kept),
+    ("socket-reuse-port", Bool, Kept),
+];
+
+/// The flags that have lost the prefix `experimental-` in some release of etcd. The store takes both names.
+const STORE_ALIASES: &[Alias] = &[
+    Alias { name: "experimental-backend-bbolt-freelist-type", flag: "backend-bbolt-freelist-type" },
+    Alias { name: "experimental-compact-hash-check-enabled", flag: "compact-hash-check-enabled" },
+    Alias { name: "experimental-compact-hash-check-time", flag: "compact-hash-check-time" },
+    Alias { name: "experimental-compaction-batch-limit", flag: "compaction-batch-limit" },
+    Alias { name: "experimental-initial-corrupt-check", flag: "initial-corrupt-check" },
+    Alias { name: "experimental-memory-mlock", flag: "memory-mlock" },
+    Alias { name: "experimental-snapshot-catchup-entries", flag: "snapshot-catchup-entries" },
+    Alias { name: "corrupt-check-time", flag: "experimental-corrupt-check-time" },
+    Alias { name: "max-learners", flag: "experimental-max-learners" },
+    Alias { name: "warning-apply-duration", flag: "experimental-warning-apply-duration" },
+    Alias { name: "warning-unary-request-duration", flag: "experimental-warning-unary-request-duration" },
+    Alias { name: "watch-progress-notify-interval", flag: "experimental-watch-progress-notify-interval" },
 ];
 
 const OVERLAYD: &[Row] = &[
@@ -162,7 +196,7 @@ const OVERLAYD_ALIASES: &[Alias] = &[
 /// A daemon's flags, their aliases, and the prefix of their variables.
 fn table(service: Service) -> (&'static [Row], &'static [Alias], &'static str) {
     match service {
-        Service::Store => (STORE, &[], "ETCD"),
+        Service::Store => (STORE, STORE_ALIASES, "ETCD"),
         Service::Overlayd => (OVERLAYD, OVERLAYD_ALIASES, "FLANNELD"),
     }
 }
@@ -335,7 +369,9 @@ mod tests {
                 assert!(reference.contains(&line) || without_effect.contains(&name), "{name}");
             }
             for Alias { name, flag } in aliases {
-                assert!(reference.contains(&format!("--{name}\n        same as --{flag}\n")), "{name}");
+                let [stable, other] = [name, flag].map(|name| name.trim_start_matches("experimental-"));
+                let is_listed = reference.contains(&format!("--{name}\n        same as --{flag}\n"));
+                assert!(is_listed || stable == other, "{name}");
             }
 
             for systemd in [219, files::MIN_SYSTEMD_VERSION] {

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
-/// The directives that a packaged unit has too, or whose effect shows in the daemon's process.
-const REPLACED: [&str; 25] = [
+/// The directives that a packaged unit has too, whose effect shows in the daemon's process, or that have
+/// none once the unit is retired.
+const REPLACED: [&str; 27] = [
+    "Alias",
     "Before",
     "Description",
     "Documentation",
@@ -15,6 +17,7 @@ const REPLACED: [&str; 25] = [
     "LimitMEMLOCK",
     "LimitNOFILE",
     "NotifyAccess",
+    "PermissionsStartOnly",
     "RequiredBy",
     "Restart",
     "RestartSec",
@@ -80,7 +83,8 @@ impl UnitText {
     /// Returns the directives whose effect would be lost, such as `MemoryMax=`.
     pub fn lost_directives(&self) -> BTreeSet<String> {
         let is_known = |unit: &&str| {
-            let is_standard_target = ["local-fs.target", "syslog.target"].contains(unit);
+            let is_standard_target =
+                ["local-fs.target", "remote-fs.target", "syslog.target", "time-sync.target"].contains(unit);
             is_standard_target || KNOWN_DEPENDENCIES.iter().any(|start| unit.starts_with(start))
         };
 
@@ -126,6 +130,12 @@ mod tests {
         for unit in [include_str!("../../../../../tests/tutorial/etcd.service"), FLANNELD] {
             assert_eq!(UnitText::parse(unit).lost_directives(), BTreeSet::new());
         }
+    }
+
+    #[test]
+    fn directives_of_etcds_packaged_units_lose_nothing() {
+        let unit = "After=remote-fs.target time-sync.target\nPermissionsStartOnly=true\nAlias=etcd2.service";
+        assert_eq!(UnitText::parse(unit).lost_directives(), BTreeSet::new());
     }
 
     #[test]

@@ -149,8 +149,10 @@ impl Member for Host {
             return Ok(());
         }
 
-        // Docker and an API server may require the unit, and must keep running.
+        // Docker and an API server may require the unit, and must keep running. The job is queued before the
+        // member is killed, or systemd would restart the member, and those units with it.
         let stop = ["systemctl", "stop", "--job-mode=ignore-dependencies", unit];
+        systemctl(&[&stop[1..], &["--no-block"][..]].concat()).await?;
         if stdout(&stop, GRACE).await.is_err() {
             // This fails if the member has just exited.
             systemctl(&["kill", "--signal=KILL", unit]).await.ok();

@@ -5,13 +5,14 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
-use cli_common::hosts;
+use cli_common::{hosts, section::plural};
 use cli_protocol::cluster::{
     adoption::{
         Daemon, ExistingStore, Stage, WayBack,
         cutover::{Engine, Phase},
     },
     files,
+    store_wire::{Enforcement, Member},
     wire::Service,
 };
 use cli_ssh::finding::Finding;
@@ -155,8 +156,13 @@ pub(crate) fn check(candidates: &[Candidate], store: &ExistingStore) -> Vec<Find
     for host in candidates {
         let texts = [of_host(host, store, returns_to_etcd), of_certificates(host, ca)].concat();
         findings.extend(texts.into_iter().map(|text| obstacle(host.name(), text)));
-        findings.extend(of_revocations(host, store, returns_to_etcd));
+        if !returns_to_etcd {
+            findings.extend(of_revoked_key(host, store));
+        }
         findings.extend(of_network(host, store));
+    }
+    if returns_to_etcd {
+        findings.extend(of_ended_revocations(store));
     }
     findings
 }
@@ -249,7 +255,8 @@ fn of_certificates(host: &Candidate, ca: &str) -> Vec<String> {
     text.into_iter().collect()
 }
 
-fn of_revocations(host: &Candidate, store: &ExistingStore, returns_to_etcd: bool) -> Option<Finding> {
+/// Checks that members which run Weft's binaries would not refuse the host's old daemons.
+fn of_revoked_key(host: &Candidate, store: &ExistingStore) -> Option<Finding> {
     let is_revoked = |pem: &String| {
         let identity = CertificateIdentity::from_pem(pem.as_bytes());
         identity.is_ok_and(|identity| identity.revocations().any(|one| store.state.has_revoked(&one)))
@@ -257,13 +264,23 @@ fn of_revocations(host: &Candidate, store: &ExistingStore, returns_to_etcd: bool
     if !old_certificates(host).iter().any(is_revoked) {
         return None;
     }
-
     let text = "the store has revoked the key of its old units: give them new keys and certificates";
-    if !returns_to_etcd {
-        return Some(obstacle(host.name(), text));
-    }
-    let text = format!("{text}. With --ignore rights, that key is valid again, because etcd revokes nothing");
-    Some(Finding::problem("rights", host.name(), text))
+    Some(obstacle(host.name(), text))
+}
+
+/// Checks that etcd, which knows no revocations, would not admit a certificate that the store refuses.
+fn of_ended_revocations(store: &ExistingStore) -> Option<Finding> {
+    let count = |member: &Member| match &member.enforces {
+        Enforcement::Revocations(all) => all.len(),
+        Enforcement::Unknown | Enforcement::Nothing => 0,
+    };
+    let count = store.state.members.iter().map(count).max().filter(|count| *count > 0)?;
+    let text = format!(
+        "the store has {}, such as those of removed hosts or of the shared key, and etcd would give those \
+         certificates full access. Pass --ignore rights if none of their keys can have leaked",
+        plural(count, "revocation")
+    );
+    Some(Finding::problem("rights", "all hosts", text))
 }
 
 /// Checks that flanneld would not get a network config that only overlayd understands.
