@@ -194,6 +194,8 @@ impl<'a, R: Remote> Cutover<'a, R> {
     }
 
     async fn copy_backup(&self, from: usize) -> Result<()> {
+        let name = &self.machines[from].facts.name;
+        self.session.screen.step(&format!("all members get a copy of the newest data, which {name} has"));
         let mut offset = 0;
         while let Some(chunk) = self.read(from, Excerpt::Backup { offset }).await? {
             self.session.screen.progress(&format!("copying the newest member's data: {} MiB", offset >> 20));

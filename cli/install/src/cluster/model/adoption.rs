@@ -327,12 +327,22 @@ fn adoption_can_be_interrupted_at_every_step() {
 }
 
 #[test]
+fn return_to_the_old_units_can_be_interrupted() {
+    interrupt_the_return(11);
+}
+
+#[test]
+#[ignore = "slow: tests/run"]
 fn return_to_the_old_units_can_be_interrupted_at_every_step() {
+    interrupt_the_return(1);
+}
+
+fn interrupt_the_return(stride: usize) {
     for has_own_units in [true, false] {
         let mut sim = Simulation::new(0, 4);
         let adopt = sim.create_manual_cluster(4, has_own_units);
         let undo = format!("{adopt} --undo");
-        for steps in 0.. {
+        for steps in (0..).step_by(stride) {
             sim.expect(0, &adopt, Success, "");
             let mut command = sim.start(0, "adopt --undo");
             let has_ended = (0..steps).any(|_| sim.step(0, &mut command).is_some());

@@ -399,10 +399,35 @@ impl Simulation {
 }
 
 #[test]
-fn cutover_can_be_interrupted_at_every_step_in_both_directions() {
+fn sample_of_interruptions_and_faults_loses_no_write() {
+    interrupt_the_command(13);
+    cut_the_power(11);
+    play_random_faults(seeds().take(3));
+}
+
+#[test]
+#[ignore = "slow: tests/run"]
+fn command_can_be_interrupted_at_every_step() {
+    interrupt_the_command(1);
+}
+
+#[test]
+#[ignore = "slow: tests/run"]
+fn host_can_lose_its_power_at_every_step() {
+    cut_the_power(1);
+}
+
+#[test]
+#[ignore = "slow: tests/run"]
+fn no_random_fault_loses_an_acknowledged_write() {
+    play_random_faults(seeds());
+}
+
+/// Interrupts the adoption and the return after every `stride` steps.
+fn interrupt_the_command(stride: usize) {
     let mut sim = Simulation::new(0, 3);
     let commands = sim.create_etcd_cluster(3);
-    for steps in 0.. {
+    for steps in (0..).step_by(stride) {
         // The tests of `adoption` interrupt the steps after the cutover.
         let mut have_ended = true;
         for (command_line, engine) in &commands {
@@ -425,11 +450,11 @@ fn cutover_can_be_interrupted_at_every_step_in_both_directions() {
     }
 }
 
-#[test]
-fn host_can_lose_its_power_at_every_step_of_a_cutover() {
+/// Cuts the power of a host after every `stride` steps of a cutover.
+fn cut_the_power(stride: usize) {
     let mut sim = Simulation::new(0, 3);
     let commands = sim.create_etcd_cluster(3);
-    for steps in 0.. {
+    for steps in (0..).step_by(stride) {
         let mut has_failed = false;
         for (command_line, engine) in &commands {
             sim.world().members.fuse = Some(steps);
@@ -468,9 +493,8 @@ fn return_to_etcd_does_not_silently_end_a_revocation() {
     sim.complete("adopt --undo --ignore rights", Engine::Etcd);
 }
 
-#[test]
-fn no_fault_of_a_cutover_loses_an_acknowledged_write() {
-    for seed in seeds() {
+fn play_random_faults(seeds: impl Iterator<Item = u64>) {
+    for seed in seeds {
         let mut sim = Simulation::new(seed, 4);
         let count = if seed % 5 == 0 { 1 } else { 4 };
         let commands = sim.create_etcd_cluster(count);

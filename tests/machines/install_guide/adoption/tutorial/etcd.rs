@@ -166,7 +166,12 @@ fn adopts_with_a_member_that_is_behind(site: &Site<'_>) -> Result<()> {
         site.on(index, &format!("echo '{script}' >/run/delay"))?;
         site.obstruct(index, "weft-cutover", "/bin/bash /run/delay")?;
     }
-    site.expect(&adopt()?, 0, "mesh is complete: 3 hosts")?;
+    let done = site.ok(&adopt()?)?;
+    ensure!(done.stdout.contains("mesh is complete: 3 hosts"), "{done}");
+    ensure!(
+        !done.stdout.contains("get a copy of the newest data"),
+        "the missing entries must suffice: {done}"
+    );
     for index in [1, 2] {
         site.on(index, "rm -r /run/systemd/system/weft-cutover.service.d; systemctl daemon-reload")?;
     }
