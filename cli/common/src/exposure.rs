@@ -15,6 +15,8 @@ use crate::{
 
 /// The hosts of a cluster are adopted within this time of each other.
 const ADOPTION: Duration = Duration::from_hours(24);
+const ANONYMOUS: &str = "a member has admitted clients without asking for their certificate: all members \
+    need `ETCD_CLIENT_CERT_AUTH=true` for up to 35 days";
 
 /// What the tables show about the use of a port or a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,7 +79,13 @@ impl Users {
     }
 
     pub fn of_key(&self, key: KeyHash) -> Usage {
-        self.usage(|client| client.revocations().any(|revocation| revocation == Revocation::Key(key)))
+        let usage = self.usage(|client| client.revocations().any(|one| one == Revocation::Key(key)));
+        // A member that does not require a certificate does not ask for one, so any key may be behind these.
+        let is_anonymous = |client: &KnownClient| client.uses_tls && client.certificate.is_none();
+        if !matches!(usage, Usage::Used(_)) && self.expected.iter().any(is_anonymous) {
+            return Usage::Unknown(ANONYMOUS.to_owned());
+        }
+        usage
     }
 
     fn usage(&self, is_user: impl Fn(&KnownClient) -> bool) -> Usage {
@@ -141,6 +149,15 @@ mod tests {
             (vec![shared("weft", 10)], false),
         ] {
             assert_eq!(users(&clients).of_key(key()) == Usage::Unused, is_unused, "{clients:?}");
+        }
+    }
+
+    #[test]
+    fn client_that_was_not_asked_for_its_certificate_may_have_the_key() {
+        for (days_ago, expected) in [(0, Usage::Unknown(ANONYMOUS.to_owned())), (36, Usage::Unused)] {
+            let mut client = shared("grpc-go", days_ago);
+            client.id.certificate = None;
+            assert_eq!(users(&[client]).of_key(key()), expected);
         }
     }
 

@@ -64,12 +64,13 @@ pub const COMPACTION: &str = "ETCD_AUTO_COMPACTION_RETENTION";
 /// The setting by which members find each other until the store has recorded their new addresses.
 pub const EXTRA_PEER_URLS: &str = "ETCD_EXTRA_PEER_URLS";
 pub const CLIENT_URLS: &str = "ETCD_LISTEN_CLIENT_URLS";
+pub const CLIENT_HTTP_URLS: &str = "ETCD_LISTEN_CLIENT_HTTP_URLS";
 pub const METRICS_URLS: &str = "ETCD_LISTEN_METRICS_URLS";
 pub const HEALTH_IP: &str = "FLANNELD_HEALTHZ_IP";
 pub const HEALTH_PORT: &str = "FLANNELD_HEALTHZ_PORT";
 /// The settings that are also read from the running services.
 pub const WATCHED: [(Service, &[&str]); 2] = [
-    (Service::Store, &[COMPACTION, METRICS_URLS, EXTRA_PEER_URLS, CLIENT_URLS]),
+    (Service::Store, &[COMPACTION, METRICS_URLS, EXTRA_PEER_URLS, CLIENT_URLS, CLIENT_HTTP_URLS]),
     (Service::Overlayd, &[ENDPOINTS, HEALTH_IP, HEALTH_PORT, discovery::VARIABLE]),
 ];
 /// The setting by which overlayd finds the store.

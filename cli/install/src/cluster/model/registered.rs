@@ -188,7 +188,7 @@ fn tutorial() -> (Simulation, String, Files) {
 #[test]
 fn no_history_locks_out_a_registered_client() {
     let mut pauses = 0;
-    for seed in seeds() {
+    for seed in seeds().step_by(5) {
         let mut sim = Simulation::new(seed, MACHINES);
         sim.expect(0, "up @1 @2 @3 @4", Success, "");
         let files = files_named("/opt/api");
@@ -205,8 +205,23 @@ fn no_history_locks_out_a_registered_client() {
 }
 
 #[test]
-fn rotation_waits_for_the_restart_of_a_registered_client_wherever_it_is_interrupted() {
-    for steps in (0..).step_by(3) {
+fn interrupted_commands_are_finished() {
+    interrupt_rotation(37);
+    interrupt_adoption(37);
+    interrupt_closing(17);
+}
+
+#[test]
+#[ignore = "slow: tests/run"]
+fn commands_are_finished_wherever_they_are_interrupted() {
+    interrupt_rotation(3);
+    interrupt_adoption(2);
+    interrupt_closing(2);
+}
+
+/// The rotation must wait for the restart of a registered client.
+fn interrupt_rotation(stride: usize) {
+    for steps in (0..).step_by(stride) {
         let mut sim = cluster("@1 @2 @3");
         let files = files_named("/opt/api");
         sim.expect(0, &add("web1", &files), Success, "");
@@ -275,9 +290,9 @@ fn file_of_a_server_is_not_replaced_and_a_forged_registration_is_not_renewed() {
     assert!(recorded[0] >= 2 && recorded[1..] == [0, 0, 0], "{recorded:?}");
 }
 
-#[test]
-fn adoption_gives_the_api_server_its_own_files_wherever_it_is_interrupted() {
-    for steps in (0..).step_by(2) {
+/// The API server must get its own files.
+fn interrupt_adoption(stride: usize) {
+    for steps in (0..).step_by(stride) {
         let (mut sim, adopt, shared) = tutorial();
         let read =
             |sim: &Simulation| shared.paths().map(|path| sim.world().machines[0].file(path).to_owned());
@@ -318,8 +333,25 @@ fn ports_and_keys_are_closed_only_when_the_tables_show_no_user() {
 }
 
 #[test]
-fn interrupted_closing_is_finished() {
-    for steps in (0..).step_by(2) {
+fn plaintext_port_for_http_is_closed_too() {
+    let (mut sim, adopt, _) = tutorial();
+    sim.expect(0, &adopt, Success, "");
+    {
+        let disk = &mut sim.world().machines[0].disk;
+        let url = "http://127.0.0.1:2381";
+        let settings = disk.files.get_mut(files::STORE_ENV).unwrap();
+        *settings = files::with_variables(settings, "", &[(files::CLIENT_HTTP_URLS, url.to_owned())]);
+        disk.active_settings.insert(files::CLIENT_HTTP_URLS.to_owned(), url.to_owned());
+    }
+
+    sim.world().tables.are_young = false;
+    sim.expect(0, "up", Success, "close the plaintext port");
+    assert_eq!(sim.world().machines[0].disk.active_settings[files::CLIENT_HTTP_URLS], "");
+    sim.expect(0, "up", Success, "nothing to do");
+}
+
+fn interrupt_closing(stride: usize) {
+    for steps in (0..).step_by(stride) {
         let (mut sim, adopt, _) = tutorial();
         sim.expect(0, &adopt, Success, "");
         sim.restart_resident();

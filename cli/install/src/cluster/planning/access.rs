@@ -7,7 +7,7 @@ use weft_common::flags::parse_bool;
 
 use super::{layout::Layout, target::Target};
 
-const REQUIRE_CERTIFICATES: &str = "ETCD_CLIENT_CERT_AUTH";
+pub(super) const REQUIRE_CERTIFICATES: &str = "ETCD_CLIENT_CERT_AUTH";
 const WAIVE_CERTIFICATES: &str = "ETCD_ALLOW_CLIENTS_WITHOUT_CERT";
 
 /// Reports a member that admits clients without a certificate only because of its data directory. With the

@@ -15,12 +15,12 @@ use overlay_api::{config::network::NetworkConfig, protection::Protection};
 use super::{
     AdoptedHost, Adoption, PlannedSwitch, Step, settings::enforces_policies, subnet_env_after_switch,
 };
-use crate::cluster::planning::{layout::Layout, releases::VERSION};
+use crate::cluster::planning::{access::REQUIRE_CERTIFICATES, layout::Layout, releases::VERSION};
 
 impl Adoption {
     pub(super) fn warnings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
-        for AdoptedHost { candidate, .. } in &self.hosts {
+        for host @ AdoptedHost { candidate, .. } in &self.hosts {
             let mut warn = |text: String| findings.push(Finding::warning("rights", candidate.name(), text));
             if let Some(path) =
                 candidate.installation.daemons.iter().find_map(|daemon| daemon.ca_key.as_ref())
@@ -28,8 +28,19 @@ impl Adoption {
                 warn(format!("root there can issue certificates with {path}: delete it after the adoption"));
             }
 
-            let urls = candidate.daemon(Service::Store).and_then(|member| member.flag("listen-client-urls"));
-            for url in urls.unwrap_or_default().split(',').filter(|url| url.starts_with("http://")) {
+            let settings = host.switch(Service::Store).map_or("", |switch| switch.settings.as_str());
+            if files::variable(settings, REQUIRE_CERTIFICATES) == Some("false") {
+                warn(format!(
+                    "its member keeps admitting clients without a certificate. Once all have one, set \
+                     {REQUIRE_CERTIFICATES}=true in {} there, and restart the member",
+                    files::STORE_ENV
+                ));
+            }
+
+            let lists = ["listen-client-urls", "listen-client-http-urls"]
+                .map(|flag| candidate.daemon(Service::Store).and_then(|member| member.flag(flag)));
+            let urls = lists.into_iter().flatten().flat_map(|urls| urls.split(','));
+            for url in urls.filter(|url| url.starts_with("http://")) {
                 warn(format!(
                     "its member keeps listening at {}, where clients need no certificate. `cli cluster up` \
                      closes that port once nobody has used it for eight days",

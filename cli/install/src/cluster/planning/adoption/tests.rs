@@ -283,6 +283,8 @@ fn settings_keep_their_effect_under_the_packaged_units() {
     site.flags(Service::Store).insert("client-cert-auth".to_owned(), "false".to_owned());
     site.store.state.members[1].enforces = Enforcement::Nothing;
     site.store.state.members[1].ignores_client_ca = true;
+    let findings = site.plan().unwrap().1.findings;
+    assert!(findings.iter().any(|finding| finding.text.contains("keeps admitting clients")), "{findings:?}");
 
     for (service, name, expected) in [
         (Service::Store, "ETCD_NAME", Some("etcd02")),

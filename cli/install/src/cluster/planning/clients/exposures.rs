@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use cli_common::exposure::{Usage, Users};
-use cli_protocol::cluster::{adoption::RECORD, files};
+use cli_protocol::cluster::{adoption::RECORD, files, store_wire::Enforcement};
 use pki::identity::{KeyHash, Revocation};
 
 use super::Clients;
@@ -61,16 +61,17 @@ fn is_plaintext(url: &str) -> bool {
 /// Returns the settings that close a member's inherited plaintext ports, if it listens on any.
 fn without_plaintext(target: &Target) -> Option<MemberSettings> {
     let weft = &target.machine.facts.weft;
-    let is_open = weft.in_force.get(files::CLIENT_URLS)?.split(',').any(is_plaintext);
-    if !is_open || !is_adopted(target) || !target.host.is_store {
+    let is_open = |name: &str| weft.in_force.get(name).is_some_and(|urls| urls.split(',').any(is_plaintext));
+    let has_http_port = is_open(files::CLIENT_HTTP_URLS);
+    if !(is_open(files::CLIENT_URLS) || has_http_port) || !is_adopted(target) || !target.host.is_store {
         return None;
     }
 
     let mut settings = MemberSettings::default();
-    for name in [files::CLIENT_URLS, ADVERTISED_URLS] {
+    for name in [files::CLIENT_URLS, files::CLIENT_HTTP_URLS, ADVERTISED_URLS] {
         let urls = files::variable(weft.file(files::STORE_ENV), name).unwrap_or_default();
         let kept: Vec<&str> = urls.split(',').filter(|url| !url.is_empty() && !is_plaintext(url)).collect();
-        if !kept.is_empty() {
+        if !kept.is_empty() || name == files::CLIENT_HTTP_URLS && has_http_port {
             settings.variables.push((name, kept.join(",")));
         }
     }
@@ -105,7 +106,9 @@ impl Clients {
 
         let mut keys = layout.roster.shared_keys.clone();
         keys.retain(|key| users.of_key(*key) == Usage::Unused);
-        if !keys.is_empty() {
+        let can_revoke =
+            layout.store.members.iter().all(|member| matches!(member.enforces, Enforcement::Revocations(_)));
+        if can_revoke && !keys.is_empty() {
             steps.push(Step::RevokeSharedKeys(keys));
         }
         steps
