@@ -37,7 +37,7 @@ Examples:
   cli overlay datapath --watch 2
   cli overlay datapath --pcap flannel.pcapng --packets 5000 --seconds 60
   cli overlay datapath --pcap - | tcpdump -n -r -
-  cli overlay datapath --pause 5m && tcpdump -n -i flannel.1
+  cli overlay datapath --pause 5m && iptables -nvL FORWARD
 
 Packets on the eBPF fast path bypass the container bridge, netfilter and flannel.1. \
 --pcap still captures them; --pause makes them visible to other tools.

@@ -1,5 +1,5 @@
 //! `cli overlay datapath --pause`: temporarily disables the eBPF fast path, so that all packets take the
-//! kernel's normal path, where tools such as tcpdump see them.
+//! kernel's normal path, where all rules and devices count them.
 
 use std::io::Write;
 use std::time::Duration;

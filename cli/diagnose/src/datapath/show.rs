@@ -141,7 +141,7 @@ fn print_kernel(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     if report.fast_path.is_some() {
         writeln!(
             out,
-            "  {}; tcpdump and the counters of {device} miss the fast path's packets:",
+            "  {}; the counters of {device} miss the fast path's packets:",
             plural(*peers, "peer")
         )?;
         writeln!(out, "    capture                 cli overlay datapath --pcap FILE")?;
