@@ -52,7 +52,7 @@ pub enum ConfigError {
         hint: &'static str,
     },
     /// An argument that is not a flag.
-    #[error("'{0}' is not a valid flag{hint}", hint = stray_argument_hint(.0))]
+    #[error("'{0}' {problem}", problem = stray_argument_problem(.0))]
     Stray(String),
     /// A value that cannot be used.
     #[error("--{name}: {why}")]
@@ -66,9 +66,16 @@ pub enum ConfigError {
     Conflict(String),
 }
 
-/// Returns a hint if a stray argument looks like the value of a preceding boolean flag.
-fn stray_argument_hint(arg: &str) -> &'static str {
-    if ["true", "false"].contains(&arg) { ": write = before it, as in --enable-v2=false" } else { "" }
+/// Returns the rest of the sentence that explains an argument that is not a flag.
+fn stray_argument_problem(arg: &str) -> &'static str {
+    match arg {
+        "grpc-proxy" => {
+            "is not supported: run etcd's own `etcd grpc-proxy` in front of the store, or use \
+             `store gateway start` to forward connections"
+        }
+        "true" | "false" => "is not a valid flag: write = before it, as in --enable-v2=false",
+        _ => "is not a valid flag",
+    }
 }
 
 impl ConfigError {

@@ -235,6 +235,8 @@ fn peer_ca_is_required_to_run_but_not_for_the_bootstrap_check() {
 fn unknown_and_unsupported_flags_are_named_and_exit_2() {
     assert_eq!(error(&["-bogus"]), ("flag provided but not defined: -bogus".to_owned(), 2));
     assert_eq!(error(&["extra"]), ("'extra' is not a valid flag".to_owned(), 1));
+    let (text, _) = error(&["grpc-proxy", "start", "--endpoints=http://h:1"]);
+    assert!(text.starts_with("'grpc-proxy' is not supported: run etcd's own"), "{text}");
     assert!(error(&["--enable-v2", "false"]).0.ends_with("write = before it, as in --enable-v2=false"));
     let (text, code) = error(&["--experimental-enable-v2v3=/v2"]);
     assert_eq!((text.split(": ").next().unwrap(), code), ("--experimental-enable-v2v3", 2));
