@@ -308,9 +308,19 @@ impl Simulation {
 }
 
 #[test]
+fn adoption_can_be_interrupted() {
+    interrupt_the_adoption(11);
+}
+
+#[test]
+#[ignore = "slow: tests/run"]
 fn adoption_can_be_interrupted_at_every_step() {
+    interrupt_the_adoption(1);
+}
+
+fn interrupt_the_adoption(stride: usize) {
     for has_own_units in [true, false] {
-        for steps in 0.. {
+        for steps in (0..).step_by(stride) {
             let mut sim = Simulation::new(0, 4);
             sim.world().machines[1].has_docker = true;
             let adopt = sim.create_manual_cluster(4, has_own_units);
@@ -381,8 +391,18 @@ fn adoption_without_all_members_changes_nothing() {
 }
 
 #[test]
+fn adopted_cluster_survives_some_histories() {
+    play_histories_after_an_adoption(seeds().take(4));
+}
+
+#[test]
+#[ignore = "slow: tests/run"]
 fn adopted_cluster_survives_any_history() {
-    for seed in seeds() {
+    play_histories_after_an_adoption(seeds());
+}
+
+fn play_histories_after_an_adoption(seeds: impl Iterator<Item = u64>) {
+    for seed in seeds {
         let mut sim = Simulation::new(seed, MACHINES);
         let count = sim.random_below(5) + 1;
         let adopt = sim.create_manual_cluster(count, seed % 2 == 0);
