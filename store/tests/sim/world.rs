@@ -52,6 +52,7 @@ pub(crate) enum SimEvent {
 }
 
 /// One member's hardware, and the process on it while it runs.
+#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(crate) struct SimHost {
     pub(crate) incarnation: u64,
     pub(crate) running: Option<RunningMember>,

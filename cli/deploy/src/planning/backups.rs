@@ -76,14 +76,14 @@ pub(crate) fn dumper<'a>(item: &Item, world: &'a World) -> Option<(&'a Container
 /// copied, because it cannot make a dump.
 fn choose_modes(items: &mut [Item], world: &World) {
     let allows_live_copy =
-        |method: &Option<&BackupMethod>| matches!(method, Some(BackupMethod::Live | BackupMethod::Skip));
+        |method: Option<&BackupMethod>| matches!(method, Some(BackupMethod::Live | BackupMethod::Skip));
     for item in items.iter_mut() {
         let writers = world.current.iter().flat_map(|release| writers_of(&item.key, release));
         let methods: Vec<_> = writers.map(|writer| writer.method).collect();
 
         item.mode = if dumper(item, world).is_some() {
             CopyMode::Dump
-        } else if !methods.is_empty() && methods.iter().all(allows_live_copy) {
+        } else if !methods.is_empty() && methods.into_iter().all(allows_live_copy) {
             CopyMode::Live
         } else {
             CopyMode::Offline

@@ -10,6 +10,7 @@ use super::{Table, Target, Verdict};
 
 /// A container that has an address in the overlay.
 #[derive(Debug, Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "each user of the view needs other facts")]
 pub(crate) struct Instance<'a> {
     /// The container, with only its networks and addresses in the overlay.
     pub(crate) container: &'a Arc<Container>,

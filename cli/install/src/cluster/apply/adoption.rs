@@ -46,7 +46,7 @@ impl Step<'_> {
             }
             Self::Prepare(hosts) => cluster.prepare_adoption(hosts).await?,
             Self::Switch { host, switch, restricts } => {
-                cluster.switch(host, switch, *restricts, authority).await?
+                cluster.switch(host, switch, *restricts, authority).await?;
             }
             Self::Cutover(members) => cluster.replace_etcd(members, authority).await?,
             Self::Record(hosts) => cluster.record_adoption(hosts).await?,

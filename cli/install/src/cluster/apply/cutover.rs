@@ -146,7 +146,7 @@ impl<'a, R: Remote> Cutover<'a, R> {
             }
             result.with_context(|| machine.facts.name.clone())
         };
-        join_all((0..self.machines.len()).map(|index| on_host(index))).await.into_iter().collect()
+        join_all((0..self.machines.len()).map(&on_host)).await.into_iter().collect()
     }
 
     /// Stops the old members, and starts the new ones once they all have the newest data.

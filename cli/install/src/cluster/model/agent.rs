@@ -123,7 +123,7 @@ impl World {
             Request::WithdrawNames(_) => {}
             Request::OpenPorts(call) => self.machines[at].disk.opened.extend(&call.openings),
             Request::RemoveRules(call) => {
-                self.machines[at].disk.opened.retain(|rule| !call.rules.contains(rule))
+                self.machines[at].disk.opened.retain(|rule| !call.rules.contains(rule));
             }
             Request::ClosePorts(_) => self.machines[at].disk.opened.clear(),
             Request::StopOverlayd(_) => self.machines[at].disk.overlayd = None,

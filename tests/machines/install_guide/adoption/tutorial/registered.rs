@@ -172,7 +172,7 @@ fn age(value: &mut Value) {
             for (name, field) in fields {
                 match field.as_u64() {
                     Some(time_ms) if EVENTS.contains(&name.as_str()) => {
-                        *field = (time_ms - 9 * 86_400_000).into()
+                        *field = (time_ms - 9 * 86_400_000).into();
                     }
                     _ => age(field),
                 }

@@ -21,7 +21,7 @@ impl Locked<'_> {
     pub(super) async fn handle(&mut self, request: ProjectRequest) -> Result<Value> {
         match request {
             ProjectRequest::Record(request) => self.record_request(request).await,
-            ProjectRequest::File(request) => self.file_request(request).await,
+            ProjectRequest::File(request) => self.file_request(request),
             ProjectRequest::Image(request) => self.image_request(request).await,
             ProjectRequest::Replica(request) => self.replica_request(request).await,
             ProjectRequest::Data(request) => self.data_request(request).await,
@@ -46,7 +46,7 @@ impl Locked<'_> {
     }
 
     /// Receives the operator's files.
-    async fn file_request(&mut self, request: FileRequest) -> Result<Value> {
+    fn file_request(&mut self, request: FileRequest) -> Result<Value> {
         match request {
             FileRequest::Assemble(call) => {
                 call.respond(self.state.transfers.assemble(self.directory, &call)?)
