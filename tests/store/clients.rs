@@ -27,6 +27,10 @@ struct Fixture {
 
 impl Fixture {
     fn start() -> Result<Fixture> {
+        Fixture::with_access("--client-cert-auth=true")
+    }
+
+    fn with_access(flag: &str) -> Result<Fixture> {
         let dir = TempDir::new()?;
         pki::init(dir.path(), "--hosts 127.0.0.1 --out . --key-algo ecdsa")?;
         let mut cluster = Cluster::standalone()?;
@@ -37,7 +41,7 @@ impl Fixture {
         let (secure, metrics) = (format!("https://{secure}"), format!("http://{metrics}"));
         member.set_flag("listen-client-urls", &format!("{plain},{secure}"))?;
         member.push_flag(&format!("--listen-metrics-urls={metrics}"));
-        member.push_flag("--client-cert-auth=true");
+        member.push_flag(flag);
         member.push_flag("--bcrypt-cost=4");
         for (flag, file) in [("cert", "server"), ("key", "server-key"), ("trusted-ca", "ca")] {
             member.push_flag(&format!("--{flag}-file={}/{file}.pem", dir.path().display()));
@@ -242,6 +246,32 @@ fn only_an_administrator_reads_the_table_and_users_have_their_own_entries() -> R
     fixture.run(&format!("curl -A typo -u a-password:ann {plain}{PATH}"))?.ok()?;
     let typo = fixture.wait_for("-u root:secret", |record| is_program(record, "typo"))?;
     assert_eq!((reason(&typo), typo.id.user), (Some(RefusalReason::WrongPassword), None));
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs curl: tests/run"]
+fn member_that_admits_everybody_records_only_valid_certificates() -> Result<()> {
+    let fixture = Fixture::with_access("--allow-clients-without-cert")?;
+    fs::create_dir(fixture.dir.path().join("other"))?;
+    pki::init(&fixture.dir.path().join("other"), "--hosts 127.0.0.1 --out . --key-algo ecdsa")?;
+
+    for (version, option) in [("12", "--tls-max 1.2"), ("13", "--tlsv1.3")] {
+        for (kind, request, has_certificate) in [
+            ("valid", fixture.curl("admin", "/version"), true),
+            ("foreign", fixture.curl("other/admin", "/version"), false),
+            ("without", format!("curl -sS --cacert ca.pem {}/version", fixture.secure), false),
+        ] {
+            let program = format!("{kind}{version}");
+            fixture.run(&format!("{request} --fail {option} -A {program}"))?.ok()?;
+            let record = fixture.wait_for("", |record| is_program(record, &program))?;
+            assert_eq!(
+                (record.id.certificate.is_some(), reason(&record)),
+                (has_certificate, None),
+                "{program}"
+            );
+        }
+    }
     Ok(())
 }
 

@@ -135,10 +135,11 @@ impl ClientConnection {
 
     async fn serve_tls(&mut self, socket: Socket, server_tls: ServerTls) -> Result<(), ConnectionEnd> {
         // Boxed, so that the handshake's memory is freed afterwards.
-        let Some(stream) = Box::pin(self.tls_handshake(socket, &server_tls)).await? else { return Ok(()) };
+        let handshake = Box::pin(self.tls_handshake(socket, &server_tls)).await?;
+        let Some((stream, is_tolerated)) = handshake else { return Ok(()) };
         self.slot.state.activity.lock().end_handshake(now());
         let (_, session) = stream.get_ref();
-        let presented = session.peer_certificates().and_then(<[_]>::first);
+        let presented = session.peer_certificates().and_then(<[_]>::first).filter(|_| !is_tolerated);
         let protocol = session.alpn_protocol().unwrap_or(tls::HTTP1);
         let user_certificate =
             presented.filter(|_| server_tls.authenticates_users && !tls::is_proxied(protocol));
@@ -155,13 +156,14 @@ impl ClientConnection {
         if is_http2 { Box::pin(self.serve_http2(stream)).await } else { self.serve_http1(stream).await }
     }
 
-    /// Performs the TLS handshake, and returns `None` if it fails. The stream is boxed, because each async
-    /// function that it passes through would otherwise reserve space for it.
+    /// Performs the TLS handshake, and returns `None` if it fails. The stream comes with whether the client's
+    /// certificate is invalid. It is boxed, because each async function that it passes through would
+    /// otherwise reserve space for it.
     async fn tls_handshake(
         &mut self,
         mut socket: Socket,
         server_tls: &ServerTls,
-    ) -> Result<Option<Box<TlsStream<ClientStream>>>, ConnectionEnd> {
+    ) -> Result<Option<(Box<TlsStream<ClientStream>>, bool)>, ConnectionEnd> {
         let mut first = [0];
         let peeked = self.supervise(&mut pin!(socket.peek(&mut first))).await??;
         if peeked == 1 && first[0] != TLS_HANDSHAKE {
@@ -173,7 +175,7 @@ impl ClientConnection {
         let io = ClientStream::new(socket, Arc::clone(&self.slot.state));
         let handshake = with_notes(server_tls.accept(io));
         match self.supervise(&mut pin!(handshake)).await? {
-            (Ok(stream), _) => Ok(Some(Box::new(stream))),
+            (Ok(stream), notes) => Ok(Some((Box::new(stream), notes.is_tolerated))),
             (Err((error, mut io)), notes) => {
                 let reason = refusal_reason(&error);
                 // `cli` needs the member's certificate to find the CA with which it issues its own.

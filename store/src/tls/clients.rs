@@ -17,13 +17,15 @@ use crate::client::clients::{Certificate, PROBE_PROTOCOL, RefusalReason, shorten
 /// The maximum length of a serial number or a key identifier. RFC 5280 allows 20 bytes for the former.
 const MAX_NUMBER_BYTES: usize = 32;
 
-/// The facts about a handshake that rustls does not report if the handshake fails.
+/// The facts about a handshake that rustls does not report itself.
 #[derive(Debug, Default)]
 pub(crate) struct HandshakeNotes {
     /// The client's certificate, if it was refused.
     pub(crate) refused: Option<Certificate>,
     /// Whether the client has offered [`PROBE_PROTOCOL`].
     pub(crate) is_probe: bool,
+    /// Whether the client was admitted although its certificate is invalid, because none is required.
+    pub(crate) is_tolerated: bool,
 }
 
 tokio::task_local! {
@@ -41,6 +43,11 @@ pub(crate) async fn with_notes<F: Future>(handshake: F) -> (F::Output, Handshake
 /// Passes a refused certificate to [`with_notes`], if that is running.
 pub(super) fn note_refused(certificate: &CertificateDer<'_>) {
     let _ = NOTES.try_with(|notes| notes.borrow_mut().refused = summarize(certificate));
+}
+
+/// Tells [`with_notes`], if that is running, that the client's certificate proves nothing.
+pub(super) fn note_tolerated() {
+    let _ = NOTES.try_with(|notes| notes.borrow_mut().is_tolerated = true);
 }
 
 /// Tells [`with_notes`], if that is running, whether the client only fetches the member's certificate.

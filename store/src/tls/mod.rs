@@ -5,6 +5,7 @@
 pub(crate) mod clients;
 mod guard;
 mod key_exchange;
+mod optional;
 mod renewed;
 mod revoked;
 mod self_signed;
@@ -35,6 +36,7 @@ use weft_common::url;
 
 use self::guard::OpenCertificates;
 pub(crate) use self::guard::{Guard, Guarded};
+use self::optional::OptionalCertificate;
 pub use self::renewed::TlsFiles;
 pub use self::revoked::RevocationList;
 pub use self::self_signed::ensure_self_signed;
@@ -42,7 +44,7 @@ use self::tickets::SessionTickets;
 use self::trust::{CertificateOwner, Trust};
 use crate::client::pem::{self, FileError};
 use crate::client::{AnyCertificate, FromFiles, ServerVerifier};
-use crate::config::{Tls, Url};
+use crate::config::{ImpliedAuth, Tls, Url};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// The ALPN protocol IDs of clients.
@@ -285,6 +287,12 @@ pub fn server_config(
         }
         None => None,
     };
+    let optional = match &tls.trusted_ca {
+        Some(ca) if !requires_cert && tls.implied_auth == ImpliedAuth::Waived => {
+            Some(Arc::new(OptionalCertificate(Trust::open(ca, tls, CertificateOwner::Clients, revoked)?)))
+        }
+        _ => None,
+    };
     let own = OwnCertificate::open(cert, key)?;
     // Members keep their connections, so they gain nothing from resumption.
     let tickets = trust.clone().filter(|_| !mutual).map(|trust| Arc::new(SessionTickets::new(trust)));
@@ -293,13 +301,14 @@ pub fn server_config(
         let builder = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&versions(tls))
             .expect("validated settings leave a cipher suite for an enabled TLS version");
-        let builder = match trust.clone() {
-            Some(trust) => builder.with_client_cert_verifier(trust),
-            None => builder.with_no_client_auth(),
+        let builder = match (trust.clone(), optional.clone()) {
+            (Some(trust), _) => builder.with_client_cert_verifier(trust),
+            (None, Some(optional)) => builder.with_client_cert_verifier(optional),
+            (None, None) => builder.with_no_client_auth(),
         };
         let mut config = builder.with_cert_resolver(Arc::<OwnCertificate>::clone(&own));
         config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
-        if requires_cert {
+        if requires_cert || optional.is_some() {
             // This cache would resume sessions whose certificate is no longer trusted.
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
