@@ -63,6 +63,7 @@ impl TlsServer {
         let health = self.cli("health")?;
         let problem = "[client-auth] member m0 admits clients without a certificate";
         ensure!(health.health_report()?.contains(problem), "{health}");
+        ensure!(health.health_report()?.contains("It is missing from"), "{health}");
         Ok(())
     }
 

@@ -1,6 +1,6 @@
-//! Decides whether anybody still uses the two openings that an adopted cluster inherits: a member's plaintext
-//! port, and a key that the hosts shared. `cli cluster up` closes them, and `cli health` reports them, by the
-//! same rule. This module performs no I/O.
+//! Decides whether anybody still uses the openings that an adopted cluster inherits: a member's plaintext
+//! port, its admission of clients without a certificate, and a key that the hosts shared. `cli cluster up`
+//! closes them, and `cli health` reports them, by the same rule. This module performs no I/O.
 
 use std::time::Duration;
 
@@ -15,8 +15,7 @@ use crate::{
 
 /// The hosts of a cluster are adopted within this time of each other.
 const ADOPTION: Duration = Duration::from_hours(24);
-const ANONYMOUS: &str = "a member has admitted clients without asking for their certificate: all members \
-    need `ETCD_CLIENT_CERT_AUTH=true` for up to 35 days";
+const ANONYMOUS: &str = "a revocation has no effect while clients without a certificate are admitted";
 
 /// What the tables show about the use of a port or a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,11 +77,15 @@ impl Users {
         })
     }
 
+    /// Returns the usage of TLS ports without a valid certificate. It counts for all members, because even a
+    /// local client may have the URLs of the others.
+    pub fn of_anonymous_tls(&self) -> Usage {
+        self.usage(|client| client.uses_tls && client.certificate.is_none())
+    }
+
     pub fn of_key(&self, key: KeyHash) -> Usage {
         let usage = self.usage(|client| client.revocations().any(|one| one == Revocation::Key(key)));
-        // A member that does not require a certificate does not ask for one, so any key may be behind these.
-        let is_anonymous = |client: &KnownClient| client.uses_tls && client.certificate.is_none();
-        if !matches!(usage, Usage::Used(_)) && self.expected.iter().any(is_anonymous) {
+        if usage == Usage::Unused && self.of_anonymous_tls() != Usage::Unused {
             return Usage::Unknown(ANONYMOUS.to_owned());
         }
         usage
@@ -153,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn client_that_was_not_asked_for_its_certificate_may_have_the_key() {
+    fn key_stays_while_a_client_without_a_certificate_is_expected() {
         for (days_ago, expected) in [(0, Usage::Unknown(ANONYMOUS.to_owned())), (36, Usage::Unused)] {
             let mut client = shared("grpc-go", days_ago);
             client.id.certificate = None;

@@ -3,6 +3,10 @@
 
 use std::io::{self, Write};
 
+use cli_common::{
+    exposure::{Usage, Users},
+    section::english_list,
+};
 use serde::Serialize;
 
 use super::member::MemberCheck;
@@ -17,12 +21,18 @@ pub(super) struct ClientAuth {
 
 /// Reports the members that ignore their client CA, or returns `None` if there are none.
 pub(super) fn evaluate(checks: &[MemberCheck]) -> Option<ClientAuth> {
+    let tables: Vec<_> = checks.iter().map(|check| (check.name(), check.clients.clone())).collect();
+    let users = match Users::new(&tables).of_anonymous_tls() {
+        Usage::Used(users) => format!(". It is missing from {}", english_list(&users)),
+        Usage::Unknown(_) | Usage::Unused => String::new(),
+    };
+
     let mut problems = Problems::default();
     for check in checks.iter().filter(|check| check.ignores_client_ca) {
         let name = check.name();
         let line = format!(
             "{name} admits clients without a certificate, although it has --trusted-ca-file: give every \
-             client a certificate, and then restart the member with --client-cert-auth"
+             client a certificate, and then restart the member with --client-cert-auth{users}"
         );
         problems.add(Code::ClientAuth, [&name], line);
     }

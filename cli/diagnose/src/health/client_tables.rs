@@ -29,7 +29,9 @@ pub(super) async fn read(
     let tables = || checks.iter().filter_map(|check| check.clients.contents());
     let has_refusals = tables().any(|table| !table.clients.is_empty());
     let has_plaintext = tables().any(|table| !table.plaintext_urls.is_empty());
-    if has_refusals || roster.is_some_and(|roster| has_plaintext || !roster.shared_keys.is_empty()) {
+    let is_exposed = checks.iter().any(|check| check.ignores_client_ca)
+        || roster.is_some_and(|roster| has_plaintext || !roster.shared_keys.is_empty());
+    if has_refusals || is_exposed {
         read_each(checks, async |url: &str| MemberTable::read(client, url).await).await;
     }
 }

@@ -129,7 +129,9 @@ impl Step {
                 let tunnel = results.tunnel.as_ref().context("the test of direct routing has not begun")?;
                 cluster.finish_direct_routing_test(&results.config, tunnel, joining, *is_requested).await?;
             }
-            Self::RestartMembers(members) | Self::ClosePlaintextPorts(members) => {
+            Self::RestartMembers(members)
+            | Self::ClosePlaintextPorts(members)
+            | Self::RequireCertificates(members) => {
                 cluster.restart_members(members).await?;
             }
             Self::RegisterClients(clients) => {

@@ -33,6 +33,8 @@ pub(super) struct Tables {
     pub(super) are_young: bool,
     /// The machine on which a script has used the member's plaintext port.
     pub(super) plaintext_user: Option<usize>,
+    /// Whether a script has used the TLS ports without a certificate.
+    pub(super) has_anonymous_user: bool,
 }
 
 /// A client, by default on another machine, which stays connected to every member that it can use.
@@ -98,6 +100,11 @@ impl World {
                 let mut script = record("curl", "", [127, 0, 0, 1], NOW_MS);
                 script.id.certificate = None;
                 script.id.listener.is_tls = false;
+                clients.push(script);
+            }
+            if self.tables.has_anonymous_user {
+                let mut script = record("wget", "", [10, 91, 0, 201], NOW_MS);
+                script.id.certificate = None;
                 clients.push(script);
             }
 

@@ -333,6 +333,41 @@ fn ports_and_keys_are_closed_only_when_the_tables_show_no_user() {
 }
 
 #[test]
+fn certificates_are_required_once_all_clients_have_one_and_before_a_revocation() {
+    let (mut sim, adopt, shared) = tutorial();
+    let shared = sim.world().machines[0].file(&shared.certificate).to_owned();
+    sim.expect(0, &adopt, Success, "");
+    sim.restart_resident();
+    // This is how the members of etcd 3.2 are adopted.
+    let waiver = [("ETCD_CLIENT_CERT_AUTH", "false"), ("ETCD_ALLOW_CLIENTS_WITHOUT_CERT", "true")]
+        .map(|(name, value)| (name, value.to_owned()));
+    for machine in &mut sim.world().machines {
+        let settings = machine.disk.files.get_mut(files::STORE_ENV).unwrap();
+        *settings = files::with_variables(settings, "", &waiver);
+    }
+    let open_members = |sim: &Simulation| {
+        sim.world().store_state().unwrap().members.iter().filter(|member| member.ignores_client_ca).count()
+    };
+    sim.expect(0, "up", Success, "nothing to do");
+
+    sim.world().tables.are_young = false;
+    sim.world().tables.has_anonymous_user = true;
+    sim.world().tables.plaintext_user = Some(1);
+    sim.expect(0, "up", Success, "close the plaintext port");
+    assert_eq!(open_members(&sim), 3);
+
+    sim.world().tables.has_anonymous_user = false;
+    sim.expect(0, "up", Success, "require a certificate");
+    assert_eq!(open_members(&sim), 0);
+    assert!(sim.world().accepts(0, &shared), "the open port may keep its member from enforcing a revocation");
+
+    sim.world().tables.plaintext_user = None;
+    sim.expect(0, "up", Success, "revoke 5 shared keys");
+    assert!(!sim.world().accepts(0, &shared));
+    sim.expect(0, "up", Success, "nothing to do");
+}
+
+#[test]
 fn plaintext_port_for_http_is_closed_too() {
     let (mut sim, adopt, _) = tutorial();
     sim.expect(0, &adopt, Success, "");

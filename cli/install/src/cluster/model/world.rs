@@ -710,6 +710,9 @@ impl World {
         let has_quorum = self.has_quorum();
         let member = |member: &SimulatedMember| {
             let disk = self.running(member).map(|machine| &machine.disk);
+            let settings = self.running(member).map_or("", |machine| machine.file(files::STORE_ENV));
+            let is_on = |name| files::variable(settings, name) == Some("true");
+            let is_waived = is_on("ETCD_ALLOW_CLIENTS_WITHOUT_CERT") && !is_on("ETCD_CLIENT_CERT_AUTH");
             Member {
                 id: member.id,
                 name: member.name.clone(),
@@ -718,10 +721,11 @@ impl World {
                 is_leader: false,
                 enforces: match disk {
                     None => Enforcement::Unknown,
+                    Some(_) if is_waived => Enforcement::Nothing,
                     Some(disk) => Enforcement::Revocations(disk.revoked.clone()),
                 },
-                ignores_client_ca: disk
-                    .is_some_and(|disk| disk.was_open && disk.store != Some(Release::Current)),
+                ignores_client_ca: is_waived
+                    || disk.is_some_and(|disk| disk.was_open && disk.store != Some(Release::Current)),
                 refuses_v2_workers: disk.is_some_and(|disk| disk.store != Some(Release::Current)),
             }
         };

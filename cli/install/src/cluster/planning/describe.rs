@@ -38,6 +38,7 @@ enum Topic {
     Compaction,
     Metrics,
     Plaintext,
+    Anonymous,
     Restart,
 
     Tunnel,
@@ -158,6 +159,10 @@ impl Step {
                 text.about(target, Topic::Plaintext, CLOSE_PLAINTEXT);
                 text.about(target, Topic::Restart, RESTART);
             }),
+            Self::RequireCertificates(members) => text.each(members, |text, target, _| {
+                text.about(target, Topic::Anonymous, REQUIRE_CERTIFICATES);
+                text.about(target, Topic::Restart, RESTART);
+            }),
             Self::RevokeSharedKeys(keys) => text.add(Topic::Clients, describe_revocation(keys.len())),
             Self::RestartStore { stopped, .. } => {
                 text.about_all(stopped, Topic::Member, START);
@@ -184,6 +189,8 @@ impl Step {
 
 const START: &str = "start the store";
 const RESTART: &str = "restart the member, one host at a time";
+const REQUIRE_CERTIFICATES: &str =
+    "require a certificate, which all clients have (skip with --ignore rights)";
 const CLOSE_PLAINTEXT: &str = "close the plaintext port, which nobody uses (skip with --ignore rights)";
 
 fn describe_revocation(count: usize) -> String {

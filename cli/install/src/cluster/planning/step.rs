@@ -87,6 +87,8 @@ pub(crate) enum Step {
     RegisterClients(PerHost<Vec<NewClient>>),
     /// Restarts these members without the plaintext ports from before the adoption.
     ClosePlaintextPorts(PerHost<MemberSettings>),
+    /// Restarts the adopted members that admit clients without a certificate, so that they require one.
+    RequireCertificates(PerHost<MemberSettings>),
     /// Revokes these keys from before the adoption.
     RevokeSharedKeys(BTreeSet<KeyHash>),
     /// Starts the `stopped` ones of the `members` of a store without a quorum. Another plan follows.
@@ -170,7 +172,8 @@ impl Step {
             Self::IssueCertificates(certificates) => ids(certificates),
             Self::BootstrapStore(members)
             | Self::RestartMembers(members)
-            | Self::ClosePlaintextPorts(members) => ids(members),
+            | Self::ClosePlaintextPorts(members)
+            | Self::RequireCertificates(members) => ids(members),
             Self::RegisterClients(clients) => ids(clients),
             Self::WriteSettings(settings) => ids(settings),
             Self::AddMembers { stopped, new } => stopped | &ids(new),

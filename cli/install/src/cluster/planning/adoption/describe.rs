@@ -30,11 +30,11 @@ impl Adoption {
 
             let settings = host.switch(Service::Store).map_or("", |switch| switch.settings.as_str());
             if files::variable(settings, REQUIRE_CERTIFICATES) == Some("false") {
-                warn(format!(
-                    "its member keeps admitting clients without a certificate. Once all have one, set \
-                     {REQUIRE_CERTIFICATES}=true in {} there, and restart the member",
-                    files::STORE_ENV
-                ));
+                warn(
+                    "its member keeps admitting clients without a certificate. `cli cluster up` ends that \
+                     once nobody relies on it"
+                        .to_owned(),
+                );
             }
 
             let lists = ["listen-client-urls", "listen-client-http-urls"]
@@ -43,7 +43,7 @@ impl Adoption {
             for url in urls.filter(|url| url.starts_with("http://")) {
                 warn(format!(
                     "its member keeps listening at {}, where clients need no certificate. `cli cluster up` \
-                     closes that port once nobody has used it for eight days",
+                     closes that port once nobody uses it",
                     to_line(url)
                 ));
             }

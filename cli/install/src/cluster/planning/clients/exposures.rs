@@ -1,14 +1,19 @@
-//! Plans the end of the plaintext ports and the shared keys that an adopted cluster has inherited.
+//! Plans the end of what an adopted cluster has inherited: access without a certificate, and shared keys.
 //! [`cli_common::exposure`] decides whether anybody still uses them. This module performs no I/O.
 
 use std::collections::BTreeSet;
 
 use cli_common::exposure::{Usage, Users};
-use cli_protocol::cluster::{adoption::RECORD, files, store_wire::Enforcement};
+use cli_protocol::cluster::{
+    adoption::RECORD,
+    files,
+    store_wire::{Enforcement, Member},
+};
 use pki::identity::{KeyHash, Revocation};
 
 use super::Clients;
 use crate::cluster::planning::{
+    access::REQUIRE_CERTIFICATES,
     adoption::record,
     layout::{Layout, Status},
     registered,
@@ -79,11 +84,20 @@ fn without_plaintext(target: &Target) -> Option<MemberSettings> {
     settings.variables.iter().any(|(name, _)| *name == files::CLIENT_URLS).then_some(settings)
 }
 
+/// Returns the setting that makes an adopted member require certificates, if it admits clients without one.
+fn without_anonymous_tls(layout: &Layout, target: &Target) -> Option<MemberSettings> {
+    let member = layout.store.member_at(&files::peer_url(target.host.reached_at()))?;
+    let variables = vec![(REQUIRE_CERTIFICATES, "true".to_owned())];
+    (member.ignores_client_ca && is_adopted(target))
+        .then(|| MemberSettings { variables, ..MemberSettings::default() })
+}
+
 /// Returns whether the plan could close anything. The members' tables say nothing about a member that it
 /// adds, so it must leave the members as they are.
 pub(crate) fn may_close(layout: &Layout, plan: &Plan) -> bool {
-    let has_exposure =
-        !layout.roster.shared_keys.is_empty() || !layout.per_host(without_plaintext).is_empty();
+    let has_exposure = !layout.roster.shared_keys.is_empty()
+        || !layout.per_host(without_plaintext).is_empty()
+        || !layout.per_host(|target| without_anonymous_tls(layout, target)).is_empty();
     let is_steady = layout.status == Status::Working
         && layout.store.members.iter().all(|member| member.is_serving)
         && layout.roster.leaving.is_empty()
@@ -102,12 +116,24 @@ impl Clients {
         };
         let ports =
             layout.per_host(|target| if is_unused(target) { without_plaintext(target) } else { None });
-        let mut steps = vec![Step::ClosePlaintextPorts(ports)];
+        let mut anonymous = layout.per_host(|target| without_anonymous_tls(layout, target));
+        if users.of_anonymous_tls() != Usage::Unused {
+            anonymous.clear();
+        }
+
+        // A member enforces revocations only if it requires certificates on all ports that others can reach.
+        let is_enforcing = |member: &&Member| matches!(member.enforces, Enforcement::Revocations(_));
+        let will_enforce = |target: &&Target| {
+            anonymous.contains_key(&target.id)
+                && (ports.contains_key(&target.id) || without_plaintext(target).is_none())
+        };
+        let enforcing = layout.store.members.iter().filter(is_enforcing).count()
+            + layout.targets.iter().filter(will_enforce).count();
+        let can_revoke = enforcing == layout.store.members.len();
+        let mut steps = vec![Step::ClosePlaintextPorts(ports), Step::RequireCertificates(anonymous)];
 
         let mut keys = layout.roster.shared_keys.clone();
         keys.retain(|key| users.of_key(*key) == Usage::Unused);
-        let can_revoke =
-            layout.store.members.iter().all(|member| matches!(member.enforces, Enforcement::Revocations(_)));
         if can_revoke && !keys.is_empty() {
             steps.push(Step::RevokeSharedKeys(keys));
         }
