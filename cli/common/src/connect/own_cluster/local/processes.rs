@@ -112,9 +112,10 @@ fn find(is_binary: fn(&str) -> bool, settings: fn(&Invocation) -> Option<LocalSe
         if !is_binary(binary.file_name()?.to_str()?.trim_end_matches(" (deleted)")) {
             return None;
         }
+        // Another process may take the ID in the meantime, so it is checked before and after.
+        let was_trusted = is_trusted(pid)?;
         let invocation = read(pid)?;
-        // This check comes last, because another process may have taken the ID in the meantime.
-        if !is_trusted(pid)? {
+        if !was_trusted || !is_trusted(pid)? {
             return None;
         }
         Some(Found { pid, is_root: false, settings: Some(settings(&invocation)?) })
