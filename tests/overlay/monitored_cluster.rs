@@ -252,13 +252,14 @@ impl<'f> Prometheus<'f> {
         let rules: Vec<&str> = ALERTS.lines().filter(|line| !line.trim_start().starts_with("for:")).collect();
         // Other tests may keep the disk busy, so only a stalled disk counts as slow.
         std::fs::write(dir.join("alerts.yml"), rules.join("\n").replace(">= 0.03", ">= 3"))?;
-        let job = |name: &str, port: u16| {
-            let target = |host| format!("{{targets: ['{host}:{port}'], labels: {{host: '{host}'}}}}");
+        let job = |name: &str, port: u16, label: &str| {
+            let target = |host| format!("{{targets: ['{host}:{port}'], labels: {{{label}: '{host}'}}}}");
             let targets: Vec<String> = HOSTS.iter().map(target).collect();
             format!("{{job_name: weft-{name}, static_configs: [{}]}}", targets.join(", "))
         };
-        let store = job("store", 2381);
-        let overlayd = job("overlayd", 2382);
+        // `cli cluster up --metrics` prints these jobs and labels.
+        let store = job("etcd", 2381, "instance");
+        let overlayd = job("overlayd", 2382, "host");
         let settings = format!(
             "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\nrule_files: [alerts.yml]\n\
              scrape_configs: [{store}, {overlayd}]"
