@@ -259,6 +259,7 @@ fn package_installs_man_pages_and_shell_completions() -> Result<()> {
         ("overlayd", "etcd-endpoints"),
         ("weft-cli", "ping-mesh"),
         ("cli-pki-init", "--hosts"),
+        ("cli-cluster-client-add", "--cert-file"),
     ] {
         let page = root.run(&format!("zcat /usr/share/man/man1/{page}.1.gz"))?;
         // In the source of a page, a hyphen has a backslash before it.
