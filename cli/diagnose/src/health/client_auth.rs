@@ -3,13 +3,10 @@
 
 use std::io::{self, Write};
 
-use cli_common::{
-    exposure::{Usage, Users},
-    section::english_list,
-};
+use cli_common::{exposure::Usage, section::english_list};
 use serde::Serialize;
 
-use super::member::MemberCheck;
+use super::{client_tables, member::MemberCheck};
 use crate::problem::{Code, Problems};
 
 /// This section is reported only if it has a problem.
@@ -21,8 +18,7 @@ pub(super) struct ClientAuth {
 
 /// Reports the members that ignore their client CA, or returns `None` if there are none.
 pub(super) fn evaluate(checks: &[MemberCheck]) -> Option<ClientAuth> {
-    let tables: Vec<_> = checks.iter().map(|check| (check.name(), check.clients.clone())).collect();
-    let users = match Users::new(&tables).of_anonymous_tls() {
+    let users = match client_tables::users(checks).of_anonymous_tls() {
         Usage::Used(users) => format!(". It is missing from {}", english_list(&users)),
         Usage::Unknown(_) | Usage::Unused => String::new(),
     };

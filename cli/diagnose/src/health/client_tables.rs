@@ -3,6 +3,7 @@
 
 use cli_common::{
     connect::{self, StoreArgs},
+    exposure::Users,
     hosts::Roster,
     known_clients::MemberTable,
 };
@@ -34,6 +35,12 @@ pub(super) async fn read(
     if has_refusals || is_exposed {
         read_each(checks, async |url: &str| MemberTable::read(client, url).await).await;
     }
+}
+
+/// Returns the clients in the tables that [`read`] has filled in.
+pub(super) fn users(checks: &[MemberCheck]) -> Users {
+    let tables: Vec<_> = checks.iter().map(|check| (check.name(), check.clients.clone())).collect();
+    Users::new(&tables)
 }
 
 async fn read_each(checks: &mut [MemberCheck], read: impl AsyncFn(&str) -> MemberTable) {

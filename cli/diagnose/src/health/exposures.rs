@@ -4,13 +4,12 @@
 use std::io::{self, Write};
 
 use cli_common::{
-    exposure::Users,
     hosts::{Entry, Roster},
     output::to_line,
 };
 use serde::Serialize;
 
-use super::member::MemberCheck;
+use super::{client_tables, member::MemberCheck};
 use crate::problem::{Code, Problems};
 
 /// This section is reported only if it has a problem.
@@ -23,8 +22,7 @@ pub(super) struct Exposures {
 pub(super) fn evaluate(checks: &[MemberCheck], roster: &Roster) -> Option<Exposures> {
     // Only an administrator can read the tables, and can act on them.
     checks.iter().find_map(|check| check.clients.contents())?;
-    let tables: Vec<_> = checks.iter().map(|check| (check.name(), check.clients.clone())).collect();
-    let users = Users::new(&tables);
+    let users = client_tables::users(checks);
 
     let open_port = |check: &MemberCheck| {
         let urls = to_line(&check.clients.contents()?.plaintext_urls.join(" and "));
