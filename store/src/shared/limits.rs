@@ -61,6 +61,11 @@ pub(crate) const MIN_RESPONSE_WAIT: Duration = Duration::from_millis(500);
 /// A response to GET up to this size is encoded by the task that serves the client, in less than a
 /// millisecond.
 pub(crate) const INLINE_GET_BYTES: usize = 64 << 10;
+/// The same limit for a v3 response in protobuf, which is little more than a copy of the values. It covers a
+/// chunk of a range, and a range that needs no chunks.
+pub(crate) const INLINE_PROTOBUF_BYTES: usize = 1 << 20;
+/// The memory of the cached v3 values. The cache takes at most an eighth of the limit for the data.
+pub(crate) const MAX_CACHE_BYTES: usize = 32 << 20;
 /// The memory allowance up to which the task that serves a client selects the records of a v3 response.
 pub(crate) const INLINE_SELECTION_MEMORY: usize = 4 << 20;
 /// The size of the stored values that one transaction may copy with `ignore_value`.

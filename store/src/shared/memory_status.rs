@@ -6,6 +6,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use super::limits::MAX_CACHE_BYTES;
 use crate::os::host_memory;
 use crate::state_machine::{Growth, MEMORY_FULL, Machine};
 
@@ -106,6 +107,10 @@ impl MemoryStatus {
     /// Measures the data of the member `me`. Call this after every change, while holding the state's lock.
     pub(crate) fn update(&self, me: u64, machine: &Machine) {
         self.set(machine.data_memory(self.limit), machine.alarms.is_other_memory_full(me));
+
+        // The cache gives way to the data, so both together keep to the limit, and it never causes the alarm.
+        let room = self.limit.saturating_sub(self.used());
+        machine.keyspace.records().cache().set_limit(room.min(self.limit / 8).min(MAX_CACHE_BYTES));
     }
 
     fn set(&self, used: usize, is_other_member_full: bool) {

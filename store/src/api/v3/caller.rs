@@ -16,7 +16,7 @@ use prost::Message;
 use prost_reflect::MessageDescriptor;
 use tokio::time::timeout;
 
-use super::large::{encode_blocking, is_inline};
+use super::large::encode_blocking;
 use super::messages::{EncodedResponses, encode, to_json};
 use crate::api::admission::memory::{ClientMemory, Reservation, with_reservation};
 use crate::api::admission::permits::{CONNECTION_FULL, StreamLimit, StreamPermit};
@@ -29,7 +29,6 @@ use crate::api::worker_access::{WorkerHost, WorkerRefusal};
 use crate::auth::UserRefusal;
 use crate::auth::access::{AccessLevel, Api, Rpc};
 use crate::consensus::replica::ProposalMemory;
-use crate::keyspace::v3::read::LoadCost;
 use crate::keyspace::v3::request::{V3Op, V3Response};
 use crate::shared::SharedState;
 use crate::shared::limits::{INLINE_GET_BYTES, UNCOUNTED_BYTES};
@@ -385,29 +384,6 @@ impl Caller {
         }
         let reserved = self.response_memory().reserve(bytes).await;
         Ok(with_reservation(self.serialize(message)?, reserved))
-    }
-
-    /// Loads the values that a read has selected, and returns the encoded response.
-    ///
-    /// # Errors
-    /// `load` or [`Caller::serialize`] failed.
-    pub(super) async fn encode_loaded<M: Message + Clone + 'static>(
-        &self,
-        cost: LoadCost,
-        load: impl Fn(&Caller) -> Result<M, GrpcStatus> + Send + Sync + 'static,
-    ) -> Result<Bytes, GrpcStatus> {
-        if is_inline(cost) {
-            return self.encode(&load(self)?).await;
-        }
-        let cloned_caller = self.clone();
-        // Boxed, so that the futures of small reads stay small.
-        Box::pin(encode_blocking(
-            &self.api,
-            self.response_memory(),
-            cost.bytes,
-            Arc::new(move || cloned_caller.serialize(&load(&cloned_caller)?)),
-        ))
-        .await
     }
 
     /// Serializes a response without reserving memory. Converting a large response to JSON is slow.

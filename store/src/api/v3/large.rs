@@ -1,11 +1,13 @@
 //! Builds the responses whose size depends on the stored data, within the member's memory.
 //!
-//! A request holds none of that data while it waits, because any number of requests can wait. Large responses
-//! are built on blocking threads, a few at a time, so that the threads that serve clients stay free.
+//! A request holds none of that data while it waits, because any number of requests can wait. Responses that
+//! are very large or need many disk reads are built on blocking threads, a few at a time, so that the threads
+//! that serve clients stay free.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
+use etcd_proto::etcdserverpb::RangeResponse;
 use etcd_proto::etcdserverpb::response_op::Response as KvResponse;
 use prost::Message;
 use tokio::task::spawn_blocking;
@@ -16,11 +18,14 @@ use crate::api::admission::memory::{ClientMemory, Reservation, with_reservation}
 use crate::api::context::ApiContext;
 use crate::api::grpc_status::GrpcStatus;
 use crate::keyspace::v3::allowance::{Allowance, ResponseFormat};
+use crate::keyspace::v3::chunks::{ChunkSelection, RangeCursor};
 use crate::keyspace::v3::read::LoadCost;
 use crate::keyspace::v3::response::{ResponseSelection, UnloadedResponse};
 use crate::keyspace::v3::{Keyspace, V3Error, V3Refusal};
 use crate::os::host_memory;
-use crate::shared::limits::{INLINE_GET_BYTES, INLINE_SELECTION_MEMORY, MAX_FORM_BYTES, MIN_RESPONSE_WAIT};
+use crate::shared::limits::{
+    INLINE_GET_BYTES, INLINE_PROTOBUF_BYTES, INLINE_SELECTION_MEMORY, MAX_FORM_BYTES, MIN_RESPONSE_WAIT,
+};
 
 /// The maximum number of keys that the client's own task reads from disk. Larger reads move to a blocking
 /// thread.
@@ -80,8 +85,10 @@ enum Attempt {
 }
 
 /// Whether loading takes so little time that the task which serves the client can do it.
-pub(super) fn is_inline(cost: LoadCost) -> bool {
-    cost.bytes <= INLINE_GET_BYTES && cost.reads <= INLINE_READS
+fn is_inline(caller: &Caller, cost: LoadCost) -> bool {
+    let is_copy = caller.json.is_none() && cost.reads == 0;
+    let max_bytes = if is_copy { INLINE_PROTOBUF_BYTES } else { INLINE_GET_BYTES };
+    cost.bytes <= max_bytes && cost.reads <= INLINE_READS
 }
 
 /// Loads and encodes the response that `plan` describes. Waiting for memory has no timeout, and lasts until
@@ -98,7 +105,7 @@ pub(super) async fn encode_planned(
     let mut reservation = Reservation::default();
     loop {
         let attempt = match select_small(caller, &plan).await? {
-            Some((response, selection)) if is_inline(selection.cost) => {
+            Some((response, selection)) if is_inline(caller, selection.cost) => {
                 try_encode(caller, (&response, selection), &memory, reservation)?
             }
             small => {
@@ -116,6 +123,46 @@ pub(super) async fn encode_planned(
             Attempt::Encoded(encoded) => return Ok(encoded),
             Attempt::Needs(bytes) => (memory, reservation) = Box::pin(reserve(caller, bytes, urgency)).await,
         }
+    }
+}
+
+/// Loads the chunk that `select` finds, and encodes it as the result of `message`. Also returns the rest of
+/// the range. `select` is called again after each wait for memory.
+///
+/// # Errors
+/// `select` failed, the records cannot be read, or the member is stopping.
+pub(super) async fn encode_chunk<M: Message + 'static>(
+    caller: &Caller,
+    select: impl Fn(&Keyspace) -> Result<ChunkSelection, V3Refusal>,
+    message: fn(&Caller, RangeResponse) -> M,
+) -> Result<(Bytes, Option<RangeCursor>), GrpcStatus> {
+    let encode = move |caller: &Caller, selection: ChunkSelection| {
+        let (chunk, rest) = selection.load()?;
+        Ok::<_, GrpcStatus>((caller.serialize(&message(caller, chunk))?, rest))
+    };
+    let memory = caller.response_memory();
+    let mut reservation = Reservation::default();
+    loop {
+        let selection = select(&caller.shared().machine.read_async().await.keyspace)?;
+        let cost = selection.load_cost();
+        let needed = if memory.grow(&mut reservation, cost.bytes) {
+            let (chunk, rest) = if is_inline(caller, cost) {
+                encode(caller, selection)?
+            } else {
+                let owned_caller = caller.clone();
+                run_blocking(&caller.api, cost.bytes, move || encode(&owned_caller, selection)).await??
+            };
+            if memory.grow(&mut reservation, chunk.len()) {
+                return Ok((with_reservation(chunk, reservation), rest));
+            }
+            chunk.len()
+        } else {
+            drop(selection);
+            cost.bytes
+        };
+
+        drop(reservation);
+        reservation = memory.reserve(needed).await;
     }
 }
 

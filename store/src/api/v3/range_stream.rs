@@ -4,17 +4,15 @@
 //! A chunk is built only when the connection polls for it, and counts against the response memory. A client
 //! that does not read it loses its stream, as with any large response.
 
-use std::sync::{Arc, OnceLock};
-
 use bytes::Bytes;
 use etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use etcd_proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
 use futures_util::stream::{once, try_unfold};
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use prost::Message;
 use tokio::time::timeout;
 
 use super::caller::Caller;
+use super::large::encode_chunk;
 use super::messages::{EncodedResponses, PREFIX_BYTES, UnaryResponse, encode_start};
 use super::requests::{CallRequests, decode};
 use crate::api::admission::memory::Reservation;
@@ -22,8 +20,8 @@ use crate::api::clients::request::take_timer;
 use crate::api::clients::slow::{Phase, Timer};
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::auth::permission::KeyAccess;
-use crate::keyspace::v3::chunks::{ChunkSelection, MeasuredRange, RangeCursor};
-use crate::keyspace::v3::{V3Refusal, check};
+use crate::keyspace::v3::chunks::{MeasuredRange, RangeCursor};
+use crate::keyspace::v3::{Keyspace, V3Refusal, check};
 use crate::shared::limits::{RANGE_CHUNK, body_timeout};
 use crate::wire::v3_request::parsed_bytes;
 
@@ -84,13 +82,12 @@ impl StreamedRange {
     async fn next_chunk(mut self) -> Result<Option<(Bytes, StreamedRange)>, GrpcStatus> {
         let Some(cursor) = self.rest.take() else { return Ok(None) };
         let StreamedRange { caller, request, .. } = &self;
-        let selection = {
-            let keyspace = &caller.shared().machine.read_async().await.keyspace;
+        let select = |keyspace: &Keyspace| {
             // The user may have lost the permission since the last chunk.
             keyspace.users().check(&caller.user, KeyAccess::Read, &request.key, &request.range_end)?;
-            keyspace.select_chunk(cursor, RANGE_CHUNK)?
+            keyspace.select_chunk(cursor.clone(), RANGE_CHUNK)
         };
-        let (chunk, rest) = load(caller, selection, |caller, mut chunk| {
+        let (chunk, rest) = encode_chunk(caller, select, |caller, mut chunk| {
             if chunk.header.is_some() {
                 caller.fill_header(&mut chunk.header);
             }
@@ -122,35 +119,15 @@ pub(super) fn chunked_response(caller: &Caller, range: MeasuredRange) -> Result<
         }
         // Fail if the keys run out before the announced length is reached.
         let cursor = cursor.ok_or(V3Refusal::Compacted)?;
-        let selection =
-            caller.shared().machine.read_async().await.keyspace.select_chunk(cursor, RANGE_CHUNK)?;
+        let select = |keyspace: &Keyspace| keyspace.select_chunk(cursor.clone(), RANGE_CHUNK);
         let only_keys =
             |_: &Caller, chunk: RangeResponse| RangeResponse { kvs: chunk.kvs, ..RangeResponse::default() };
-        let (chunk, rest) = load(&caller, selection, only_keys).await?;
+        let (chunk, rest) = encode_chunk(&caller, select, only_keys).await?;
         let piece = chunk.slice(PREFIX_BYTES..);
         let left = left.checked_sub(piece.len()).ok_or_else(GrpcStatus::unexpected_result)?;
         Ok::<_, GrpcStatus>(Some((piece, (caller, rest, left))))
     });
     Ok(UnaryResponse::Chunked(length, Box::pin(once(std::future::ready(Ok(start))).chain(chunks))))
-}
-
-/// Reads and encodes a chunk. Also returns the rest of the range.
-async fn load<M: Message + Clone + 'static>(
-    caller: &Caller,
-    selection: ChunkSelection,
-    message: fn(&Caller, RangeResponse) -> M,
-) -> Result<(Bytes, Option<RangeCursor>), GrpcStatus> {
-    // A chunk is loaded again if there was no memory for it, and then ends at the same key.
-    let rest = Arc::new(OnceLock::new());
-    let found_rest = Arc::clone(&rest);
-    let chunk = caller
-        .encode_loaded(selection.load_cost(), move |caller| {
-            let (chunk, rest) = selection.load()?;
-            drop(found_rest.set(rest));
-            Ok(message(caller, chunk))
-        })
-        .await?;
-    Ok((chunk, rest.get().cloned().flatten()))
 }
 
 /// Reads the call's single request, with a timeout. Other streaming calls may wait for a request

@@ -5,8 +5,6 @@
 //! cursor delays the pruning instead. Each chunk is read in the two steps of [`super::read`]. Together, the
 //! chunks equal the response of [`Keyspace::range`] at the time when the cursor was opened.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use etcd_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use etcd_proto::mvccpb::KeyValue;
@@ -15,7 +13,7 @@ use prost::Message as _;
 use super::index::KeyRange;
 use super::pruning::HistoryHold;
 use super::read::{LoadCost, SelectedRecord, VisibleKey, load_all, repeated_field_bytes};
-use super::records::{Archive, ArchiveError, Revision};
+use super::records::{ArchiveError, RangeSource, Revision};
 use super::{Keyspace, V3Refusal, order};
 
 /// The size limits of a chunk.
@@ -76,7 +74,7 @@ impl Summary {
 pub struct ChunkSelection {
     cursor: RangeCursor,
     rows: Vec<SelectedRecord>,
-    archive: Option<Arc<dyn Archive>>,
+    archive: Option<RangeSource>,
 }
 
 impl Keyspace {
@@ -175,7 +173,7 @@ impl ChunkSelection {
     /// Fails if a record cannot be read from the archive.
     pub fn load(&self) -> Result<(RangeResponse, Option<RangeCursor>), ArchiveError> {
         let cursor = &self.cursor;
-        let kvs = load_all(&self.rows, self.archive.as_deref(), cursor.keys_only)?;
+        let kvs = load_all(&self.rows, self.archive.as_ref(), cursor.keys_only)?;
         let remaining = cursor.remaining - kvs.len();
         if let Some(last) = kvs.last().filter(|_| remaining > 0) {
             let rest =

@@ -15,6 +15,7 @@
 //! | `counts` | fast key counts for any range of the index |
 //! | [`records`] | the values of all revisions: the newest in memory, the rest in the on-disk archive |
 //! | `recent` | the records in memory |
+//! | [`cache`] | the archived records that ranges have read lately |
 //! | [`changes`] | reads of the history, for watches |
 //! | [`lease`] | leases, their keys, and their expiry |
 //! | [`read`] | range reads at any revision |
@@ -34,6 +35,7 @@
 
 pub mod allowance;
 mod authorize;
+pub mod cache;
 pub mod changes;
 pub mod check;
 pub mod chunks;

@@ -18,7 +18,7 @@ use super::allowance::Allowance;
 use super::history::{KeyHistory, LatestVersion};
 use super::index::KeyRange;
 use super::order::{self, KeyNumbers};
-use super::records::{Archive, ArchiveError, KeyRecord, Revision};
+use super::records::{ArchiveError, KeyRecord, RangeSource, Revision};
 use super::write::header;
 use super::{KeyBytes, Keyspace, V3Refusal};
 
@@ -37,7 +37,7 @@ pub struct Selection {
     rows: Vec<SelectedRecord>,
     choice: RowChoice,
     cost: LoadCost,
-    archive: Option<Arc<dyn Archive>>,
+    archive: Option<RangeSource>,
 }
 
 /// Whether the rows of a [`Selection`] are those of the response.
@@ -128,7 +128,7 @@ impl SelectedRecord {
 /// Loads the key-value pairs of the selected records. `keys_only` omits the values.
 pub(super) fn load_all(
     rows: &[SelectedRecord],
-    archive: Option<&dyn Archive>,
+    archive: Option<&RangeSource>,
     keys_only: bool,
 ) -> Result<Vec<KeyValue>, ArchiveError> {
     let strip_value = |kv: KeyValue| {
@@ -156,7 +156,7 @@ pub(super) fn load_all(
     let mut positions = archived.into_iter();
     let mut missing = None;
     if let Some(archive) = archive {
-        archive.get_each(&revisions, &mut |record| match (positions.next(), record) {
+        archive.get_each(&revisions, |record| match (positions.next(), record) {
             (Some((_, position)), Some(record)) => kvs[position] = strip_value(record.kv),
             (position, _) => missing = missing.or(position),
         })?;
@@ -304,9 +304,9 @@ impl Keyspace {
     }
 
     /// Returns a view of the archive if any of `rows` must be read from it.
-    pub(super) fn archive_for(&self, rows: &[SelectedRecord]) -> Option<Arc<dyn Archive>> {
+    pub(super) fn archive_for(&self, rows: &[SelectedRecord]) -> Option<RangeSource> {
         let is_archived = rows.iter().any(|row| matches!(row, SelectedRecord::Archived(..)));
-        is_archived.then(|| self.records.view()).flatten()
+        if is_archived { self.records.range_source() } else { None }
     }
 
     /// Serves a range request by selecting and loading in one call.
@@ -342,7 +342,7 @@ impl Selection {
         rows: &[SelectedRecord],
         request: &RangeRequest,
     ) -> Result<Vec<KeyValue>, ArchiveError> {
-        load_all(rows, self.archive.as_deref(), can_skip_values(request))
+        load_all(rows, self.archive.as_ref(), can_skip_values(request))
     }
 
     /// Filters, sorts and limits the rows while it loads them. Also returns whether the limit has left any

@@ -8,7 +8,7 @@
 //!
 //! In a running member, the archive is on disk ([`crate::storage::segments`]). It is written asynchronously,
 //! because the Raft log already has every change. Without an archive, as in tests and the simulation, all
-//! records stay in memory.
+//! records stay in memory. A [`RecordCache`] keeps some of the archived records that ranges have read.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use bytes::Bytes;
 use etcd_proto::mvccpb::KeyValue;
 
 use super::KeyBytes;
+use super::cache::RecordCache;
 pub use super::recent::RecentRecords;
 
 /// The memory overhead of a record, excluding its key and value.
@@ -119,6 +120,30 @@ pub struct UnwrittenRecords {
     pub removed: Arc<Vec<Revision>>,
 }
 
+/// A point-in-time view of the archive, from which a range loads its records.
+#[derive(Debug)]
+pub(super) struct RangeSource {
+    archive: Arc<dyn Archive>,
+    cache: Arc<RecordCache>,
+}
+
+impl RangeSource {
+    /// Works like [`Archive::get_each`], and offers each record to the cache.
+    pub(super) fn get_each(
+        &self,
+        revisions: &[Revision],
+        mut visit: impl FnMut(Option<KeyRecord>),
+    ) -> Result<(), ArchiveError> {
+        let mut remaining = revisions.iter();
+        self.archive.get_each(revisions, &mut |record| {
+            if let (Some(at), Some(record)) = (remaining.next(), &record) {
+                self.cache.offer(*at, record);
+            }
+            visit(record);
+        })
+    }
+}
+
 /// The records of all revisions: a write buffer in memory in front of an optional archive.
 #[derive(Debug, Default)]
 pub struct Records {
@@ -127,12 +152,20 @@ pub struct Records {
     /// The last result of [`Records::take_unwritten`], until it is written.
     writing: UnwrittenRecords,
     archive: Option<Arc<dyn Archive>>,
+    cache: Arc<RecordCache>,
 }
 
 impl Records {
     /// Sets the archive that stores the records from now on.
     pub fn set_archive(&mut self, archive: Arc<dyn Archive>) {
         self.archive = Some(archive);
+        // Ranges that are still loading from the previous archive keep its cache.
+        self.cache = Arc::default();
+    }
+
+    /// Returns the cache of the current archive.
+    pub fn cache(&self) -> &RecordCache {
+        &self.cache
     }
 
     /// Whether there is an archive.
@@ -160,6 +193,7 @@ impl Records {
         let was_recent = self.recent.remove(at);
         if !was_recent && self.archive.is_some() {
             self.removed.push(at);
+            self.cache.remove(at);
         }
     }
 
@@ -177,10 +211,10 @@ impl Records {
 
     /// The record of a revision if it is in memory.
     pub(super) fn in_memory(&self, at: Revision) -> Option<Arc<KeyRecord>> {
-        self.recent.get(at).or_else(|| self.writing.added.get(at))
+        self.recent.get(at).or_else(|| self.writing.added.get(at)).or_else(|| self.cache.get(at))
     }
 
-    /// All records in memory, oldest first.
+    /// All records that may not be in the archive yet, oldest first.
     pub(super) fn all_in_memory(&self) -> [Arc<RecentRecords>; 2] {
         [Arc::clone(&self.writing.added), Arc::new(self.recent.clone())]
     }
@@ -198,6 +232,11 @@ impl Records {
     /// Returns a point-in-time view of the archive.
     pub(super) fn view(&self) -> Option<Arc<dyn Archive>> {
         self.archive.as_ref().map(|archive| archive.view())
+    }
+
+    /// Returns a point-in-time view of the archive that fills the cache.
+    pub(super) fn range_source(&self) -> Option<RangeSource> {
+        Some(RangeSource { archive: self.view()?, cache: Arc::clone(&self.cache) })
     }
 
     /// Calls `visit` with each record from the position `from` on, in order, until it returns `false`.

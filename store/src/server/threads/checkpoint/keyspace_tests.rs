@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::mpsc::sync_channel;
 
 use bytes::Bytes;
-use etcd_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
+use etcd_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
 use raft::eraftpb::Entry;
 
 use super::tests::spawn_log_install;
@@ -234,6 +234,74 @@ fn member_killed_at_any_point_recovers_its_full_state() {
         behind > 3 && ahead > 3 && installed > 2,
         "too few cases: keyspace behind {behind}, keyspace ahead {ahead}, snapshots installed {installed}"
     );
+}
+
+/// Returns a request for some keys at a revision that can be read.
+fn random_range(rng: &mut SeededRng, model: &Machine) -> RangeRequest {
+    let (oldest, newest) = (model.keyspace.compacted().max(1), model.keyspace.revision());
+    let revision = newest - rng.below((newest - oldest + 1).cast_unsigned()).cast_signed();
+    let keys_only = rng.below(8) == 0;
+    RangeRequest { key: name(rng.below(30)), range_end: name(30), revision, keys_only, ..Default::default() }
+}
+
+/// The model has no archive, and so no cache. The member's cache is switched off, tiny, full or ample.
+#[test]
+fn cached_ranges_equal_those_of_a_member_without_a_cache() {
+    for (seed, limit) in (0..).zip([0, 100, 8 << 10, 1 << 20]) {
+        let dir = tempfile::tempdir().unwrap();
+        let mut model = model(dir.path());
+        let mut rng = SeededRng(seed);
+        let mut member = TestMember::start(dir.path()).unwrap();
+        apply_to_both(&mut model, &mut member, Command::SetClusterVersion("3.5.0".to_owned()));
+        // This cluster has other values at the same revisions, as one does after a restore.
+        let mut other = Machine::from_snapshot(&model.snapshot()).unwrap();
+        let mut saved_reads = 0;
+
+        for step in 0..500 {
+            // This range is selected now, and loaded after whatever happens in this step.
+            let slow = random_range(&mut rng, &model);
+            let slow_selection = member.shared.machine.read().keyspace.select(&slow).unwrap();
+            let slow_response = model.keyspace.range(&slow).unwrap();
+
+            match rng.below(100) {
+                0..=14 => drop(member.writer.write_keyspace(false)),
+                15..=17 => member.shared.defragment().unwrap(),
+                18 => {
+                    drop(member);
+                    member = TestMember::start(dir.path()).unwrap();
+                }
+                19 | 20 => {
+                    while other.applied.index <= model.applied.index {
+                        let entry = entry(&other, command(&mut rng, &other));
+                        other.apply(Position { index: entry.index, term: entry.term }, &entry.data).unwrap();
+                    }
+                    std::mem::swap(&mut model, &mut other);
+                    member.install(&model, false);
+                }
+                _ => {
+                    let command = command(&mut rng, &model);
+                    apply_to_both(&mut model, &mut member, command);
+                }
+            }
+
+            let keyspace = &member.shared.machine.read().keyspace;
+            let cache = keyspace.records().cache();
+            cache.set_limit(limit);
+            let case = format!("step {step} with a cache of {limit} bytes");
+            assert_eq!(slow_selection.load(&slow).unwrap(), slow_response, "{case}");
+
+            let request = random_range(&mut rng, &model);
+            let expected = model.keyspace.range(&request).unwrap();
+            let [first, second] = [(); 2].map(|()| {
+                let selection = keyspace.select(&request).unwrap();
+                assert_eq!(selection.load(&request).unwrap(), expected, "{case}");
+                selection.load_cost().reads
+            });
+            saved_reads += first.saturating_sub(second);
+            assert!(cache.memory() <= limit, "{case}");
+        }
+        assert_eq!(saved_reads > 0, limit > 100, "a cache of {limit} bytes has saved {saved_reads} reads");
+    }
 }
 
 #[tokio::test(start_paused = true)]
