@@ -27,9 +27,9 @@ const MISMATCHED_RESPONSE: &str = "etcdserver: the response belongs to another r
 /// The maximum unused capacity in the buffer of an encoded command.
 const SPARE_BYTES: usize = 1 << 10;
 
-/// The number of writes in a row that must have had no other beside them before the member counts as quiet.
-/// The first write of a burst is alone too, but should share its message with the rest.
-const QUIET_AFTER_WRITES: u64 = 4;
+/// The number of writes or reads in a row that must have had no other beside them before the member counts as
+/// quiet. The first request of a burst is alone too, but should share its message with the rest.
+const QUIET_AFTER_REQUESTS: u64 = 4;
 
 /// The member as the API sees it; cheap to clone.
 #[derive(Clone)]
@@ -39,10 +39,17 @@ pub struct MemberHandle {
     next_request_number: Arc<AtomicU64>,
     /// The number of the last write that found another one in progress.
     last_concurrent: Arc<AtomicU64>,
-    /// The newest group of reads. The Raft thread owns the group, so its reads fail if that thread stops.
-    reads: Arc<Mutex<Weak<ReadGroup>>>,
+    reads: Arc<Mutex<RecentReads>>,
     timeout: Duration,
     election: Duration,
+}
+
+#[derive(Default)]
+struct RecentReads {
+    /// The newest group of reads. The Raft thread owns the group, so its reads fail if that thread stops.
+    newest: Weak<ReadGroup>,
+    /// The number of reads in a row that found no other one in progress.
+    alone: u64,
 }
 
 /// Returns the request timeout: five seconds plus two election timeouts, as in etcd.
@@ -258,7 +265,7 @@ impl MemberHandle {
             self.last_concurrent.store(number, Ordering::Relaxed);
         }
         waiters.insert(number, sender);
-        number.saturating_sub(self.last_concurrent.load(Ordering::Relaxed)) > QUIET_AFTER_WRITES
+        number.saturating_sub(self.last_concurrent.load(Ordering::Relaxed)) > QUIET_AFTER_REQUESTS
     }
 
     /// Returns once a read of this member's state shows everything acknowledged before the call.
@@ -292,16 +299,22 @@ impl MemberHandle {
 
     /// Joins the group of reads whose ReadIndex request is not sent yet, or starts a new group.
     fn join_reads(&self) -> Result<ReadReady, ApiError> {
-        let mut newest = self.reads.lock();
-        if let Some(ready) = newest.upgrade().and_then(|group| group.join()) {
-            return Ok(ready);
+        let mut reads = self.reads.lock();
+        if let Some(newest) = reads.newest.upgrade() {
+            reads.alone = 0;
+            if let Some(ready) = newest.join() {
+                return Ok(ready);
+            }
+        } else {
+            reads.alone += 1;
         }
 
         let (group, ready) = ReadGroup::begin();
         let new_group = Arc::downgrade(&group);
         // Send under the lock, so that no read joins a group that the Raft thread's queue then rejects.
-        self.send_input(Input::Read(group))?;
-        *newest = new_group;
+        let input = Input::Read(group);
+        if reads.alone > QUIET_AFTER_REQUESTS { self.run_or_send(input) } else { self.send_input(input) }?;
+        reads.newest = new_group;
         Ok(ready)
     }
 

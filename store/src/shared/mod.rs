@@ -87,7 +87,7 @@ pub struct SharedState {
     pub reported_version: EtcdVersion,
     /// The time at which this member started.
     pub started: SystemTime,
-    /// The replicated state. Written by the apply thread only.
+    /// The replicated state. Only one thread at a time applies entries to it.
     pub machine: StateLock<Machine>,
     /// The v2 watchers. Lock order: after `machine`.
     pub hub: Mutex<Hub<EventSender>>,

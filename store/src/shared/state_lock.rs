@@ -44,6 +44,13 @@ impl<T> StateLock<T> {
         guard
     }
 
+    /// Returns write access, unless that would need waiting.
+    pub fn try_write(&self) -> Option<RwLockWriteGuard<'_, T>> {
+        let guard = self.lock.try_write()?;
+        self.writes.fetch_add(1, Ordering::Relaxed);
+        Some(guard)
+    }
+
     /// Waits for read access. After a short time, another thread takes over the runtime's other tasks.
     pub fn read(&self) -> RwLockReadGuard<'_, T> {
         self.read_soon().unwrap_or_else(|| {

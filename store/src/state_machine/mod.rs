@@ -15,6 +15,7 @@ mod growth;
 mod member_changes;
 pub mod membership;
 pub mod mirror;
+mod quick;
 pub mod revocations;
 pub mod voters;
 

@@ -42,7 +42,7 @@ use crate::consensus::raft_node::{RaftNode, RaftNodeConfig};
 use crate::consensus::replica::apply::EntryApplier;
 use crate::consensus::replica::backlog::MAX_UNAPPLIED;
 use crate::consensus::replica::maintenance::EXPIRE_BATCH_SIZE;
-use crate::consensus::replica::{CATCH_UP_ENTRIES, RESTART_DELAY, ReplicaSettings};
+use crate::consensus::replica::{CATCH_UP_ENTRIES, RESTART_DELAY, Replica, ReplicaSettings};
 use crate::data_dir::mark::Marker;
 use crate::data_dir::{self, OpenedDataDir, replay};
 use crate::logging::call_site::should_log;
@@ -50,10 +50,12 @@ use crate::logging::throttle::Admitted;
 use crate::net::bind::{bind, bind_shared};
 use crate::net::peer_urls;
 use crate::net::socket::Listener;
+use crate::os::clock::now;
 use crate::os::signals::Signals;
 use crate::peers::{self, Acceptor, Dialler, JoinedCluster, PeerTable, Peers, Spool};
 use crate::server::background::{mirror, retention};
-use crate::server::threads::apply::{Applier, TASK_QUEUE};
+use crate::server::threads::apply::Applier;
+use crate::server::threads::apply_queue::apply_queue;
 use crate::server::threads::checkpoint::keyspace::KeyspaceWriter;
 use crate::server::threads::checkpoint::{CheckpointWriter, JOB_QUEUE};
 use crate::server::threads::driver::{Driver, cancellation_check};
@@ -553,7 +555,6 @@ fn start_threads(
     if is_only_voter {
         raft_node.campaign();
     }
-    let (tasks, task_queue) = sync_channel(TASK_QUEUE);
     let (jobs, job_queue) = sync_channel(JOB_QUEUE);
     let settings = ReplicaSettings {
         member: shared.member_id,
@@ -569,18 +570,12 @@ fn start_threads(
         lease_checkpoints: config.gates.lease_checkpoints,
         lease_restart_delay: RESTART_DELAY,
     };
-    let driver = Driver::new(raft_node, peers, tasks, Arc::clone(shared), settings);
-    let applier = Applier {
-        shared: Arc::clone(shared),
-        tasks: task_queue,
-        inputs: inputs.clone(),
-        jobs,
-        sync_done: None,
-        write_done: None,
-        entry_applier: EntryApplier::new(config.snapshot_count, applied.index)
-            .with_existing_log(driver.log_since_checkpoint()),
-        times: shared.metrics.apply_times(),
-    };
+    let replica = Replica::new(raft_node, applied.index, settings, now());
+    let entry_applier = EntryApplier::new(config.snapshot_count, applied.index)
+        .with_existing_log(replica.log_since_checkpoint());
+    let (tasks, apply_thread) =
+        apply_queue(Applier::new(Arc::clone(shared), inputs.clone(), jobs, entry_applier));
+    let driver = Driver::new(replica, peers, tasks, Arc::clone(shared));
     let pair = Arc::new(RaftPair::new(driver, inputs.clone(), input_queue).context("cannot create a timer")?);
     shared.inline_rounds.get_or_init(|| pair.inline_rounds());
     let space_monitor_args = (disk.space, Arc::clone(shared), inputs.clone(), config.v3.quota_bytes);
@@ -594,11 +589,13 @@ fn start_threads(
             move || pair.run_thread().map_err(Into::into)
         })?,
         spawn("log", &failure_sender, move || pair.run_thread().map_err(Into::into))?,
-        spawn("apply", &failure_sender, move || {
-            let shared = Arc::clone(&applier.shared);
-            let result = applier.run();
-            shared.watches.stop();
-            result.map_err(Into::into)
+        spawn("apply", &failure_sender, {
+            let watches = Arc::clone(&shared.watches);
+            move || {
+                let result = apply_thread.run();
+                watches.stop();
+                result.map_err(Into::into)
+            }
         })?,
         spawn("watch", &failure_sender, {
             let shared = Arc::clone(shared);

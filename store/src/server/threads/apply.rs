@@ -1,5 +1,5 @@
-//! The apply thread. It applies committed entries in order, sends the events to watchers, and returns the
-//! results to the waiting requests.
+//! Applies committed entries in order, sends the events to watchers, and returns the results to the waiting
+//! requests.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::vec;
 
 use parking_lot::RwLockWriteGuard;
-use raft::eraftpb::Entry;
+use raft::eraftpb::{Entry, EntryType};
 
 use super::checkpoint::Job;
 use crate::consensus::replica::ApplyTask;
@@ -19,14 +19,17 @@ use crate::os::host_memory;
 use crate::shared::SharedState;
 use crate::shared::inputs::Input;
 use crate::shared::stats::OperationKind;
-use crate::state_machine::{CommandEffect, Comparison, revocations};
+use crate::state_machine::{CommandEffect, CommandResponse, Comparison, Machine, revocations};
+use crate::wire::command::{Command, CommandWithId};
 
 /// The time with the state's lock after which waiting readers get it next. A backlog would starve them
 /// otherwise, but handing the lock over after every small batch would slow down the writes.
 const FAIR_UNLOCK_AFTER: Duration = Duration::from_millis(1);
 
-/// The capacity of the apply thread's queue, in batches of entries.
-pub const TASK_QUEUE: usize = 64;
+/// The time after which the thread that runs Raft leaves the rest of a batch to the apply thread.
+const MAX_INLINE_TIME: Duration = Duration::from_micros(500);
+/// The number of v2 watchers that the thread that runs Raft may have to wake for one entry.
+const MAX_INLINE_WATCHERS: usize = 256;
 
 /// A fatal error of the apply thread.
 #[derive(Debug, thiserror::Error)]
@@ -39,46 +42,88 @@ pub enum ApplyThreadError {
     CheckpointThreadStopped,
 }
 
-/// The state of the apply thread.
+/// Applies entries for whichever thread [its queue](super::apply_queue) chooses.
 pub struct Applier {
-    pub shared: Arc<SharedState>,
-    /// Receives tasks from the raft thread.
-    pub tasks: Receiver<ApplyTask>,
+    shared: Arc<SharedState>,
     /// Sends wake-ups to the raft thread.
-    pub inputs: SyncSender<Input>,
+    inputs: SyncSender<Input>,
     /// Sends jobs to the checkpoint thread.
-    pub jobs: SyncSender<Job>,
+    jobs: SyncSender<Job>,
     /// Signalled when the last requested checkpoint sync has finished.
-    pub sync_done: Option<Receiver<()>>,
+    sync_done: Option<Receiver<()>>,
     /// Signalled when the checkpoint thread has finished the last early write. Such a write is requested when
     /// too many changes are unwritten.
-    pub write_done: Option<Receiver<()>>,
+    write_done: Option<Receiver<()>>,
     /// Applies entries, and decides when the checkpoint must be synced.
-    pub entry_applier: EntryApplier,
+    applied_log: EntryApplier,
     /// The metrics for apply latency.
-    pub times: ApplyTimes,
+    times: ApplyTimes,
+}
+
+/// The work that remains after entries have been applied, and the state has been unlocked.
+struct AppliedBatch {
+    /// The responses for this member's clients, by request number.
+    responses: Vec<(u64, CommandResponse)>,
+    sync_due: Due,
+    write_due: Due,
 }
 
 impl Applier {
-    /// Runs until the raft thread has exited.
-    ///
-    /// # Errors
-    /// Returns [`ApplyThreadError`]; the member must stop.
-    pub fn run(mut self) -> Result<(), ApplyThreadError> {
-        while let Ok(task) = self.tasks.recv() {
-            match task {
-                ApplyTask::Apply(entries) => self.apply(entries)?,
-                ApplyTask::MakeSnapshot => self.make_snapshot(),
-                ApplyTask::Install(snapshot) => self.install(snapshot.get_metadata().index)?,
-            }
+    pub fn new(
+        shared: Arc<SharedState>,
+        inputs: SyncSender<Input>,
+        jobs: SyncSender<Job>,
+        applied_log: EntryApplier,
+    ) -> Applier {
+        let times = shared.metrics.apply_times();
+        Applier { shared, inputs, jobs, sync_done: None, write_done: None, applied_log, times }
+    }
+
+    /// Carries out a task on the apply thread, which may wait for locks and for the disk.
+    pub(super) fn run_task(&mut self, task: ApplyTask) -> Result<(), ApplyThreadError> {
+        match task {
+            ApplyTask::Apply(entries) => self.apply(entries)?,
+            ApplyTask::MakeSnapshot => self.make_snapshot(),
+            ApplyTask::Install(snapshot) => self.install(snapshot.get_metadata().index)?,
         }
         Ok(())
     }
 
+    /// Applies the first entries of a small batch, as far as that needs no waiting and little time. Returns
+    /// the batch with which the apply thread must continue. That is empty if only the checkpoint is due.
+    pub(super) fn apply_quick(&mut self, entries: Vec<Entry>) -> Result<Option<Vec<Entry>>, EntryError> {
+        let shared = Arc::clone(&self.shared);
+        let Some(machine) = shared.machine.try_write() else { return Ok(Some(entries)) };
+        if checkpoint_write_due(&machine, host_memory::unwritten_limit()) == Due::Now {
+            return Ok(Some(entries));
+        }
+
+        // No watcher can be added while the state is locked.
+        let has_many_watchers = shared.hub.lock().len() > MAX_INLINE_WATCHERS;
+        let is_quick = |machine: &Machine, entry: &Entry, elapsed: Duration| {
+            let Ok(CommandWithId { command, .. }) = CommandWithId::decode(&entry.data) else { return false };
+            let may_wake_many = has_many_watchers && matches!(command, Command::V2(_));
+            let is_command = entry.entry_type == EntryType::EntryNormal;
+            is_command && elapsed < MAX_INLINE_TIME && !may_wake_many && machine.is_quick(&command)
+        };
+        let mut entries = entries.into_iter();
+        let batch = self.apply_locked(machine, &mut entries, is_quick)?;
+        shared.watches.wake();
+        self.respond(batch.responses);
+
+        let is_done = entries.len() == 0 && batch.sync_due == Due::No && batch.write_due == Due::No;
+        Ok(if is_done { None } else { Some(entries.collect()) })
+    }
+
     fn apply(&mut self, entries: Vec<Entry>) -> Result<(), ApplyThreadError> {
+        let shared = Arc::clone(&self.shared);
         let mut entries = entries.into_iter();
         loop {
-            self.apply_until_write_is_due(&mut entries)?;
+            let batch = self.apply_locked(shared.machine.write(), &mut entries, |_, _, _| true)?;
+            shared.watches.wake();
+            self.wake_raft();
+            self.respond(batch.responses);
+            self.request_writes(batch.sync_due, batch.write_due)?;
             if entries.len() == 0 {
                 return Ok(());
             }
@@ -86,68 +131,72 @@ impl Applier {
     }
 
     /// Applies entries until the changes in memory must be written. Small entries can make large changes, so
-    /// the size of a batch does not limit these.
-    fn apply_until_write_is_due(
+    /// the size of a batch does not limit these. It also stops at an entry that `may_apply` refuses, which
+    /// gets the time that has passed since the start.
+    fn apply_locked(
         &mut self,
+        mut machine: RwLockWriteGuard<'_, Machine>,
         entries: &mut vec::IntoIter<Entry>,
-    ) -> Result<(), ApplyThreadError> {
+        may_apply: impl Fn(&Machine, &Entry, Duration) -> bool,
+    ) -> Result<AppliedBatch, EntryError> {
         let max_unwritten = host_memory::unwritten_limit();
+        let compacted = machine.keyspace.compacted();
         let mut responses = Vec::with_capacity(entries.len());
-        let (sync_due, write_due, is_compacted) = {
-            let mut machine = self.shared.machine.write();
-            let compacted = machine.keyspace.compacted();
-
-            let mut members_changed = false;
-            let locked_at = now();
-            let mut started = locked_at;
-            for entry in entries {
-                let Some(applied) = self.entry_applier.apply(&mut machine, &entry)? else { continue };
-                if let Ok(effect) = &applied.result {
-                    if matches!(effect, CommandEffect::Members { .. } | CommandEffect::Cluster(_)) {
-                        members_changed = true;
-                    }
-                    // Notify watchers under the lock, before any client can read a later state.
-                    publish(&self.shared, effect, machine.keyspace.revision());
+        let mut members_changed = false;
+        let locked_at = now();
+        let mut started = locked_at;
+        while entries.as_slice().first().is_some_and(|entry| may_apply(&machine, entry, started - locked_at))
+            && let Some(entry) = entries.next()
+        {
+            let Some(applied) = self.applied_log.apply(&mut machine, &entry)? else { continue };
+            if let Ok(effect) = &applied.result {
+                if matches!(effect, CommandEffect::Members { .. } | CommandEffect::Cluster(_)) {
+                    members_changed = true;
                 }
-
-                if let Some(name) = applied.name {
-                    let ended = now();
-                    self.times.add(name, applied.is_success(), ended - started);
-                    started = ended;
-                }
-                if applied.id.member == self.shared.member_id {
-                    responses.push((applied.id.number, applied.into_response()));
-                }
-                if checkpoint_write_due(&machine, max_unwritten) == Due::Now {
-                    break;
-                }
+                // Notify watchers under the lock, before any client can read a later state.
+                publish(&self.shared, effect, machine.keyspace.revision());
             }
 
-            // Publish the members before the applied index, so that a thread which sees an entry as applied
-            // also sees its membership change.
-            if members_changed {
-                self.shared.publish_members(&machine);
+            if let Some(name) = applied.name {
+                let ended = now();
+                self.times.add(name, applied.is_success(), ended - started);
+                started = ended;
             }
-            self.shared.publish_leases(&mut machine);
-            self.shared.publish_state(&machine);
-            let is_compacted = machine.keyspace.compacted() != compacted;
-            let sync_due = self.entry_applier.checkpoint_sync_due(&machine);
-            let write_due = checkpoint_write_due(&machine, max_unwritten);
-            if now() - locked_at >= FAIR_UNLOCK_AFTER {
-                RwLockWriteGuard::unlock_fair(machine);
+            if applied.id.member == self.shared.member_id {
+                responses.push((applied.id.number, applied.into_response()));
             }
-            (sync_due, write_due, is_compacted)
-        };
+            if checkpoint_write_due(&machine, max_unwritten) == Due::Now {
+                break;
+            }
+        }
+
+        // Publish the members before the applied index, so that a thread which sees an entry as applied also
+        // sees its membership change.
+        if members_changed {
+            self.shared.publish_members(&machine);
+        }
+        self.shared.publish_leases(&mut machine);
+        self.shared.publish_state(&machine);
+        let is_compacted = machine.keyspace.compacted() != compacted;
+        let sync_due = self.applied_log.checkpoint_sync_due(&machine);
+        let write_due = checkpoint_write_due(&machine, max_unwritten);
+        if now() - locked_at >= FAIR_UNLOCK_AFTER {
+            RwLockWriteGuard::unlock_fair(machine);
+        } else {
+            drop(machine);
+        }
 
         if is_compacted {
             // Write the compaction soon, because a defragmentation waits for it. If the queue is full, the
             // checkpoint thread is awake anyway. This thread does not wait, so it drops the receiver.
             let _ = self.jobs.try_send(Job::Write(sync_channel(1).0));
         }
-        self.shared.watches.wake();
-        self.wake_raft();
+        Ok(AppliedBatch { responses, sync_due, write_due })
+    }
 
-        // The waiters are woken outside the lock: waking is slow, and every new request needs the lock.
+    /// Wakes the waiting clients. This happens outside the state's lock: waking is slow, and every new
+    /// request needs the lock.
+    fn respond(&self, responses: Vec<(u64, CommandResponse)>) {
         let waiting: Vec<_> = {
             let mut waiters = self.shared.waiters.lock();
             responses
@@ -158,11 +207,14 @@ impl Applier {
         for (waiter, response) in waiting {
             let _ = waiter.send(Ok(response));
         }
+    }
 
+    /// Asks the checkpoint thread for the writes that are due, and waits if they are urgent.
+    fn request_writes(&mut self, sync_due: Due, write_due: Due) -> Result<(), ApplyThreadError> {
         let index = self.shared.applied.load(Ordering::SeqCst);
         let is_sync_requested = request_write(&self.jobs, &mut self.sync_done, sync_due, Some(Job::Sync))?;
         if is_sync_requested {
-            self.entry_applier.record_checkpoint_sync(index);
+            self.applied_log.record_checkpoint_sync(index);
         }
         request_write(&self.jobs, &mut self.write_done, write_due, None)?;
         Ok(())
@@ -193,7 +245,7 @@ impl Applier {
         };
 
         tracing::info!(index, "installing a snapshot from the leader");
-        self.entry_applier.record_checkpoint_sync(index);
+        self.applied_log.record_checkpoint_sync(index);
         let (sender, receiver) = sync_channel(1);
         self.jobs
             .send(Job::Install(Box::new(restored), sender))

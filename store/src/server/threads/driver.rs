@@ -9,7 +9,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{SyncSender, TrySendError};
 use std::time::Instant;
 
 use parking_lot::RwLockReadGuard;
@@ -17,11 +16,11 @@ use raft::eraftpb::MessageType;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use weft_common::watchdog::Progress;
 
+use super::apply_queue::{ApplyQueue, ApplyThreadGone};
 use crate::auth::token::{SECRET_BYTES, TokenSecret};
-use crate::consensus::raft_node::{Leadership, RaftNode, RaftNodeError};
+use crate::consensus::raft_node::{Leadership, RaftNodeError};
 use crate::consensus::replica::{
-    ApplyTask, LeaseQuery, LeaseTtl, Now, ProposalQueueFull, Replica, ReplicaContext, ReplicaSettings,
-    StateBusy,
+    LeaseQuery, LeaseTtl, Now, ProposalQueueFull, Replica, ReplicaContext, StateBusy,
 };
 use crate::keyspace::v3::request::V3Response;
 use crate::keyspace::v3::stored::LeaseTimes;
@@ -52,8 +51,7 @@ pub struct Driver<L: LogStore> {
     received_snapshots: Vec<ReceivedState>,
     /// The clients that wait for the TTL of a lease, by request number.
     lease_lookups: HashMap<u64, oneshot::Sender<LeaseTtl>>,
-    /// Sends tasks to the apply thread.
-    tasks: SyncSender<ApplyTask>,
+    tasks: ApplyQueue,
     progress: Progress,
 }
 
@@ -79,9 +77,6 @@ impl DriverContext<'_> {
         self.shared.machine.try_read().ok_or(StateBusy)
     }
 }
-
-/// The error for a task that cannot be sent, because the apply thread has exited.
-struct ApplyThreadGone;
 
 fn time() -> Now {
     Now { monotonic: now(), wall_ns: now_ns(), steady_ns: steady_ns() }
@@ -164,16 +159,13 @@ impl ReplicaContext for DriverContext<'_> {
 }
 
 impl<L: LogStore> Driver<L> {
-    /// Creates the driver, with a replica at the applied index of `shared`.
+    /// Creates the driver. `replica` must be at the applied index of `shared`.
     pub fn new(
-        raft_node: RaftNode<L>,
+        replica: Replica<L, Arc<ReadGroup>>,
         (peers, table): (Peers, Arc<PeerTable>),
-        tasks: SyncSender<ApplyTask>,
+        tasks: ApplyQueue,
         shared: Arc<SharedState>,
-        settings: ReplicaSettings,
     ) -> Driver<L> {
-        let applied = shared.applied.load(Ordering::Acquire);
-        let replica = Replica::new(raft_node, applied, settings, now());
         let members = MemberLinks { list: shared.members.subscribe(), table, adopted_index: 0 };
         Driver {
             replica,
@@ -188,11 +180,6 @@ impl<L: LogStore> Driver<L> {
             tasks,
             progress: Progress::expect("the raft thread"),
         }
-    }
-
-    /// Returns the size of the log since the last checkpoint sync: see [`Replica::log_since_checkpoint`].
-    pub fn log_since_checkpoint(&self) -> (u64, u64) {
-        self.replica.log_since_checkpoint()
     }
 
     pub fn log(&self) -> &L {
@@ -404,17 +391,13 @@ impl<L: LogStore> Driver<L> {
         }
     }
 
-    /// Sends tasks to the apply thread until its queue is full.
+    /// Submits the replica's tasks until the apply thread's queue is full.
     fn send_tasks(&mut self) -> Result<(), ApplyThreadGone> {
         let waiting = self.replica.tasks();
         while let Some(task) = waiting.pop_front() {
-            match self.tasks.try_send(task) {
-                Err(TrySendError::Full(task)) => {
-                    waiting.push_front(task);
-                    break;
-                }
-                Err(TrySendError::Disconnected(_)) => return Err(ApplyThreadGone),
-                Ok(()) => {}
+            if let Some(refused) = self.tasks.submit(task)? {
+                waiting.push_front(refused);
+                break;
             }
         }
         Ok(())
