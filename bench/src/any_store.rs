@@ -24,7 +24,10 @@ pub(crate) fn start(cluster: &mut Cluster, program: &Path) -> Result<usize> {
 fn leader(cluster: &Cluster) -> Result<usize> {
     let mut statuses = Vec::new();
     for member in &cluster.members {
-        statuses.push(member.endpoint().send(&post("/v3/maintenance/status", "{}"))?.json()?);
+        let status =
+            |prefix| member.endpoint().send(&post(&format!("/{prefix}/maintenance/status"), "{}"))?.json();
+        // The second prefix is that of etcd 3.2.
+        statuses.push(status("v3").or_else(|_| status("v3alpha"))?);
     }
 
     let leader = &statuses[0]["leader"];

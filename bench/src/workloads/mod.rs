@@ -1,5 +1,5 @@
-//! The `workloads` benchmark. It compares the store with etcd on the operations beyond small puts and gets,
-//! with mutual TLS and large values. Both clusters run at the same time, and take turns in each round.
+//! The `workloads` benchmark. It compares the store with etcd on many kinds of requests, with mutual TLS.
+//! Both clusters run at the same time, and take turns in each round.
 
 #![expect(clippy::disallowed_methods, reason = "measures real time")]
 
@@ -27,7 +27,7 @@ pub(crate) struct WorkloadsArgs {
     /// The directory that has the rivals: etcd, etcdctl, etcdutl and cfssl.
     #[arg(long, value_name = "DIR")]
     rivals: PathBuf,
-    /// The etcd 3.4 or 3.5 for the v2 API. Defaults to Debian's.
+    /// The etcd 3.2 to 3.5 for the v2 API. Defaults to Debian's.
     #[arg(long, value_name = "PROGRAM")]
     v2_etcd: Option<PathBuf>,
     /// Measure only the workloads whose names contain one of these texts, separated by semicolons.
@@ -52,7 +52,8 @@ struct Group {
     workloads: &'static [Workload],
 }
 
-const GROUPS: [Group; 5] = [leases::GROUP, writes::GROUP, reads::GROUP, v2::GROUP, commands::GROUP];
+const GROUPS: [Group; 6] =
+    [leases::GROUP, writes::GROUP, reads::SMALL_GROUP, reads::LARGE_GROUP, v2::GROUP, commands::GROUP];
 
 /// The samples of one workload: for each round, ours and then the rival's.
 struct Measured {

@@ -1,5 +1,5 @@
-//! The workloads on 500 MB of v3 keys: lists, sorted ranges, a restore and a restart. The keys are written in
-//! a scattered order, so neighbouring keys are not neighbours on disk.
+//! The workloads on 22 MB or 500 MB of v3 keys: gets, lists, sorted ranges, a restore and a restart. The keys
+//! are written in a scattered order, so neighbouring keys are not neighbours on disk.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -32,21 +32,36 @@ struct KeySet {
 }
 
 const FEW: KeySet = KeySet { prefix: "few", keys: 1000, value_bytes: 2 << 10 };
+const SOME: KeySet = KeySet { prefix: "some", keys: 10_000, value_bytes: 2 << 10 };
 const MANY: KeySet = KeySet { prefix: "many", keys: 100_000, value_bytes: 2 << 10 };
 const LARGE: KeySet = KeySet { prefix: "large", keys: 15_000, value_bytes: 20 << 10 };
 
-pub(super) const GROUP: Group = Group {
+/// The workloads whose values fit into the store's cache.
+pub(super) const SMALL_GROUP: Group = Group {
     needs_v2: false,
-    fill,
+    fill: |side| fill(side, &[FEW, SOME]),
     workloads: &[
-        ("Newest 10 of 100,000 keys", |side| list(side, 1, |_| MANY.descending(SortTarget::Mod, 10))),
-        ("Last of 100,000 keys", |side| list(side, 1, |_| MANY.descending(SortTarget::Key, 1))),
+        ("Get, 1 client", |side| list(side, 1, |number| FEW.get(number))),
+        ("Get, 64 clients", |side| list(side, 64, |number| FEW.get(number))),
         ("Sorted list of 1,000 keys, 4 clients", |side| {
             list(side, 4, |_| FEW.descending(SortTarget::Mod, 1000))
         }),
         ("List of 1,000 keys, 1 client", |side| list(side, 1, |_| FEW.range(0, 1000))),
         ("Page of 500 of 1,000 keys, 1 client", |side| list(side, 1, |number| FEW.page(number))),
         ("Page of 500 of 1,000 keys, 8 clients", |side| list(side, 8, |number| FEW.page(number))),
+        ("Page of 500 of 10,000 keys, 1 client", |side| {
+            warm_up(side, SOME)?;
+            list(side, 1, |number| SOME.page(number))
+        }),
+    ],
+};
+
+pub(super) const LARGE_GROUP: Group = Group {
+    needs_v2: false,
+    fill: |side| fill(side, &[MANY, LARGE]),
+    workloads: &[
+        ("Newest 10 of 100,000 keys", |side| list(side, 1, |_| MANY.descending(SortTarget::Mod, 10))),
+        ("Last of 100,000 keys", |side| list(side, 1, |_| MANY.descending(SortTarget::Key, 1))),
         ("Page of 500 values of 20 KiB, 1 client", |side| {
             warm_up(side, LARGE)?;
             list(side, 1, |number| LARGE.page(number))
@@ -70,6 +85,10 @@ impl KeySet {
         RangeRequest { key: self.key(first), range_end, limit, ..RangeRequest::default() }
     }
 
+    fn get(self, number: usize) -> RangeRequest {
+        RangeRequest { key: self.key(scattered(number, self.keys)), limit: 1, ..RangeRequest::default() }
+    }
+
     fn page(self, number: usize) -> RangeRequest {
         self.range(number * PAGE % self.keys, PAGE)
     }
@@ -88,10 +107,10 @@ fn txn(requests: impl Iterator<Item = Request>) -> TxnRequest {
     TxnRequest { success, ..TxnRequest::default() }
 }
 
-fn fill(side: &mut Side) -> Result<()> {
+fn fill(side: &mut Side, sets: &[KeySet]) -> Result<()> {
     side.run(async |side| {
         let connections = side.grpc().await?;
-        for set in [FEW, MANY, LARGE] {
+        for set in sets {
             let put = |number| {
                 let key = set.key(scattered(number, set.keys));
                 Request::RequestPut(PutRequest {
@@ -130,7 +149,7 @@ fn list(side: &mut Side, clients: usize, request: fn(usize) -> RangeRequest) -> 
     })
 }
 
-/// Reads all keys of a set from each member, so that their values are in the page cache.
+/// Reads all keys of a set from each member, so that their values are cached.
 fn warm_up(side: &mut Side, set: KeySet) -> Result<()> {
     side.run(async |side| {
         for connection in side.grpc().await? {

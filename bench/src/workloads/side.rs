@@ -15,7 +15,9 @@ use nix::unistd::Pid;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::aws_lc_rs::cipher_suite::TLS13_AES_128_GCM_SHA256;
+use rustls::crypto::aws_lc_rs::cipher_suite::{
+    TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, TLS13_AES_128_GCM_SHA256,
+};
 use serde::Serialize;
 use store_client::pem;
 use tempfile::TempDir;
@@ -170,8 +172,8 @@ impl Side {
         let file = |name| self.certificates.join(name);
         let chain = pem::certificates(&file("server.pem"))?;
         // Go's client prefers AES-128. Otherwise each store would get another cipher, because only etcd
-        // overrides the client's order.
-        let cipher_suites = vec![TLS13_AES_128_GCM_SHA256];
+        // overrides the client's order. etcd 3.2 has no TLS 1.3.
+        let cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256];
         let provider = CryptoProvider { cipher_suites, ..Arc::unwrap_or_clone(pem::provider()) };
         let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
             .with_safe_default_protocol_versions()?

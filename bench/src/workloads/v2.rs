@@ -25,9 +25,13 @@ pub(super) const GROUP: Group = Group {
     fill,
     workloads: &[
         ("v2 lease renewal, 1 client", |side| renew(side, RENEWAL, 1)),
+        ("v2 lease renewal, 9 clients", |side| renew(side, RENEWAL, 9)),
         ("v2 lease renewal, 63 clients", |side| renew(side, RENEWAL, 63)),
+        ("v2 get of a lease, 63 clients", get),
         ("v2 TTL refresh, 63 clients", |side| renew(side, REFRESH, 63)),
         ("v2 renewal until 1 watcher has it", |side| watch(side, 1)),
+        ("v2 renewal until 10 watchers have it", |side| watch(side, 10)),
+        ("v2 renewal until 100 watchers have it", |side| watch(side, 100)),
         ("v2 renewal until 1,000 watchers have it", |side| watch(side, 1000)),
     ],
 };
@@ -61,8 +65,7 @@ impl HttpClient {
     }
 
     async fn put_lease(&mut self, number: usize, form: &str) -> Result<()> {
-        let subnet = scattered(number, LEASES);
-        self.send("PUT", &format!("{SUBNETS}/10.{}.{}.0-24", subnet / 256, subnet % 256), form).await?;
+        self.send("PUT", &lease_path(number), form).await?;
         self.receive().await
     }
 
@@ -72,6 +75,11 @@ impl HttpClient {
         let index = response.lines().find_map(|line| line.strip_prefix("X-Etcd-Index: "));
         Ok(index.context("the response has no index")?.parse()?)
     }
+}
+
+fn lease_path(number: usize) -> String {
+    let subnet = scattered(number, LEASES);
+    format!("{SUBNETS}/10.{}.{}.0-24", subnet / 256, subnet % 256)
 }
 
 /// Opens connections to the members in turn.
@@ -105,6 +113,18 @@ fn renew(side: &mut Side, form: &str, clients: usize) -> Result<Sample> {
             .chunks_mut(per_client)
             .map(|own| async move |number: usize| own[number % per_client].put_lease(number, form).await);
         side.measure(clients).await
+    })
+}
+
+fn get(side: &mut Side) -> Result<Sample> {
+    side.run(async |side| {
+        let client = |mut client: HttpClient| {
+            async move |number| {
+                client.send("GET", &lease_path(number), "").await?;
+                client.receive().await
+            }
+        };
+        side.measure(connect(side, 63).await?.into_iter().map(client)).await
     })
 }
 

@@ -19,6 +19,8 @@ pub(super) const GROUP: Group = Group {
     needs_v2: false,
     fill: |_| Ok(()),
     workloads: &[
+        ("Put of 256 bytes, 1 client", |side| put(side, 256, 1)),
+        ("Put of 256 bytes, 64 clients", |side| put(side, 256, 64)),
         ("Compare-and-swap of 2 KiB, 1 client", |side| compare_and_swap(side, 2 << 10, 1)),
         ("Compare-and-swap of 20 KiB, 1 client", |side| compare_and_swap(side, 20 << 10, 1)),
         ("Compare-and-swap of 20 KiB, 64 clients", |side| compare_and_swap(side, 20 << 10, 64)),
@@ -26,6 +28,9 @@ pub(super) const GROUP: Group = Group {
         ("Create and cancel a watch, 16 clients", create_and_cancel),
         ("Put of 100 KiB, 1 client", |side| put(side, 100 << 10, 1)),
         ("Put of 100 KiB, 16 clients", |side| put(side, 100 << 10, 16)),
+        ("Put of 256 KiB, 1 client", |side| put(side, 256 << 10, 1)),
+        ("Put of 512 KiB, 1 client", |side| put(side, 512 << 10, 1)),
+        ("Put of 384 KiB, 8 clients", |side| put(side, 384 << 10, 8)),
         ("Put of 1 MiB, 1 client", |side| put(side, 1 << 20, 1)),
         ("Put of 1 MiB, 8 clients", |side| put(side, 1 << 20, 8)),
     ],
