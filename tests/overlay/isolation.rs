@@ -215,6 +215,43 @@ fn label_is_enforced_with_every_backend_and_allowed_flows_keep_the_fast_path() -
     Ok(())
 }
 
+/// The module cannot be unloaded for one namespace. It ignores the fixture's bridges, and the test hides its
+/// sysctls, so overlayd finds the host as it would without the module.
+#[test]
+fn without_br_netfilter_the_overlay_works_and_isolation_fails_closed() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut fixture = Fixture::new(&fabric, VXLAN)?;
+    let enter = format!("--mount --target {}", fixture.nodes[A].process()?.pid());
+    let host = &fabric.hosts[A].ns;
+    host.run("nsenter", &format!("{enter} mount -r -t tmpfs none /proc/sys/net/bridge"))?.ok()?;
+    for client in [A, B].map(|host| fixture.clients(host)[1]) {
+        reaches(&client.ns, fixture.db(), 5432, true)?;
+    }
+
+    fixture.write_list(A, Some("shop"))?;
+    fixture.wait_cli_prints("health", 1, "the kernel lacks br_netfilter")?;
+    let [shop, blog] = fixture.clients(A);
+    reaches(&blog.ns, fixture.db(), 5432, false)?;
+    reaches(&shop.ns, fixture.db(), 5432, false)?;
+    reaches(&shop.ns, blog, 80, true)?;
+    reaches(&fixture.clients(B)[0].ns, fixture.db(), 5432, true)?;
+    reaches(&fixture.clients(B)[1].ns, fixture.db(), 5432, false)?;
+
+    // A container that is not listed yet may turn out to be protected.
+    let unlisted = fabric.hosts[A].add_neighbour_at(fixture.db(), 200)?;
+    let list = json!({"containers": [], "answered": ["docker"], "has_protected": true});
+    fixture.lists[A].as_mut().context("no writer")?.write(&serde_json::from_value(list)?)?;
+    wait_for("the unlisted container to be closed", TIMEOUT, || {
+        let outcome = connect(&fixture.db().ns, &unlisted.ns, (unlisted.address, 5432).into())?;
+        ensure!(outcome.is_err(), "its neighbour reaches it");
+        Ok(())
+    })?;
+
+    host.run("nsenter", &format!("{enter} umount /proc/sys/net/bridge"))?.ok()?;
+    fixture.write_list(A, Some("shop"))?;
+    fixture.check_only_shop_reaches_db()
+}
+
 #[test]
 fn an_internal_container_has_no_egress_even_before_it_is_listed() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;

@@ -22,6 +22,7 @@ use super::installed::{Ownership, Tables};
 use super::pending::Knowledge;
 use super::pods::Pods;
 use super::policies::Cluster;
+use super::port_table::BridgedTraffic;
 use super::queue::Queue;
 use super::rules::{Kind, Rewriting, Rules};
 use super::stale_flows::{StaleFlows, flow_of, is_published};
@@ -269,8 +270,9 @@ impl Enforcer {
         }
 
         let queue = self.queue.as_mut().and_then(|queue| queue.action(scope.vni));
+        let bridged = self.filter_bridges(&rules);
         // Write the port table first, so that no address is allowed before it is bound to its bridge port.
-        let ports = tables.ports.write(port_table::ports(&rules, &scope.networks, &self.endpoints));
+        let ports = tables.ports.write(port_table::ports(&rules, &scope.networks, &self.endpoints, &bridged));
 
         let mut write_connections = |rewriting| {
             rules.rewriting = rewriting;
@@ -303,7 +305,13 @@ impl Enforcer {
                  CONFIG_NF_TABLES_BRIDGE"
             )
         });
-        let unfiltered = self.filter_bridges(&rules);
+        let unfiltered = match bridged {
+            BridgedTraffic::Unfiltered(why) if rules.has_local_restrictions() => Some(format!(
+                "isolated containers can exchange no packets with other containers on their bridge, even \
+                 where the rules allow it, because {why}"
+            )),
+            BridgedTraffic::Unfiltered(_) | BridgedTraffic::Filtered => None,
+        };
         self.caveat = unfiltered
             .clone()
             .or((!is_complete).then(|| "overlayd has not loaded all inputs of the rules yet".to_owned()));
@@ -381,27 +389,34 @@ impl Enforcer {
     }
 
     /// Ensures that packets between containers on the same bridge pass through netfilter, which also tells
-    /// the queue their bridge port. Returns a problem message if a local container is unprotected without
-    /// that.
-    fn filter_bridges(&mut self, rules: &Rules) -> Option<String> {
+    /// the queue their bridge port.
+    fn filter_bridges(&mut self, rules: &Rules) -> BridgedTraffic {
         if !rules.denies_unknown
             && rules.reserved.is_empty()
             && rules.guards.is_empty()
             && rules.egress.is_none()
+            && rules.quarantined.is_empty()
         {
-            return None;
+            // There is nothing to filter.
+            return BridgedTraffic::Filtered;
         }
         if !has_bridge_filter() && !std::mem::replace(&mut self.has_tried_module, true) {
             load_bridge_filter(rules.kind == Kind::Pods)
                 .unwrap_or_else(|error| debug!("loading br_netfilter: {error}"));
         }
-        let why = match self.endpoints.enable_bridge_netfilter() {
-            Ok(()) if has_bridge_filter() => return None,
-            Ok(()) => "the kernel lacks br_netfilter: run `modprobe br_netfilter`".to_owned(),
-            Err(error) => format!("nf_call_iptables cannot be set on their bridge: {error}"),
-        };
-        (rules.denies_unknown || rules.guards.keys().any(|guard| rules.is_own(guard.1)))
-            .then(|| format!("containers on one bridge are not isolated from each other, because {why}"))
+        if !has_bridge_filter() {
+            return BridgedTraffic::Unfiltered(
+                "the kernel lacks br_netfilter: run `modprobe br_netfilter`, which on RHEL 10 needs the \
+                 package kernel-modules-extra"
+                    .to_owned(),
+            );
+        }
+        match self.endpoints.enable_bridge_netfilter() {
+            Err(error) if !self.endpoints.are_filtered() => {
+                BridgedTraffic::Unfiltered(format!("nf_call_iptables cannot be set on that bridge: {error}"))
+            }
+            _ => BridgedTraffic::Filtered,
+        }
     }
 
     /// Returns the numbers of packets that the ingress rules and the egress rules have rejected.

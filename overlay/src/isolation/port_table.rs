@@ -1,5 +1,6 @@
 //! Translates the isolation [`Rules`] into the `bridge` table, which prevents spoofing by binding each
-//! address to its bridge port. This module performs no I/O.
+//! address to its bridge port. It also blocks the traffic that would bypass the `inet` table. This module
+//! performs no I/O.
 
 use overlay_api::wire::mesh::reach::{Protocol, Side};
 use overlay_api::wire::mesh::{PORT as PROBE_PORT, PROBE_DEVICE_PREFIX};
@@ -8,7 +9,9 @@ use overlay_types::{Family, Subnet};
 use super::rules::{Kind, Rules};
 use super::tables::{NDP_TYPES, accept_icmpv6, keys, named};
 use crate::host::kernel::bridge_endpoints::BridgeEndpoints;
-use crate::host::kernel::nftables::expression::Expression::{Accept, Drop, Goto, In, Is, IsNot, Jump, NotIn};
+use crate::host::kernel::nftables::expression::Expression::{
+    Accept, Between, Drop, Goto, In, Is, IsNot, Jump, NotIn,
+};
 use crate::host::kernel::nftables::expression::{Field, bytes, is_in, is_outside};
 use crate::host::kernel::nftables::layout::{Chain, Layout};
 use crate::host::kernel::nftables::table::Hook;
@@ -20,13 +23,26 @@ const ARP: [u8; 2] = [8, 6];
 /// The ICMPv6 types of multicast listener reports.
 const MLD_REPORT_TYPES: [u8; 2] = [131, 143];
 
+/// Whether the packets between two ports of a bridge pass the `inet` table, which needs `br_netfilter`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum BridgedTraffic {
+    Filtered,
+    /// The text has the cause and its fix.
+    Unfiltered(String),
+}
+
 /// Returns an interface name as a set key, padded with zeros to `IFNAMSIZ` bytes.
 fn port_key(name: impl AsRef<str>) -> Vec<u8> {
     name.as_ref().bytes().chain(std::iter::repeat(0)).take(16).collect()
 }
 
 /// Builds the `bridge` table, which binds each container's addresses to its bridge ports.
-pub(super) fn ports(rules: &Rules, networks: &[Subnet], endpoints: &BridgeEndpoints) -> Layout {
+pub(super) fn ports(
+    rules: &Rules,
+    networks: &[Subnet],
+    endpoints: &BridgeEndpoints,
+    bridged: &BridgedTraffic,
+) -> Layout {
     let mut layout = Layout::default();
     let all = || {
         rules
@@ -36,15 +52,11 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], endpoints: &BridgeEndpoi
     };
     let bound = || all().filter_map(|(address, own)| Some((address, endpoints.by_address.get(&own)?)));
     layout.set("ports", &[Field::InputInterface], endpoints.ports.iter().map(port_key));
-    let is_guarded = |side, address| {
-        rules.guards.contains_key(&(side, address))
-            || side == Side::Egress && rules.egress.as_ref().is_some_and(|egress| egress.confines(address))
-    };
     for (name, side, port) in [
         ("guarded", Side::Ingress, Field::OutputInterface),
         ("confined", Side::Egress, Field::InputInterface),
     ] {
-        let with_guard = bound().filter(|(address, _)| is_guarded(side, *address));
+        let with_guard = bound().filter(|(address, _)| rules.is_guarded(side, *address));
         layout.set(name, &[Field::InputInterface], with_guard.flat_map(|entry| &entry.1.ports).map(port_key));
         // Accept only traffic that the `inet` table evaluates, which excludes link-local addresses,
         // broadcasts and VLAN tags.
@@ -123,14 +135,57 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], endpoints: &BridgeEndpoi
             .comment("another host's address");
     }
     layout.chain("prerouting").rule([In(vec![Field::InputInterface], "confined"), Goto("confined")]);
+    guard_bridged_traffic(&mut layout, rules, bridged);
+    layout
+}
+
+/// Adds the rules for the packets between two ports of a bridge.
+fn guard_bridged_traffic(layout: &mut Layout, rules: &Rules, bridged: &BridgedTraffic) {
+    if *bridged != BridgedTraffic::Filtered {
+        block_unfiltered_traffic(layout, rules);
+    }
     let forward = layout.base_chain("forward", Hook::Forward, BRIDGE_PRIORITY);
     forward.rule([In(vec![Field::OutputInterface], "guarded"), Goto("guarded")]);
     if rules.denies_unknown {
         let is_new = [In(vec![Field::InputInterface], "ports"), NotIn(vec![Field::OutputInterface], "ports")];
         forward.rule(is_new.into_iter().chain([Goto("guarded")])).comment("a new port");
-        reserve_probe_traffic(&mut layout, rules);
+        reserve_probe_traffic(layout, rules);
     }
-    layout
+}
+
+/// Drops the packets within a bridge that the `inet` table might refuse if it saw them.
+fn block_unfiltered_traffic(layout: &mut Layout, rules: &Rules) {
+    for own in &rules.own {
+        let family = own.family();
+        let is_ip = Is(Field::PacketType, ether_type(family));
+        let known = named("known", family);
+        let known_addresses = rules.local().chain(rules.exempt.iter().copied());
+        layout.set(&known, &[Field::Source(family)], keys(family, known_addresses));
+
+        let mut closed =
+            if rules.denies_unknown { vec![own.base()..=own.last()] } else { rules.reserved.clone() };
+        closed.extend(rules.quarantined.iter().map(|address| *address..=*address));
+        closed.retain(|range| own.contains(*range.start()));
+
+        for (side, subject) in
+            [(Side::Ingress, Field::Destination(family)), (Side::Egress, Field::Source(family))]
+        {
+            let guarded = named(&side.to_string(), family);
+            let addresses = rules.local().filter(|address| rules.is_guarded(side, *address));
+            layout.set(&guarded, &[subject], keys(family, addresses));
+
+            let forward = layout.base_chain("forward", Hook::Forward, BRIDGE_PRIORITY);
+            forward
+                .rule([is_ip.clone(), In(vec![subject], &guarded), Drop])
+                .comment("br_netfilter is missing");
+            if rules.kind.sides().contains(&side) {
+                for range in &closed {
+                    let is_closed = Between(subject, bytes(*range.start()), bytes(*range.end()));
+                    forward.rule([is_ip.clone(), is_closed, NotIn(vec![subject], &known), Drop]);
+                }
+            }
+        }
+    }
 }
 
 /// Accepts ARP and neighbour advertisements from a port that is too new to be known.

@@ -109,6 +109,19 @@ impl Rules {
         self.own.iter().any(|subnet| subnet.contains(address))
     }
 
+    /// Returns whether a policy or the label `weft.internal` restricts this side of an address.
+    pub(super) fn is_guarded(&self, side: Side, address: IpAddr) -> bool {
+        let is_confined = self.egress.as_ref().is_some_and(|egress| egress.confines(address));
+        self.guards.contains_key(&(side, address)) || side == Side::Egress && is_confined
+    }
+
+    /// Returns whether the rules restrict a container that runs on this host, or any that may start here.
+    pub(super) fn has_local_restrictions(&self) -> bool {
+        let is_guarded =
+            |address| self.is_guarded(Side::Ingress, address) || self.is_guarded(Side::Egress, address);
+        self.denies_unknown || self.local().any(is_guarded)
+    }
+
     /// Returns whether a translated connection to `address` uses a service address, and not a published port.
     /// The answer does not depend on the services, so it is right from the moment that one is added.
     pub(super) fn is_service_address(&self, address: IpAddr) -> bool {
