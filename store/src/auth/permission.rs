@@ -1,6 +1,8 @@
 //! Checks a v3 user's permissions for keys and key ranges. A user has the union of the permissions of all
 //! their roles.
 
+use std::ops::Bound;
+
 use etcd_proto::authpb::permission::Type;
 
 use super::{UserRefusal, Users};
@@ -76,6 +78,16 @@ impl Users {
             return Ok(());
         }
         Err(UserRefusal::Denied)
+    }
+
+    /// Returns the points at which a permission of any role begins or ends, as lower bounds. All keys between
+    /// two neighbouring points have the same permissions, for every user.
+    pub(crate) fn boundaries(&self) -> impl Iterator<Item = Bound<&[u8]>> {
+        self.roles.values().flat_map(|role| &role.permissions).flat_map(|permission| {
+            let (key, range_end): (&[u8], &[u8]) = (&permission.key, &permission.range_end);
+            let end = if range_end.is_empty() { Bound::Excluded(key) } else { Bound::Included(range_end) };
+            [Bound::Included(key), end]
+        })
     }
 
     /// Returns whether the permissions of a user's roles together cover the whole range.

@@ -255,7 +255,8 @@ impl SharedState {
 
     /// Publishes everything about a state that has been loaded, or has come from a snapshot.
     pub fn publish_new_state(&self, machine: &Machine) {
-        let leases = machine.keyspace.leases().iter().map(|(id, lease)| (id, lease.view())).collect();
+        let users = machine.keyspace.share_users();
+        let leases = machine.keyspace.leases().iter().map(|(id, lease)| (id, lease.view(&users))).collect();
         *self.leases.lock() = leases;
         self.publish_revision(machine.keyspace.revision());
         self.publish_members(machine);

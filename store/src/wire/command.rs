@@ -213,14 +213,16 @@ impl CommandWithId {
 
     /// Decodes only what the data of an entry means for lease renewals. It skips the keys and values.
     pub fn decode_lease_effect(data: &[u8]) -> LeaseEffect {
-        let Some((&PROTOBUF, body)) = data.split_first() else { return LeaseEffect::Attaches(Vec::new()) };
+        let Some((&PROTOBUF, body)) = data.split_first() else {
+            return LeaseEffect::Attaches { leases: Vec::new(), user: None };
+        };
         match split_id(body).and_then(|(_, body)| LeaseFields::decode(body).ok()) {
             Some(LeaseFields { users: Some(()), .. }) | None => LeaseEffect::MayForbidRenewals,
             Some(LeaseFields { revoke_lease: Some(lease), .. }) => LeaseEffect::Revokes(lease),
-            Some(LeaseFields { put, txn, .. }) => {
+            Some(LeaseFields { put, txn, user, .. }) => {
                 let mut leases = Vec::new();
                 OpLeases { put, txn }.add_to(&mut leases);
-                LeaseEffect::Attaches(leases)
+                LeaseEffect::Attaches { leases, user }
             }
         }
     }
@@ -247,8 +249,12 @@ impl CommandWithId {
 /// How a command can keep a client from renewing a lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseEffect {
-    /// It may attach keys to these leases. A user who may not write those keys cannot renew them any more.
-    Attaches(Vec<i64>),
+    /// On behalf of `user`, it may attach keys to these leases. A user who may not write those keys cannot
+    /// renew them any more.
+    Attaches {
+        leases: Vec<i64>,
+        user: Option<String>,
+    },
     Revokes(i64),
     /// It changes the users, and may enable authentication.
     MayForbidRenewals,
@@ -263,6 +269,8 @@ struct LeaseFields {
     txn: Option<TxnLeases>,
     #[prost(sfixed64, optional, tag = "7")]
     revoke_lease: Option<i64>,
+    #[prost(string, optional, tag = "11")]
+    user: Option<String>,
     #[prost(message, optional, tag = "12")]
     users: Option<()>,
 }

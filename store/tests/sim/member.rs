@@ -435,8 +435,8 @@ impl ReplicaContext for MemberState {
         self.machine.keyspace.leases().next_expiry()
     }
 
-    fn lease(&self, query: &LeaseQuery) -> Result<Option<LeaseTimes>, StateBusy> {
-        Ok(query.look_up(&self.machine))
+    fn lease(&self, query: &LeaseQuery) -> Option<LeaseTimes> {
+        query.look_up(&self.machine)
     }
 
     fn is_restricted(&self, user: &str) -> bool {

@@ -17,9 +17,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use super::ReplicaContext;
 use super::lease_barriers::LeaseBarriers;
 use super::maintenance::MaintenanceScheduler;
-use super::{ReplicaContext, StateBusy};
 use crate::wire::peer_message::{LeaseQuery, LeaseQueryBatch, LeaseTtl};
 
 /// How long after a quorum's confirmation the leader answers without another one.
@@ -72,8 +72,6 @@ pub(super) struct LeaseAnswerer {
     requested_ns: Option<i64>,
     /// When the last successful confirmation was requested.
     confirmed_ns: Option<i64>,
-    /// Whether the last attempt to answer has found the applied state locked.
-    pub(super) is_state_busy: bool,
     pub(super) barriers: LeaseBarriers,
 }
 
@@ -119,7 +117,6 @@ impl LeaseAnswerer {
     ) -> Vec<Answer> {
         let trusted_until_ns = self.confirmed_ns.map(|at_ns| at_ns + TRUST_PERIOD_NS);
         let mut answers = Vec::new();
-        self.is_state_busy = false;
 
         // The queries that stay in the queue, although later ones were answered.
         let mut passed = Vec::new();
@@ -129,20 +126,21 @@ impl LeaseAnswerer {
             let is_applied = arrival.committed <= applied;
             let may_pass = || match query {
                 LeaseQuery::Renew { lease, user } => {
-                    self.barriers.may_pass(*lease, context.is_restricted(user), applied, arrival.committed)
+                    let restricted_user =
+                        if context.is_restricted(user) { Some(user.as_str()) } else { None };
+                    self.barriers.may_pass(*lease, restricted_user, applied, arrival.committed)
                 }
                 LeaseQuery::TimeToLive { .. } => false,
             };
             let may_answer = is_applied || may_pass();
-            let answer =
-                if may_answer { answer_one(query, maintenance, applied, now_ns, context) } else { Ok(None) };
-            self.is_state_busy |= answer.is_err();
+            let ttl =
+                if may_answer { answer_one(query, maintenance, applied, now_ns, context) } else { None };
 
             // One of the unapplied entries may grant the lease, so it is too early to decline.
-            let Some(ttl) = answer.ok().filter(|ttl| is_applied || ttl.is_some()) else {
+            if !is_applied && ttl.is_none() {
                 passed.extend(self.queue.pop_front());
                 continue;
-            };
+            }
             let renewed = match query {
                 LeaseQuery::Renew { lease, .. } if ttl.is_some() => Some(*lease),
                 LeaseQuery::Renew { .. } | LeaseQuery::TimeToLive { .. } => None,
@@ -182,8 +180,8 @@ fn answer_one(
     applied: u64,
     now_ns: i64,
     context: &impl ReplicaContext,
-) -> Result<Option<LeaseTtl>, StateBusy> {
-    let Some(times) = context.lease(query)? else { return Ok(None) };
+) -> Option<LeaseTtl> {
+    let times = context.lease(query)?;
     let remaining_s = match query {
         LeaseQuery::Renew { lease, .. } => {
             maintenance.promise(*lease, times.ends_ns, applied, now_ns).then_some(times.ttl_s)
@@ -192,5 +190,5 @@ fn answer_one(
             maintenance.remaining_ns(*lease, times, applied, now_ns).map(|left_ns| left_ns / SECOND_NS)
         }
     };
-    Ok(remaining_s.map(|remaining_s| LeaseTtl { granted_s: times.ttl_s, remaining_s }))
+    remaining_s.map(|remaining_s| LeaseTtl { granted_s: times.ttl_s, remaining_s })
 }

@@ -20,8 +20,8 @@ pub(super) struct LeaseBarriers {
     for_all: u64,
     /// The index of the last entry that revokes each of these leases.
     revoked: BTreeMap<i64, u64>,
-    /// The index of the last entry that may attach a key to each of these leases.
-    attached: BTreeMap<i64, u64>,
+    /// The index of the last entry that may attach a key to a lease, by that lease and the entry's user.
+    attached: BTreeMap<(i64, Option<String>), u64>,
 }
 
 impl LeaseBarriers {
@@ -33,8 +33,8 @@ impl LeaseBarriers {
         }
 
         match CommandWithId::decode_lease_effect(&entry.data) {
-            LeaseEffect::Attaches(leases) => {
-                self.attached.extend(leases.into_iter().map(|lease| (lease, entry.index)));
+            LeaseEffect::Attaches { leases, user } => {
+                self.attached.extend(leases.into_iter().map(|lease| ((lease, user.clone()), entry.index)));
             }
             LeaseEffect::Revokes(lease) => {
                 self.revoked.insert(lease, entry.index);
@@ -49,12 +49,24 @@ impl LeaseBarriers {
     }
 
     /// Whether a renewal of `lease` that succeeds at the index `applied` also succeeds at `committed`.
-    /// `is_restricted` says whether its user needs permissions for the keys of the lease.
-    pub(super) fn may_pass(&self, lease: i64, is_restricted: bool, applied: u64, committed: u64) -> bool {
-        let is_pending = |entries: &BTreeMap<i64, u64>| entries.get(&lease).is_some_and(|at| *at > applied);
-        if committed > self.examined || self.for_all > applied || is_pending(&self.revoked) {
+    /// `restricted_user` is its user, if that needs permissions for the keys of the lease.
+    pub(super) fn may_pass(
+        &self,
+        lease: i64,
+        restricted_user: Option<&str>,
+        applied: u64,
+        committed: u64,
+    ) -> bool {
+        let is_revoked = self.revoked.get(&lease).is_some_and(|index| *index > applied);
+        if committed > self.examined || self.for_all > applied || is_revoked {
             return false;
         }
-        !is_restricted || !is_pending(&self.attached)
+        if restricted_user.is_none() {
+            return true;
+        }
+
+        // The user's own entries can attach only keys that it may write.
+        let mut attached = self.attached.range((lease, None)..).take_while(|((id, _), _)| *id == lease);
+        attached.all(|((_, user), index)| *index <= applied || user.as_deref() == restricted_user)
     }
 }

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use super::{Proposal, ReplicaContext};
+use crate::keyspace::v3::lease::LeaseView;
 use crate::keyspace::v3::request::V3Op;
 use crate::keyspace::v3::stored::LeaseTimes;
 use crate::state_machine::Machine;
@@ -35,13 +36,18 @@ impl LeaseQuery {
         *lease
     }
 
+    /// Returns the times of its lease, if the query is permitted.
+    pub fn permitted_times(&self, lease: &LeaseView) -> Option<LeaseTimes> {
+        match self {
+            LeaseQuery::Renew { user, .. } if !lease.may_be_renewed_by(user) => None,
+            LeaseQuery::Renew { .. } | LeaseQuery::TimeToLive { .. } => Some(lease.times),
+        }
+    }
+
     /// Returns the times of the lease, if it exists in `machine` and the query is permitted.
     pub fn look_up(&self, machine: &Machine) -> Option<LeaseTimes> {
-        let leases = machine.keyspace.leases();
-        if let LeaseQuery::Renew { lease, user } = self {
-            machine.keyspace.users().check_op(user, &V3Op::RenewLease(*lease), leases).ok()?;
-        }
-        Some(leases.get(self.lease())?.times())
+        let lease = machine.keyspace.leases().get(self.lease())?;
+        self.permitted_times(&lease.view(&machine.keyspace.share_users()))
     }
 }
 

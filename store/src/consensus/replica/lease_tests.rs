@@ -54,8 +54,8 @@ impl ReplicaContext for State {
     fn lease_checkpoint(&self) -> Option<i64> {
         self.machine.keyspace.leases().checkpoint()
     }
-    fn lease(&self, query: &LeaseQuery) -> Result<Option<LeaseTimes>, StateBusy> {
-        Ok(query.look_up(&self.machine))
+    fn lease(&self, query: &LeaseQuery) -> Option<LeaseTimes> {
+        query.look_up(&self.machine)
     }
     fn is_restricted(&self, user: &str) -> bool {
         self.machine.keyspace.users().is_restricted(user)
@@ -481,21 +481,14 @@ fn a_restricted_user_waits_only_for_the_keys_that_are_attached_to_its_lease() {
 }
 
 #[test]
-fn the_view_of_a_lease_permits_what_the_lease_permits() {
-    for foreign_key in [None, Some("0"), Some("m")] {
-        let mut cluster = TestCluster::new();
-        cluster.enable_auth();
-        for key in foreign_key.into_iter().map(str::to_owned).chain((0..20).map(|n| format!("b{n}"))) {
-            cluster.request(0, V3Op::Put(put(&key, 1)));
-            cluster.settle();
-
-            let keyspace = &cluster.members[0].1.machine.keyspace;
-            let view = keyspace.leases().get(1).unwrap().view();
-            let permitted =
-                ["root", "app", ""].map(|user| keyspace.users().certainly_permits_renewal(user, &view));
-            assert_eq!(permitted, [true, foreign_key.is_none(), false], "{foreign_key:?}, {key}");
-        }
-    }
+fn a_restricted_user_does_not_wait_for_its_own_puts() {
+    let mut cluster = TestCluster::new();
+    cluster.enable_auth();
+    cluster.user = "app";
+    cluster.not_applying = Some(1);
+    cluster.request(1, V3Op::Put(put("b", 1)));
+    cluster.settle();
+    assert_eq!(cluster.renew_at_once(0, 1), Some(TTL_S));
 }
 
 #[test]

@@ -137,9 +137,6 @@ const COMMIT_TICKS: u32 = 10;
 /// other members.
 const STALLED_TICKS: u32 = 30;
 
-/// How soon a round tries again if it has found the applied state locked.
-const STATE_RETRY: Duration = Duration::from_millis(1);
-
 /// The time, read once for a whole round.
 #[derive(Debug, Clone, Copy)]
 pub struct Now {
@@ -185,11 +182,8 @@ pub trait ReplicaContext {
     }
 
     /// Returns the TTL and the expiry time of the lease in the applied state, if the lease exists and the
-    /// query is permitted.
-    ///
-    /// # Errors
-    /// Returns [`StateBusy`] if the applied state is locked.
-    fn lease(&self, query: &LeaseQuery) -> Result<Option<LeaseTimes>, StateBusy>;
+    /// query is permitted. Must not block.
+    fn lease(&self, query: &LeaseQuery) -> Option<LeaseTimes>;
 
     /// Whether a user needs permissions for the keys of a lease in the applied state. Must not block.
     fn is_restricted(&self, user: &str) -> bool;
@@ -321,13 +315,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
 
     /// Returns when the next round is due even without input. That is the next tick at the latest.
     pub fn next_tick(&self) -> Instant {
-        if self.unblocked {
-            self.now
-        } else if self.lease_answerer.is_state_busy {
-            self.next_tick.min(self.now + STATE_RETRY)
-        } else {
-            self.next_tick
-        }
+        if self.unblocked { self.now } else { self.next_tick }
     }
 
     /// The leader and the term, as far as this member knows.

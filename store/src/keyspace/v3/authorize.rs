@@ -4,10 +4,18 @@
 use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
 use etcd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 
-use super::lease::{LeaseKeys, LeaseView, V3Leases};
+use super::lease::{LeaseView, V3Leases};
 use super::request::V3Op;
 use crate::auth::permission::KeyAccess;
 use crate::auth::{UserRefusal, Users};
+
+impl LeaseView {
+    /// Returns whether a user may renew the lease. The result is that of [`Users::check_op`].
+    pub fn may_be_renewed_by(&self, name: &str) -> bool {
+        let may_write = |key: &[u8]| self.users.check(name, KeyAccess::Write, key, &[]).is_ok();
+        self.users.check_has_name(name).is_ok() && self.keys.iter().all(|key| may_write(key))
+    }
+}
 
 impl Users {
     /// Checks a user's permissions for a replicated request.
@@ -76,17 +84,7 @@ impl Users {
             return Ok(());
         }
 
-        lease.keys().try_for_each(|key| self.check(name, access, key, &[]))
-    }
-
-    /// Returns whether `lease` shows that a user may renew it. If not, [`Users::check_op`] decides.
-    pub fn certainly_permits_renewal(&self, name: &str, lease: &LeaseView) -> bool {
-        let may_write = |key: &[u8], end: &[u8]| self.check(name, KeyAccess::Write, key, end).is_ok();
-        let may_write_keys = match &lease.keys {
-            LeaseKeys::All(keys) => keys.iter().all(|key| may_write(key, &[])),
-            LeaseKeys::Between(bounds) => may_write(&bounds[0], &bounds[1]) && may_write(&bounds[1], &[]),
-        };
-        may_write_keys && self.check_has_name(name).is_ok()
+        lease.sample_keys(self).into_iter().try_for_each(|key| self.check(name, access, key, &[]))
     }
 
     fn check_put(&self, name: &str, put: &PutRequest, leases: &V3Leases) -> Result<(), UserRefusal> {
@@ -100,5 +98,71 @@ impl Users {
         let DeleteRangeRequest { key, range_end, prev_kv } = delete;
         self.check(name, KeyAccess::Write, key, range_end)?;
         if *prev_kv { self.check(name, KeyAccess::Read, key, range_end) } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use etcd_proto::authpb::Permission;
+    use etcd_proto::etcdserverpb::{AuthRoleGrantPermissionRequest, AuthUserGrantRoleRequest};
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::auth::change::{NewUser, UserChange, UserChangeKind};
+    use crate::keyspace::v3::Keyspace;
+    use crate::keyspace::v3::request::{GrantLease, V3Request};
+
+    const NAMES: [&str; 3] = ["root", "ann", "bob"];
+
+    fn change(kind: UserChangeKind) -> V3Op {
+        V3Op::Users(UserChange { kind: Some(kind) })
+    }
+
+    fn setup() -> impl Iterator<Item = V3Op> {
+        let users = NAMES.map(str::to_owned).into_iter().flat_map(|name| {
+            [
+                UserChangeKind::AddUser(NewUser { name: name.clone(), password: String::new() }),
+                UserChangeKind::AddRole(name.clone()),
+                UserChangeKind::GrantRole(AuthUserGrantRoleRequest { user: name.clone(), role: name }),
+            ]
+        });
+        let grant = V3Op::GrantLease(GrantLease { id: 1, ttl_s: 60 });
+        [grant].into_iter().chain(users.chain([UserChangeKind::Enable(vec![1; 48])]).map(change))
+    }
+
+    fn put_or_permission() -> impl Strategy<Value = V3Op> {
+        let put = "[b-d][a-c\\x00]{0,2}"
+            .prop_map(|key| V3Op::Put(PutRequest { key: key.into(), lease: 1, ..PutRequest::default() }));
+        let grant =
+            (1..3usize, 0..3, "[a-d][a-c]?", "\\x00?|[b-e][a-c]?").prop_map(|(role, perm_type, key, end)| {
+                let perm = Some(Permission { perm_type, key: key.into(), range_end: end.into() });
+                let name = NAMES[role].to_owned();
+                change(UserChangeKind::GrantPermission(AuthRoleGrantPermissionRequest { name, perm }))
+            });
+        prop_oneof![2 => put, 1 => grant]
+    }
+
+    proptest! {
+        #[test]
+        fn a_sample_of_keys_decides_as_all_keys_do(ops in prop::collection::vec(put_or_permission(), 0..60)) {
+            let mut keyspace = Keyspace::default();
+            let mut view = None;
+            for op in setup().chain(ops) {
+                keyspace.apply(V3Request::internal(0, op)).unwrap();
+                for (_, changed) in keyspace.take_unpublished_leases() {
+                    view = changed;
+                }
+
+                let (users, leases) = (keyspace.users(), keyspace.leases());
+                for name in NAMES.into_iter().chain([""]) {
+                    let mut keys = leases.get(1).unwrap().keys();
+                    let expected = users.check_has_name(name).is_ok()
+                        && keys.all(|key| users.check(name, KeyAccess::Write, key, &[]).is_ok());
+                    prop_assert_eq!(users.check_op(name, &V3Op::RenewLease(1), leases).is_ok(), expected);
+                    prop_assert_eq!(view.as_ref().unwrap().may_be_renewed_by(name), expected);
+                }
+            }
+        }
     }
 }

@@ -6,10 +6,13 @@
 //! and a new leader instead gives each lease the time that remained at the last lease checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::{KeyBytes, V3Refusal};
+use crate::auth::Users;
 use crate::keyspace::v2::hash::Hasher;
 
 /// The longest time to live, in seconds, as in etcd.
@@ -21,21 +24,16 @@ const LEASE_BYTES: usize = 512;
 /// The memory of one key in the set of a lease, whose nodes may be half empty.
 const ATTACHED_KEY_BYTES: usize = 40;
 
-/// The number of keys up to which a [`LeaseView`] lists them.
-const MAX_LISTED_KEYS: usize = 8;
+/// The number of keys up to which checking all of them is cheaper than taking a sample.
+const FEW_KEYS: usize = 8;
 
 /// What a renewal needs to know about a lease. Unlike the lease itself, it is cheap to copy.
 #[derive(Debug)]
 pub struct LeaseView {
     pub times: LeaseTimes,
-    pub(super) keys: LeaseKeys,
-}
-
-#[derive(Debug)]
-pub(super) enum LeaseKeys {
-    All(Box<[KeyBytes]>),
-    /// The first and the last of many keys.
-    Between(Box<[KeyBytes; 2]>),
+    /// The result of [`V3Lease::sample_keys`], which holds only for `users`.
+    pub(super) keys: Box<[KeyBytes]>,
+    pub(super) users: Arc<Users>,
 }
 
 /// The times of a lease, as they are stored.
@@ -91,14 +89,18 @@ impl V3Lease {
         LeaseTimes { ttl_s: self.ttl_s, ends_ns: self.ends_ns }
     }
 
-    pub fn view(&self) -> LeaseView {
-        let keys = match self.keys.first().zip(self.keys.last()) {
-            Some((first, last)) if self.keys.len() > MAX_LISTED_KEYS => {
-                LeaseKeys::Between(Box::new([first.clone(), last.clone()]))
-            }
-            _ => LeaseKeys::All(self.keys().cloned().collect()),
-        };
-        LeaseView { times: self.times(), keys }
+    /// Returns some of the keys. One of `users` who has a permission for these has it for all keys.
+    pub(super) fn sample_keys(&self, users: &Users) -> BTreeSet<&KeyBytes> {
+        if self.keys.len() <= FEW_KEYS {
+            return self.keys().collect();
+        }
+        let first_from = |bound| self.keys.range::<[u8], _>((bound, Bound::Unbounded)).next();
+        users.boundaries().filter_map(first_from).chain(self.keys.first()).collect()
+    }
+
+    pub fn view(&self, users: &Arc<Users>) -> LeaseView {
+        let keys = if users.is_enabled { self.sample_keys(users) } else { BTreeSet::new() };
+        LeaseView { times: self.times(), keys: keys.into_iter().cloned().collect(), users: Arc::clone(users) }
     }
 
     fn hash(&self, id: i64) -> u64 {
@@ -122,7 +124,7 @@ pub struct V3Leases {
     attached_keys: usize,
     /// The leases that were granted, renewed or removed since [`V3Leases::take_changed`].
     changed: BTreeSet<i64>,
-    /// The leases whose times or keys have changed since [`V3Leases::take_unpublished`].
+    /// The leases whose view has changed since [`V3Leases::take_unpublished`].
     unpublished: BTreeSet<i64>,
     /// The time of the last lease checkpoint. It only tells a new leader what to propose and does not affect
     /// how entries are applied, so it may differ between members.
@@ -186,10 +188,18 @@ impl V3Leases {
         std::mem::take(&mut self.changed)
     }
 
-    /// Returns the leases whose times or keys have changed since the last call, and those that were removed.
-    pub(super) fn take_unpublished(&mut self) -> impl Iterator<Item = (i64, Option<LeaseView>)> {
+    /// Returns the leases whose view has changed since the last call, and those that were removed.
+    pub(super) fn take_unpublished(
+        &mut self,
+        users: &Arc<Users>,
+    ) -> impl Iterator<Item = (i64, Option<LeaseView>)> {
         let ids = std::mem::take(&mut self.unpublished);
-        ids.into_iter().map(move |id| (id, self.get(id).map(V3Lease::view)))
+        ids.into_iter().map(move |id| (id, self.get(id).map(|lease| lease.view(users))))
+    }
+
+    /// Marks the views of all leases as outdated.
+    pub(super) fn record_change_of_users(&mut self) {
+        self.unpublished.extend(self.by_id.keys());
     }
 
     pub(super) fn mark_changed(&mut self, ids: impl Iterator<Item = i64>) {

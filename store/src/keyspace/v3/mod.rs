@@ -227,7 +227,7 @@ impl Keyspace {
 
     /// Returns the leases that have changed since the last call, or `None` for a removed one.
     pub fn take_unpublished_leases(&mut self) -> impl Iterator<Item = (i64, Option<lease::LeaseView>)> {
-        self.leases.take_unpublished()
+        self.leases.take_unpublished(&self.users)
     }
 
     /// The users and roles.

@@ -104,6 +104,7 @@ impl Keyspace {
             V3Op::Users(change) => {
                 if Arc::make_mut(&mut self.users).change(change).map_err(V3Refusal::from)? {
                     self.put_users();
+                    self.leases.record_change_of_users();
                 }
                 Ok(V3Response::Done)
             }

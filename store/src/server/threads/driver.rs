@@ -108,19 +108,8 @@ impl ReplicaContext for DriverContext<'_> {
         self.shared.lease_checkpoint()
     }
 
-    fn lease(&self, query: &LeaseQuery) -> Result<Option<LeaseTimes>, StateBusy> {
-        let users = self.shared.users();
-        let found = self.shared.read_lease(query.lease(), |lease| match query {
-            LeaseQuery::Renew { user, .. } => (lease.times, users.certainly_permits_renewal(user, lease)),
-            LeaseQuery::TimeToLive { .. } => (lease.times, true),
-        });
-        let Some((times, is_permitted)) = found else { return Ok(None) };
-        if is_permitted {
-            return Ok(Some(times));
-        }
-
-        // Only the state itself has all keys of a large lease.
-        Ok(query.look_up(&*self.machine()?))
+    fn lease(&self, query: &LeaseQuery) -> Option<LeaseTimes> {
+        self.shared.read_lease(query.lease(), |lease| query.permitted_times(lease))?
     }
 
     fn is_restricted(&self, user: &str) -> bool {
@@ -442,7 +431,7 @@ mod tests {
         {
             machine.keyspace.apply(V3Request::internal(0, op)).unwrap();
             shared.publish_leases(&mut machine);
-            assert_eq!(context.lease(&renewal).unwrap().map(|times| times.ttl_s), ttl_s);
+            assert_eq!(context.lease(&renewal).map(|times| times.ttl_s), ttl_s);
         }
         let op = crate::keyspace::v2::TreeOp::Set {
             path: "/1/k".to_owned(),

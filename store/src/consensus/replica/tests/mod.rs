@@ -102,8 +102,8 @@ impl ReplicaContext for TestContext {
     fn next_lease_end(&self) -> Option<i64> {
         self.next_lease_end
     }
-    fn lease(&self, _: &LeaseQuery) -> Result<Option<LeaseTimes>, StateBusy> {
-        Ok(None)
+    fn lease(&self, _: &LeaseQuery) -> Option<LeaseTimes> {
+        None
     }
     fn is_restricted(&self, _: &str) -> bool {
         false
