@@ -554,7 +554,7 @@ fn send_steps(member: &MemberEndpoint<'_>, steps: &[Step], headers: &[(&str, &st
     })
 }
 
-fn basic_login(login: &str) -> String {
+pub(crate) fn basic_login(login: &str) -> String {
     format!("Basic {}", BASE64.encode(login))
 }
 

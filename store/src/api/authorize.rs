@@ -278,7 +278,7 @@ pub(super) async fn check_v3_writer(api: &ApiContext, credentials: &Credentials)
     if shared.auth_required() != AuthEnabled::ONLY_V2 {
         return Ok(());
     }
-    if shared.machine.read_async().await.keyspace.is_empty() {
+    if !shared.has_v3_keys() {
         return Err(ApiError::closed(Api::V3));
     }
     require_v2_user(api, credentials).await
@@ -297,7 +297,9 @@ pub(super) async fn check_v3_reader(
     if shared.auth_required() != AuthEnabled::ONLY_V2 {
         return Ok(());
     }
-    if kind == ReadKind::Once && shared.machine.read_async().await.keyspace.is_untouched() {
+    // A renewal must not wait for the state's lock, and is refused anyway if there are no keys.
+    let may_be_unused = kind == ReadKind::Once && !shared.has_v3_keys();
+    if may_be_unused && shared.machine.read_async().await.keyspace.is_untouched() {
         return Ok(());
     }
     require_v2_user(api, credentials).await

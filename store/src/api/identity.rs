@@ -343,13 +343,13 @@ impl Authenticator {
 
     /// Authenticates a client of the v2 API. Call this only while v2 authentication is enabled.
     pub(super) async fn v2_client(&self, shared: &SharedState, credentials: &Credentials) -> V2Client {
-        let find = |name: &str| users::V2Users(&shared.machine.read().tree).user(name).ok();
         if credentials.authorization.is_none() {
             let Some(name) = credentials.certificate_name() else { return V2Client::Guest };
-            return find(name).inspect(|_| request::set_user(name)).map_or(V2Client::Guest, V2Client::User);
+            let user = shared.v2_user(name);
+            return user.inspect(|_| request::set_user(name)).map_or(V2Client::Guest, V2Client::User);
         }
         let Some((name, password)) = credentials.password() else { return V2Client::InvalidCredentials };
-        let user = find(&name);
+        let user = shared.v2_user(&name);
         let hash = user.as_ref().map(|user| &*user.password);
         let is_valid = self.log_in(credentials.from.ip(), &name, &password, hash).await;
         user.filter(|_| is_valid).map_or(V2Client::InvalidCredentials, V2Client::User)

@@ -127,6 +127,10 @@ pub struct SharedState {
     revision: AtomicI64,
     /// See [`SharedState::users`].
     users: Mutex<Arc<Users>>,
+    /// See [`SharedState::v2_user`].
+    v2_users: Mutex<BTreeMap<String, users::V2User>>,
+    /// See [`SharedState::has_v3_keys`].
+    has_v3_keys: AtomicBool,
     /// See [`SharedState::read_lease`].
     leases: Mutex<BTreeMap<i64, LeaseView>>,
     /// The earliest v3 lease expiry, or `i64::MAX` for none. See [`SharedState::next_lease_expiry`].
@@ -181,6 +185,8 @@ impl SharedState {
             unwritten: AtomicU64::default(),
             revision: AtomicI64::default(),
             users: Mutex::default(),
+            v2_users: Mutex::default(),
+            has_v3_keys: AtomicBool::default(),
             leases: Mutex::default(),
             next_lease_expiry: AtomicI64::default(),
             lease_checkpoint: AtomicI64::default(),
@@ -260,6 +266,7 @@ impl SharedState {
         *self.leases.lock() = leases;
         self.publish_revision(machine.keyspace.revision());
         self.publish_members(machine);
+        self.publish_v2_users(machine);
         self.publish_state(machine);
     }
 
@@ -296,12 +303,28 @@ impl SharedState {
         *self.users.lock() = machine.keyspace.share_users();
     }
 
+    /// Publishes the users of the v2 API.
+    pub fn publish_v2_users(&self, machine: &Machine) {
+        *self.v2_users.lock() = users::V2Users(&machine.tree).all();
+    }
+
+    /// Returns a user of the v2 API. It does not wait for an entry that is being applied.
+    pub fn v2_user(&self, name: &str) -> Option<users::V2User> {
+        self.v2_users.lock().get(name).cloned()
+    }
+
+    /// Whether the v3 keyspace has any key. It does not wait for an entry that is being applied.
+    pub fn has_v3_keys(&self) -> bool {
+        self.has_v3_keys.load(Ordering::Acquire)
+    }
+
     /// Copies the values that other threads read without the lock of `machine`.
     pub fn publish_state(&self, machine: &Machine) {
         self.set_unwritten_bytes(machine.keyspace.records().unwritten_bytes());
         self.memory.update(self.member_id, machine);
         self.api.store(machine.membership.api() as u8, Ordering::Release);
         self.publish_users(machine);
+        self.has_v3_keys.store(!machine.keyspace.is_empty(), Ordering::Release);
         self.is_v3_auth_enabled.store(machine.keyspace.users().is_enabled, Ordering::Release);
         self.token_secret.store(machine.keyspace.users().token_secret() as u8, Ordering::Release);
         self.is_v2_auth_enabled.store(users::V2Users(&machine.tree).is_auth_enabled(), Ordering::Release);

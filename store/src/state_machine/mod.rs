@@ -31,7 +31,7 @@ pub use self::check::{Comparison, ConsistencyChecks, Mismatch};
 pub use self::growth::{Growth, max_growth};
 pub use self::member_changes::MemberRefusal;
 use crate::keyspace::v2::hash::Hasher;
-use crate::keyspace::v2::{Digest, Event, OpOutcome, Tree, TreeError, TreeOp};
+use crate::keyspace::v2::{Digest, Event, OpOutcome, Tree, TreeError, TreeOp, users};
 use crate::keyspace::v3::records::ArchiveError;
 use crate::keyspace::v3::{self, Keyspace};
 use crate::state_machine::membership::Membership;
@@ -152,6 +152,11 @@ pub enum CommandEffect {
 }
 
 impl CommandEffect {
+    /// Whether the command has changed the users or roles of the v2 API.
+    pub fn changes_v2_users(&self) -> bool {
+        matches!(self, CommandEffect::V2(outcome) if outcome.event.node.path.starts_with(users::PREFIX))
+    }
+
     /// The changes of the v2 keyspace, in order.
     pub fn outcomes(&self) -> &[OpOutcome] {
         match self {

@@ -7,7 +7,7 @@
 //! /2/roles/NAME      {"role":"NAME","permissions":{"kv":{"read":["/a/*"],"write":[]}}}
 //! ```
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -181,6 +181,13 @@ impl V2Users<'_> {
     fn stored_role(self, name: &str) -> Option<(V2Role, u64)> {
         let (value, index) = self.file(&role_path(name)?)?;
         Some((serde_json::from_str(&value).ok()?, index))
+    }
+
+    /// Returns all users by their names, including those whose names are hidden from listings.
+    pub fn all(self) -> BTreeMap<String, V2User> {
+        let Ok(found) = self.0.get("/2/users", false) else { return BTreeMap::new() };
+        let Some(files) = found.listing().node.children() else { return BTreeMap::new() };
+        files.iter().filter_map(|(name, _)| Some((name.to_owned(), self.user(name).ok()?))).collect()
     }
 
     /// The names of all users.

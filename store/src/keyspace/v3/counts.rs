@@ -23,39 +23,45 @@ pub(super) struct Block {
     pub(super) changed: i64,
 }
 
-/// All blocks by their first keys. The first one begins with the empty key.
+/// The numbers of live keys.
 #[derive(Debug)]
-pub(super) struct KeyCounts(BTreeMap<KeyBytes, Block>);
+pub(super) struct KeyCounts {
+    /// All blocks by their first keys. The first one begins with the empty key.
+    blocks: BTreeMap<KeyBytes, Block>,
+    total: usize,
+}
 
 impl Default for KeyCounts {
     fn default() -> KeyCounts {
-        KeyCounts(BTreeMap::from([(KeyBytes::from([]), Block::default())]))
+        KeyCounts { blocks: BTreeMap::from([(KeyBytes::from([]), Block::default())]), total: 0 }
     }
 }
 
 impl KeyCounts {
     /// Returns the total number of live keys.
     pub(super) fn total(&self) -> usize {
-        self.0.values().map(|block| block.live_keys).sum()
+        self.total
     }
 
     /// Returns the block that contains `key`, together with the block's first key.
     pub(super) fn block_of(&self, key: &[u8]) -> (&KeyBytes, Block) {
-        let (first, block) = self.0.range::<[u8], _>(up_to(key)).next_back().expect("there is a first block");
+        let (first, block) =
+            self.blocks.range::<[u8], _>(up_to(key)).next_back().expect("there is a first block");
         (first, *block)
     }
 
     /// Returns the blocks that follow the one containing `key`, in order.
     pub(super) fn after(&self, key: &[u8]) -> impl Iterator<Item = (&KeyBytes, Block)> {
         let bounds = (Bound::Excluded(key), Bound::Unbounded);
-        self.0.range::<[u8], _>(bounds).map(|(first, block)| (first, *block))
+        self.blocks.range::<[u8], _>(bounds).map(|(first, block)| (first, *block))
     }
 
     /// Records that `key` may have been created or deleted at revision `at`. Returns the first key of its
     /// block if the block needs to be split.
     pub(super) fn update(&mut self, key: &[u8], at: i64, was_live: bool, is_live: bool) -> Option<KeyBytes> {
         let (first, block) =
-            self.0.range_mut::<[u8], _>(up_to(key)).next_back().expect("there is a first block");
+            self.blocks.range_mut::<[u8], _>(up_to(key)).next_back().expect("there is a first block");
+        self.total = self.total + usize::from(is_live) - usize::from(was_live);
         block.changed = block.changed.max(at);
         block.live_keys = block.live_keys + usize::from(is_live) - usize::from(was_live);
         if block.live_keys >= 2 * BLOCK_KEYS {
@@ -64,8 +70,8 @@ impl KeyCounts {
         if block.live_keys == 0 && !first.is_empty() {
             // Merge the empty block into the previous one.
             let first = KeyBytes::clone(first);
-            let removed = self.0.remove(&first)?;
-            let (_, previous) = self.0.range_mut::<[u8], _>(up_to(&first)).next_back()?;
+            let removed = self.blocks.remove(&first)?;
+            let (_, previous) = self.blocks.range_mut::<[u8], _>(up_to(&first)).next_back()?;
             previous.changed = previous.changed.max(removed.changed);
         }
         None
@@ -73,10 +79,10 @@ impl KeyCounts {
 
     /// Splits the block that begins with `first`. `live_keys` must yield the block's live keys in order.
     pub(super) fn split<'a>(&mut self, first: &KeyBytes, mut live_keys: impl Iterator<Item = &'a KeyBytes>) {
-        let Some(block) = self.0.get_mut(first) else { return };
+        let Some(block) = self.blocks.get_mut(first) else { return };
         let Some(middle) = live_keys.nth(BLOCK_KEYS) else { return };
         let new = Block { live_keys: block.live_keys - BLOCK_KEYS, ..*block };
         block.live_keys = BLOCK_KEYS;
-        self.0.insert(KeyBytes::clone(middle), new);
+        self.blocks.insert(KeyBytes::clone(middle), new);
     }
 }

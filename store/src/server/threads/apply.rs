@@ -153,6 +153,9 @@ impl Applier {
                 if matches!(effect, CommandEffect::Members { .. } | CommandEffect::Cluster(_)) {
                     members_changed = true;
                 }
+                if effect.changes_v2_users() {
+                    self.shared.publish_v2_users(&machine);
+                }
                 // Notify watchers under the lock, before any client can read a later state.
                 publish(&self.shared, effect, machine.keyspace.revision());
             }

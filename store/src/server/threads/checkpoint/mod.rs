@@ -235,6 +235,7 @@ impl<S: StateStore> CheckpointWriter<S> {
             shared.hub.lock().clear();
             shared.publish_revision(machine.keyspace.revision());
             shared.publish_users(&machine);
+            shared.publish_v2_users(&machine);
             shared.watches.skip_to(machine.keyspace.revision());
             std::mem::replace(&mut *current, machine)
         };
