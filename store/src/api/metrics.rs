@@ -220,11 +220,7 @@ fn process(page: &mut Page, shared: &SharedState) {
         let seconds = format!("{}.{:02}", hundredths / 100, hundredths % 100);
         page.value("process_cpu_seconds_total", "User and system CPU time.", seconds);
     }
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let memory = |field: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(field))?;
-        line.trim().strip_suffix(" kB")?.parse::<u64>().ok().map(|kib| ("", kib * 1024))
-    };
+    let memory = |field: &str| crate::os::host_memory::status_bytes(field).map(|bytes| ("", bytes));
     page.add("process_resident_memory_bytes", "Resident memory.", memory("VmRSS:"));
     page.add("process_virtual_memory_bytes", "Virtual memory.", memory("VmSize:"));
     let soft_limit = |resource| getrlimit(resource).map(|(soft, _)| ("", soft)).ok();

@@ -43,6 +43,24 @@ fn data_limit_of(memory: u64) -> u64 {
     (memory.saturating_sub(reserve) / 2).max(memory / 8)
 }
 
+/// Returns the [`allocated_bytes`] beyond which the kernel is about to kill this process.
+pub(crate) fn critical_limit() -> u64 {
+    const MIN_RESERVE: u64 = 8 << 20;
+    if bytes() == 0 { u64::MAX } else { bytes().saturating_sub((bytes() / 32).max(MIN_RESERVE)) }
+}
+
+/// Returns the resident memory of this process that the kernel cannot reclaim, or 0 if that is unknown.
+pub(crate) fn allocated_bytes() -> u64 {
+    status_bytes("RssAnon:").unwrap_or(0)
+}
+
+/// Returns a size from `/proc/self/status`.
+pub(crate) fn status_bytes(field: &str) -> Option<u64> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix(field))?;
+    line.trim().strip_suffix(" kB")?.parse::<u64>().ok().map(|kib| kib * 1024)
+}
+
 /// Returns the memory of unwritten v3 records at which applying waits for the disk.
 pub(crate) fn unwritten_limit() -> usize {
     cap_budget(256 << 20) / 2

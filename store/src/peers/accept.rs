@@ -248,7 +248,12 @@ async fn serve(
             | PeerFrameKind::Proposal
             | PeerFrameKind::LeaseQueries
             | PeerFrameKind::LeaseAnswers => {}
-            PeerFrameKind::KeepAlive => continue,
+            PeerFrameKind::KeepAlive => {
+                if let Ok(limit) = body.as_slice().try_into().map(u64::from_be_bytes) {
+                    acceptor.shared.memory.record_announced(hello.from, limit);
+                }
+                continue;
+            }
             PeerFrameKind::Offer
             | PeerFrameKind::Chunk
             | PeerFrameKind::Have

@@ -14,14 +14,16 @@ use tokio::time::timeout;
 
 use super::REDIAL_DELAY;
 use super::dial::{Dialler, LinkError, PeerLink, dial};
+use super::frames::send_frame;
 use super::send::{OutgoingSnapshot, TRANSFER_TIMEOUT, deliver};
 use super::send_queue::{CancellationCheck, SendQueue};
 use crate::config::Url;
 use crate::logging::throttle::{Admitted, LogThrottle};
 use crate::os::clock::{now, steady_ns};
+use crate::os::host_memory;
 use crate::shared::inputs::Input;
 use crate::storage::snapshot::Snapshot;
-use crate::wire::peer::LinkPurpose;
+use crate::wire::peer::{LinkPurpose, PeerFrameKind};
 use crate::wire::peer_message::PeerMessage;
 
 /// After this time a link counts as stable, and its log messages are no longer throttled. It is longer than
@@ -223,7 +225,11 @@ async fn maintain_link(peer: PeerLink, dialler: Dialler, queue: Arc<SendQueue>, 
     loop {
         let certificate_version = dialler.certificate_version();
         match dial(id, &urls, &dialler, LinkPurpose::Messages).await {
-            Ok((stream, url)) => {
+            Ok((mut stream, url)) => {
+                // If this fails, serving the queue fails too.
+                let data_limit = (host_memory::data_limit() as u64).to_be_bytes();
+                let _ = send_frame(&mut stream, PeerFrameKind::KeepAlive, &[&data_limit]).await;
+
                 let was_logged = log.log_link(now(), &url);
                 let _linked = stats.mark_connected();
                 let linked_at = now();

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use raft::eraftpb::{Message, MessageType};
@@ -23,6 +24,10 @@ use crate::shared::inputs::{Input, ReceivedSnapshot, ReceivedState};
 use crate::wire::peer::PeerFrameKind;
 use crate::wire::raft_message;
 use crate::wire::transfer::{Offer, SnapshotId, SnapshotRefusal, TransferError, encode_have};
+
+/// How long the refusal of a snapshot for lack of memory is delayed. The leader sends it again at once, which
+/// is of no use before clients and the allocator have released memory.
+const PAUSE_FOR_MEMORY: Duration = Duration::from_secs(4);
 
 /// Receives snapshots, one at a time.
 pub(super) struct SnapshotReceiver {
@@ -49,9 +54,10 @@ impl From<TransferError> for FailedTransfer {
 impl From<SpoolError> for FailedTransfer {
     fn from(error: SpoolError) -> FailedTransfer {
         let refusal = match &error {
-            SpoolError::Io { .. } | SpoolError::NoSpace { .. } | SpoolError::Keyspace(_) => {
-                SnapshotRefusal::NoSpace
-            }
+            SpoolError::Io { .. }
+            | SpoolError::NoSpace { .. }
+            | SpoolError::NoMemory
+            | SpoolError::Keyspace(_) => SnapshotRefusal::NoSpace,
             SpoolError::Chunk(TransferError::SnapshotChecksum { .. })
             | SpoolError::State { .. }
             | SpoolError::Position { .. } => SnapshotRefusal::Invalid,
@@ -183,7 +189,12 @@ impl SnapshotReceiver {
                 }
             }
         }
-        blocking(move || arriving.finish()).await
+
+        let restored = blocking(move || arriving.finish()).await;
+        if matches!(restored, Err(FailedTransfer(LinkError::Spool(SpoolError::NoMemory), _))) {
+            tokio::time::sleep(PAUSE_FOR_MEMORY).await;
+        }
+        restored
     }
 }
 

@@ -10,6 +10,9 @@
 //! to the first damaged record. There is at most one file, slightly larger than the offered snapshot, and it
 //! is deleted once the state has been loaded from it. Loading writes the records of the v3 keyspace to a new
 //! directory next to that of the live keyspace.
+//!
+//! The new state needs memory beside the old one and the clients' buffers. The limit of the data leaves room
+//! for that unless clients hold very much, or the member has lost memory. Loading stops if there is none.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
@@ -19,6 +22,7 @@ use std::sync::Arc;
 use tokio::sync::OwnedMutexGuard;
 
 use crate::keyspace::v3::records::{ArchiveError, KeyRecord, RecentRecords, Revision};
+use crate::os::host_memory;
 use crate::shared::inputs::ReceivedState;
 use crate::state_machine::Machine;
 use crate::storage::checkpoint::space::{LOW_SPACE, checkpoint_bytes, free_bytes};
@@ -40,6 +44,8 @@ pub struct Spool {
     needed_percent: u64,
     /// Where the records of v3 keyspaces go; `None` leaves them in memory.
     keyspaces: Option<KeyspaceDirs>,
+    /// The memory of this process at which loading a state is given up.
+    max_memory: u64,
 }
 
 /// The initial estimate of the free disk space that a snapshot needs, in percent of its size. The v3 keyspace
@@ -59,6 +65,11 @@ pub(super) enum SpoolError {
         dir = dir.display()
     )]
     NoSpace { dir: PathBuf, free: u64, total: u64, needed: u64 },
+    #[error(
+        "this member has not enough memory to load the snapshot, and will try again. If that keeps failing, \
+         restart it with more memory, or delete keys and compact the v3 history"
+    )]
+    NoMemory,
     #[error(transparent)]
     Chunk(#[from] TransferError),
     #[error("{path}: {source}", path = path.display())]
@@ -90,7 +101,8 @@ impl Spool {
                 _ => fs::remove_file(path)?,
             }
         }
-        Ok(Spool { dir: dir.to_owned(), needed_percent: DEFAULT_NEEDED_PERCENT, keyspaces: None })
+        let max_memory = host_memory::critical_limit();
+        Ok(Spool { dir: dir.to_owned(), needed_percent: DEFAULT_NEEDED_PERCENT, keyspaces: None, max_memory })
     }
 
     /// Makes the spool write the v3 records of a snapshot to a directory in `keyspaces`, instead of keeping
@@ -248,7 +260,7 @@ impl ArrivingSnapshot {
     ///
     /// # Errors
     /// Returns [`SpoolError`] if the data is not a valid state or not the one that was offered, or if there
-    /// is no space for its checkpoint.
+    /// is no memory for it or no space for its checkpoint.
     pub(super) fn finish(mut self) -> Result<ReceivedState, SpoolError> {
         let read = self.read();
         self.remove();
@@ -262,7 +274,10 @@ impl ArrivingSnapshot {
         let mut file = &self.file;
         file.seek(SeekFrom::Start(0)).map_err(fail)?;
         let records = FileRecords { file: BufReader::with_capacity(CHUNK_BYTES, file), record: Vec::new() };
-        let data = BufReader::with_capacity(CHUNK_BYTES, ChunkDataReader { records, at: 0 });
+        let chunks = ChunkDataReader { records, at: 0 };
+        let mut guarded =
+            MemoryGuard { inner: chunks, max_memory: self.spool.max_memory, has_stopped: false };
+        let data = BufReader::with_capacity(CHUNK_BYTES, &mut guarded);
         let id = self.incoming.id();
         let mut target = match &self.spool.keyspaces {
             Some(dirs) => RecordsTarget::Disk(dirs, None),
@@ -277,6 +292,9 @@ impl ArrivingSnapshot {
             })
         });
         failed.map_or(Ok(()), Err)?;
+        if guarded.has_stopped {
+            return Err(SpoolError::NoMemory);
+        }
         let machine = read.map_err(|source| SpoolError::State { path: self.path.clone(), source })?;
         let found = machine.applied;
         if (found.index, found.term) != (id.index, id.term) {
@@ -384,6 +402,20 @@ impl<F: Read> Read for ChunkDataReader<F> {
         into[..count].copy_from_slice(&rest[..count]);
         self.at += count;
         Ok(count)
+    }
+}
+
+/// A reader that fails once this process has more than `max_memory`.
+struct MemoryGuard<R> {
+    inner: R,
+    max_memory: u64,
+    has_stopped: bool,
+}
+
+impl<R: Read> Read for MemoryGuard<R> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        self.has_stopped |= host_memory::allocated_bytes() > self.max_memory;
+        if self.has_stopped { Err(io::ErrorKind::OutOfMemory.into()) } else { self.inner.read(into) }
     }
 }
 

@@ -494,6 +494,8 @@ async fn messages_to_an_unreachable_peer_are_not_queued() {
     };
     timeout(TIMEOUT, linked).await.unwrap();
     peers.send(vec![message(2).into()]);
+    let (kind, data_limit) = read_frame(&mut link).await.unwrap().unwrap();
+    assert_eq!((kind, data_limit.len()), (PeerFrameKind::KeepAlive, 8));
     let (kind, body) = read_frame(&mut link).await.unwrap().unwrap();
     let first = <Message as protobuf::Message>::parse_from_bytes(&body).unwrap();
     assert!(

@@ -2,9 +2,13 @@
 //! write may add to it.
 //!
 //! Every member holds the same data, so one full member stops the growth on all of them. It tells the others
-//! with a replicated `NOSPACE` alarm.
+//! with a replicated `NOSPACE` alarm. A member that is down cannot do that, so all members also keep to the
+//! lowest limit that they know of.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use tokio::sync::watch;
 
 use super::limits::MAX_CACHE_BYTES;
 use crate::os::host_memory;
@@ -24,8 +28,14 @@ const RESERVE_PERCENT: usize = 5;
 #[derive(Debug)]
 pub struct MemoryStatus {
     limit: usize,
+    /// The limit that each other member has announced last.
+    pub(crate) announced: watch::Sender<BTreeMap<u64, usize>>,
+    /// See [`MemoryStatus::lowest_limit`].
+    lowest_limit: AtomicUsize,
     used: AtomicUsize,
     is_full: AtomicBool,
+    /// Whether the data has reached `lowest_limit`.
+    is_smallest_full: AtomicBool,
     is_other_member_full: AtomicBool,
     /// The size of the data when this member last began to refuse growth.
     used_at_alarm: AtomicUsize,
@@ -54,13 +64,40 @@ impl Default for MemoryStatus {
 
 impl MemoryStatus {
     fn new(limit: usize) -> MemoryStatus {
-        let (used, is_full, is_other_member_full, used_at_alarm, pending) = Default::default();
-        MemoryStatus { limit, used, is_full, is_other_member_full, used_at_alarm, pending }
+        MemoryStatus {
+            limit,
+            announced: watch::Sender::default(),
+            lowest_limit: AtomicUsize::new(limit),
+            used: AtomicUsize::default(),
+            is_full: AtomicBool::default(),
+            is_smallest_full: AtomicBool::default(),
+            is_other_member_full: AtomicBool::default(),
+            used_at_alarm: AtomicUsize::default(),
+            pending: AtomicUsize::default(),
+        }
     }
 
-    /// Returns the memory that the data may take, in bytes.
+    /// Returns the memory that the data may take, in bytes. That is this member's own limit, unless only
+    /// that of a smaller member explains why it refuses writes.
     pub fn limit(&self) -> usize {
-        self.limit
+        let has_alarm = self.is_full() || self.is_other_member_full.load(Ordering::Relaxed);
+        if self.refuses_growth() && !has_alarm { self.lowest_limit() } else { self.limit }
+    }
+
+    /// Returns the limit of the member with the least memory, which may be this one.
+    pub fn lowest_limit(&self) -> usize {
+        self.lowest_limit.load(Ordering::Relaxed)
+    }
+
+    /// Records the limit that another member has announced.
+    pub(crate) fn record_announced(&self, member: u64, limit: u64) {
+        let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+        self.announced.send_if_modified(|limits| limits.insert(member, limit) != Some(limit));
+    }
+
+    /// Sets the limit of the smallest member, or `None` if that is this one. Call [`Self::update`] next.
+    pub(crate) fn set_lowest_limit(&self, limit: Option<usize>) {
+        self.lowest_limit.store(limit.unwrap_or(self.limit), Ordering::Relaxed);
     }
 
     /// Returns the memory that the data takes, in bytes.
@@ -75,7 +112,7 @@ impl MemoryStatus {
 
     /// Whether this member refuses the writes that would add to the data.
     pub fn refuses_growth(&self) -> bool {
-        self.is_full() || self.is_other_member_full.load(Ordering::Relaxed)
+        self.is_smallest_full.load(Ordering::Relaxed) || self.is_other_member_full.load(Ordering::Relaxed)
     }
 
     /// Whether this member accepts such a write although it [refuses growth](Self::refuses_growth).
@@ -84,7 +121,8 @@ impl MemoryStatus {
             Growth::None => true,
             Growth::Essential => {
                 // Without this bound, each restart would open a new reserve.
-                let start = self.used_at_alarm.load(Ordering::Relaxed).min(self.percent(PENDING_PERCENT));
+                let start =
+                    self.used_at_alarm.load(Ordering::Relaxed).min(percent(self.limit, PENDING_PERCENT));
                 self.used() < start + start * RESERVE_PERCENT / 100
             }
             Growth::Ordinary => false,
@@ -96,17 +134,14 @@ impl MemoryStatus {
     pub fn add_pending(&self, bytes: usize) -> Option<PendingGrowth<'_>> {
         let others = self.pending.fetch_add(bytes, Ordering::Relaxed);
         let growth = PendingGrowth { status: self, bytes };
-        let fits = self.used() + WRITING_MEMBERS * (others + bytes) <= self.percent(PENDING_PERCENT);
+        let fits =
+            self.used() + WRITING_MEMBERS * (others + bytes) <= percent(self.lowest_limit(), PENDING_PERCENT);
         (fits || others == 0).then_some(growth)
-    }
-
-    fn percent(&self, percent: usize) -> usize {
-        (self.limit / 100).saturating_mul(percent)
     }
 
     /// Measures the data of the member `me`. Call this after every change, while holding the state's lock.
     pub(crate) fn update(&self, me: u64, machine: &Machine) {
-        self.set(machine.data_memory(self.limit), machine.alarms.is_other_memory_full(me));
+        self.set(machine.data_memory(self.lowest_limit()), machine.alarms.is_other_memory_full(me));
 
         // The cache gives way to the data, so both together keep to the limit, and it never causes the alarm.
         let room = self.limit.saturating_sub(self.used());
@@ -121,20 +156,32 @@ impl MemoryStatus {
         self.is_other_member_full.store(is_other_member_full, Ordering::Relaxed);
 
         let was_full = self.is_full();
-        let threshold = if was_full { self.percent(CLEAR_PERCENT) } else { self.limit };
-        let is_full = used > threshold;
-        if is_full == was_full {
+        self.is_full.store(exceeds(used, self.limit, was_full), Ordering::Relaxed);
+
+        let limit = self.lowest_limit();
+        let was_smallest_full = self.is_smallest_full.load(Ordering::Relaxed);
+        let is_smallest_full = exceeds(used, limit, was_smallest_full);
+        if is_smallest_full == was_smallest_full {
             return;
         }
 
-        self.is_full.store(is_full, Ordering::Relaxed);
-        let (used_mib, limit_mib) = (used >> 20, self.limit >> 20);
-        if is_full {
-            tracing::error!(used_mib, limit_mib, "{MEMORY_FULL}");
+        self.is_smallest_full.store(is_smallest_full, Ordering::Relaxed);
+        let (used_mib, limit_mib) = (used >> 20, limit >> 20);
+        if is_smallest_full {
+            tracing::error!(used_mib, limit_mib, own_limit_mib = self.limit >> 20, "{MEMORY_FULL}");
         } else {
             tracing::info!(used_mib, limit_mib, "the data fits into memory again: accepting all writes");
         }
     }
+}
+
+fn percent(limit: usize, percent: usize) -> usize {
+    (limit / 100).saturating_mul(percent)
+}
+
+/// Whether the data counts as too large for a limit, given whether it did so before.
+fn exceeds(used: usize, limit: usize, has_exceeded: bool) -> bool {
+    used > if has_exceeded { percent(limit, CLEAR_PERCENT) } else { limit }
 }
 
 #[cfg(test)]
@@ -147,6 +194,17 @@ mod tests {
         for (used, is_full) in [(1000, false), (1001, true), (951, true), (950, false), (999, false)] {
             status.set(used, false);
             assert_eq!(status.refuses_growth(), is_full, "{used} bytes");
+        }
+    }
+
+    #[test]
+    fn the_limit_of_a_smaller_member_stops_the_growth_without_an_alarm() {
+        let status = MemoryStatus::new(1000);
+        for (lowest, used, refuses) in [(Some(500), 500, false), (Some(500), 501, true), (None, 501, false)] {
+            status.set_lowest_limit(lowest);
+            status.set(used, false);
+            assert_eq!((status.refuses_growth(), status.is_full()), (refuses, false), "{lowest:?}, {used}");
+            assert_eq!(status.limit(), if refuses { 500 } else { 1000 });
         }
     }
 

@@ -16,7 +16,8 @@
 //! purpose 3  the dialler is joining and requests the member list; the ids in its hello are 0
 //!
 //! kind 0  keep-alive, empty: sent after a second without another frame. From the acceptor it asks for a new
-//!         connection, because its certificate was replaced
+//!         connection, because its certificate was replaced. The dialler's first frame is one with a body,
+//!         which release 0.8.0 ignores: the memory that the dialler's data may take, in bytes, as u64
 //! kind 1  a raft message (eraftpb.Message, protobuf), at most 16 MiB; purpose 0
 //! kind 2 to 6  the parts of a snapshot: see crate::wire::transfer; purpose 2
 //! kind 7  the cluster and its members, in JSON; the response to purpose 3

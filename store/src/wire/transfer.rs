@@ -68,7 +68,7 @@ pub enum SnapshotRefusal {
     /// The whole snapshot has arrived, but its checksum is wrong or its state cannot be read. The transfer
     /// starts again from the beginning.
     Invalid,
-    /// The receiver's disk is full, or writing to it failed.
+    /// The receiver's disk or memory is full, or writing to the disk failed.
     NoSpace,
     /// A newer connection for a snapshot has replaced this one.
     Superseded,
@@ -245,7 +245,7 @@ impl SnapshotRefusal {
             SnapshotRefusal::Damaged => "a chunk arrived damaged or out of order; see the receiver's log",
             SnapshotRefusal::Invalid => "the complete snapshot failed verification; see the receiver's log",
             SnapshotRefusal::NoSpace => {
-                "it cannot write the snapshot to its data directory; see the receiver's log"
+                "it cannot write the snapshot to its data directory, or has no memory for it; see the receiver's log"
             }
             SnapshotRefusal::Superseded => "a newer snapshot connection has replaced this one",
         }

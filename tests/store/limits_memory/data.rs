@@ -60,23 +60,28 @@ impl Shape {
 struct SmallCluster {
     cluster: Cluster<'static>,
     runtime: Runtime,
-    _groups: Vec<(MemoryGroup, TempDir)>,
+    groups: Vec<(MemoryGroup, TempDir)>,
 }
 
 impl SmallCluster {
     fn start(memory: u64) -> Result<SmallCluster> {
-        let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
-        let mut groups = Vec::new();
-        for (number, member) in cluster.members.iter_mut().enumerate() {
-            // The others have more memory, so only the replicated alarm can stop their clients.
-            let memory = if number == SMALL { memory } else { memory + memory / 2 };
-            let (group, dir) = (MemoryGroup::new(memory)?, tempfile::tempdir()?);
-            member.set_program(group.program(&Server::Weft.program()?, dir.path())?);
-            member.push_flag("--snapshot-count=500");
-            groups.push((group, dir));
+        let cluster = Cluster::on_loopback(Server::Weft, 3)?;
+        let mut small = SmallCluster { cluster, runtime: Runtime::new()?, groups: Vec::new() };
+        for member in 0..3 {
+            // The others have more memory, so only the small member's limit can stop their clients.
+            small.set_memory(member, if member == SMALL { memory } else { memory + memory / 2 })?;
+            small.cluster.members[member].push_flag("--snapshot-count=500");
         }
-        cluster.start_with_stable_leader()?;
-        Ok(SmallCluster { cluster, runtime: Runtime::new()?, _groups: groups })
+        small.cluster.start_with_stable_leader()?;
+        Ok(small)
+    }
+
+    /// Sets the memory that a member gets at its next start.
+    fn set_memory(&mut self, member: usize, memory: u64) -> Result<()> {
+        let (group, dir) = (MemoryGroup::new(memory)?, tempfile::tempdir()?);
+        self.cluster.members[member].set_program(group.program(&Server::Weft.program()?, dir.path())?);
+        self.groups.push((group, dir));
+        Ok(())
     }
 
     fn client(&self, member: usize) -> Client<'_> {
@@ -302,4 +307,40 @@ fn members_stay_within_their_memory_with_a_long_history() -> Result<()> {
 #[ignore = "needs root: tests/run"]
 fn members_stay_within_their_memory_with_v2_keys() -> Result<()> {
     check_shapes(&[Shape::V2Values, Shape::V2Directories])
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
+fn a_member_that_is_down_is_not_outgrown_and_no_snapshot_kills_it() -> Result<()> {
+    let memory = Shape::V2Values.memory();
+    let mut small = SmallCluster::start(memory)?;
+    small.client(0).endpoint.set("/lease", "v")?;
+    for member in &small.cluster.members[..SMALL] {
+        let file = member.data_dir.join("member/data-limits");
+        wait_for("the small member's limit to be saved", TIMEOUT, || Ok(file.metadata()?))?;
+    }
+    let limit = small.metric(SMALL, "weft_store_data_memory_limit_bytes")?;
+
+    small.restart_small(|small| {
+        // The others must remember the limit.
+        for member in &mut small.cluster.members[..SMALL] {
+            member.kill9()?;
+            member.start()?;
+        }
+        wait_for("a write through both members", TIMEOUT, || {
+            (0..SMALL).try_for_each(|member| small.client(member).endpoint.set("/lease", "v").map(drop))
+        })?;
+        fill(small, Shape::V2Values, &"k".repeat(200))?;
+        let used = small.metric(LEADER, "weft_store_data_memory_bytes")?;
+        ensure!((0.9 * limit..1.1 * limit).contains(&used), "{used} bytes, with a limit of {limit}");
+        small.outrun_small()?;
+
+        // With less memory than before, the snapshot does not fit.
+        small.set_memory(SMALL, memory / 4)?;
+        small.cluster.members[SMALL].start()?;
+        small.cluster.members[SMALL].process()?.wait_for_log("not enough memory to load", TIMEOUT)?;
+        small.check_running()?;
+        small.cluster.members[SMALL].kill9()?;
+        small.set_memory(SMALL, memory)
+    })
 }

@@ -48,7 +48,8 @@ async fn check_copies(caller: &Caller, txn: &TxnRequest) -> Result<(), GrpcStatu
         keyspace.copied_bytes(txn)
     };
 
-    let limit = host_memory::cap_budget(MAX_COPIED_BYTES);
+    // Every member loads the copies. A budget is an eighth of its memory, and its data has three eighths.
+    let limit = host_memory::cap_budget(MAX_COPIED_BYTES).min(caller.shared().memory.lowest_limit() / 3);
     if bytes <= limit {
         return Ok(());
     }

@@ -53,7 +53,7 @@ use crate::net::socket::Listener;
 use crate::os::clock::now;
 use crate::os::signals::Signals;
 use crate::peers::{self, Acceptor, Dialler, JoinedCluster, PeerTable, Peers, Spool};
-use crate::server::background::{mirror, retention};
+use crate::server::background::{data_limits, mirror, retention};
 use crate::server::threads::apply::Applier;
 use crate::server::threads::apply_queue::apply_queue;
 use crate::server::threads::checkpoint::keyspace::KeyspaceWriter;
@@ -334,11 +334,13 @@ async fn discover_or_run_proxy(config: &mut Config, drain: &proxy::Drain) -> any
     proxy::run(config, drain).await
 }
 
-/// Starts the task that saves the table of clients, and those that propose commands as clients do.
+/// Starts the tasks that save the table of clients and the members' limits, and those that propose commands
+/// as clients do.
 fn start_background_tasks(config: &Config, api: &ApiContext) {
     tokio::spawn(Arc::clone(&api.clients).keep_saving());
 
     let handle = &api.handle;
+    data_limits::start(handle.shared(), &config.data_dir.join("member"));
     if let Some(retention) = config.v3.retention {
         tokio::spawn(retention::run(handle.clone(), retention));
     }
