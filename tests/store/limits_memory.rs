@@ -259,12 +259,19 @@ fn every_v3_request_is_answered_or_refused_without_effect() -> Result<()> {
         ensure!(counts.iter().any(|counts| counts[outcome] > 0), "answered and refused: {counts:?}");
     }
 
-    // A response that grows too large only after the check says that its write has taken effect.
+    // The check counts what the write itself adds to its response.
     let put = PutRequest { key: "own/".into(), value: vec![7; LARGE_BYTES].into(), ..Default::default() };
     let reads = vec![Op::RequestRange(below("own")); 127];
     let refusal = client.txn(txn_of([Op::RequestPut(put)].into_iter().chain(reads)))?.err();
-    ensure!(refusal.is_some_and(|Refusal(message)| message.contains("the write was applied")));
-    ensure!(client.keys(below("own"))? == ["own/"]);
+    ensure!(refusal.is_some_and(|Refusal(message)| message.ends_with("nothing was written")));
+    ensure!(client.keys(below("own"))?.is_empty());
+
+    // It also leaves room for concurrent writes, which a read does not need.
+    let read = || Op::RequestRange(RangeRequest { limit: 28, ..below("large") });
+    client.txn(txn_of([read()]))??;
+    let put = PutRequest { key: "own/".into(), ..Default::default() };
+    let refusal = client.txn(txn_of([Op::RequestPut(put), read()]))?.err();
+    ensure!(refusal.is_some_and(|Refusal(message)| message.ends_with("nothing was written")));
 
     // The previous values of a delete reach a client only through a watch that accepts fragments.
     let RangeRequest { key, range_end, .. } = below("large");

@@ -245,7 +245,7 @@ impl SnapshotRefusal {
             SnapshotRefusal::Damaged => "a chunk arrived damaged or out of order; see the receiver's log",
             SnapshotRefusal::Invalid => "the complete snapshot failed verification; see the receiver's log",
             SnapshotRefusal::NoSpace => {
-                "it cannot write the snapshot to its data directory, or has no memory for it; see the receiver's log"
+                "it cannot write the snapshot to its disk, or has no memory for it; see the receiver's log"
             }
             SnapshotRefusal::Superseded => "a newer snapshot connection has replaced this one",
         }

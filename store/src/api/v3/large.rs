@@ -112,7 +112,8 @@ pub(super) async fn encode_planned(
                 let bytes = small.map_or(usize::MAX, |(_, selection)| selection.cost.bytes);
                 let (owned_caller, plan) = (caller.clone(), Arc::clone(&plan));
                 let encode = move || {
-                    let (response, selection) = select_large(&owned_caller, &plan)?;
+                    let (response, selection) =
+                        select_large(&owned_caller, &plan, host_memory::response_limit())?;
                     try_encode(&owned_caller, (&response, selection), &memory, reservation)
                 };
                 // Boxed, so that the futures of small calls stay small.
@@ -166,7 +167,7 @@ pub(super) async fn encode_chunk<M: Message + 'static>(
     }
 }
 
-/// Checks that the response that `plan` describes could be built now.
+/// Checks that the response that `plan` describes could be built, even if it grows by a third.
 ///
 /// # Errors
 /// Fails as [`encode_planned`] would.
@@ -175,7 +176,7 @@ pub(super) async fn check_planned(caller: &Caller, plan: Plan) -> Result<(), Bui
         return Ok(());
     }
     let owned_caller = caller.clone();
-    let check = move || select_large(&owned_caller, &plan).map(drop);
+    let check = move || select_large(&owned_caller, &plan, host_memory::response_limit() / 4 * 3).map(drop);
     Ok(run_blocking(&caller.api, usize::MAX, check).await??)
 }
 
@@ -192,9 +193,9 @@ async fn select_small(caller: &Caller, plan: &Plan) -> Result<Option<Selected>, 
 }
 
 /// Selects the records of a response on a blocking thread.
-fn select_large(caller: &Caller, plan: &Plan) -> Result<Selected, V3Error> {
+fn select_large(caller: &Caller, plan: &Plan, max_memory: usize) -> Result<Selected, V3Error> {
     let machine = caller.shared().machine.read();
-    select(caller, &machine.keyspace, plan, host_memory::response_limit())
+    select(caller, &machine.keyspace, plan, max_memory)
 }
 
 fn select(caller: &Caller, keyspace: &Keyspace, plan: &Plan, max_memory: usize) -> Result<Selected, V3Error> {

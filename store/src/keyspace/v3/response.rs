@@ -13,11 +13,12 @@ use etcd_proto::etcdserverpb::{
 };
 
 use super::allowance::Allowance;
+use super::index::KeyRange;
 use super::pruning::HistoryHold;
 use super::read::{LoadCost, Selection};
 use super::records::{ArchiveError, Revision};
 use super::write::{branch, header};
-use super::{Keyspace, V3Error, V3Refusal, order};
+use super::{Keyspace, V3Error, V3Refusal, check, order};
 
 /// The maximum encoded size of the fields that are added to a range or to the whole response later: the count
 /// and the length prefixes, or the rest of the header.
@@ -31,6 +32,8 @@ pub struct UnloadedResponse {
     reads: Vec<RangeRead>,
     /// Keeps the history from which the ranges are read.
     hold: Option<HistoryHold>,
+    /// The puts of a predicted transaction, sorted by key. Its ranges may return them too.
+    future_puts: Vec<PutRequest>,
 }
 
 /// A range whose key-value pairs belong into a response.
@@ -95,7 +98,7 @@ impl Keyspace {
     pub fn plan_range(&self, request: &RangeRequest) -> Result<UnloadedResponse, V3Refusal> {
         let mut reads = RangeReads::default();
         let head = self.plan_range_into(request, &mut reads)?;
-        Ok(UnloadedResponse { head, reads: reads.reads, hold: None })
+        Ok(UnloadedResponse { head, reads: reads.reads, hold: None, future_puts: Vec::new() })
     }
 
     /// Returns the unloaded response to a read-only transaction.
@@ -106,16 +109,23 @@ impl Keyspace {
         let mut reads = RangeReads::default();
         let head =
             TxnResponse { header: Some(header(self.revision)), ..self.plan_txn_into(txn, &mut reads)? };
-        Ok(UnloadedResponse { head: KvResponse::ResponseTxn(head), reads: reads.reads, hold: None })
+        Ok(UnloadedResponse {
+            head: KvResponse::ResponseTxn(head),
+            reads: reads.reads,
+            hold: None,
+            future_puts: Vec::new(),
+        })
     }
 
-    /// Returns a response that takes as much memory as that of a transaction which writes. Nothing is
-    /// written.
+    /// Returns a response that takes at least as much memory as that of a transaction which writes. Nothing
+    /// is written.
     ///
     /// # Errors
     /// Fails as [`Keyspace::plan_txn`] does.
     pub fn predict_txn(&self, txn: &TxnRequest) -> Result<UnloadedResponse, V3Error> {
         let mut response = self.plan_txn(txn)?;
+        response.future_puts = check::puts(txn).cloned().collect();
+        response.future_puts.sort_unstable_by(|first, second| first.key.cmp(&second.key));
         // Once another write has changed one of its keys, such a range loads them all, like a sort by value.
         for RangeRead { request, .. } in &mut response.reads {
             if order::uses_creation(request) && !request.keys_only {
@@ -165,7 +175,7 @@ impl Keyspace {
     /// response, so the response asks for the history to be kept.
     pub(super) fn response_to_write(&self, head: KvResponse, reads: RangeReads) -> UnloadedResponse {
         let hold = if reads.reads.is_empty() { None } else { Some(self.pruning.hold()) };
-        UnloadedResponse { head, reads: reads.reads, hold }
+        UnloadedResponse { head, reads: reads.reads, hold, future_puts: Vec::new() }
     }
 }
 
@@ -213,12 +223,26 @@ impl UnloadedResponse {
                 return Err(V3Refusal::Compacted);
             }
             allowance.charge(1, 0)?;
+            self.charge_future_puts(&read.request, &mut allowance)?;
             let selection = keyspace.select_before(&read.request, read.before, &mut allowance)?;
             cost.bytes += selection.load_cost().bytes + LATE_FIELD_BYTES;
             cost.reads += selection.load_cost().reads;
             ranges.push(selection);
         }
         Ok(ResponseSelection { ranges, cost })
+    }
+
+    fn charge_future_puts(&self, range: &RangeRequest, allowance: &mut Allowance) -> Result<(), V3Refusal> {
+        if range.count_only || range.revision > 0 {
+            return Ok(());
+        }
+
+        let keys = KeyRange::new(&range.key, &range.range_end);
+        let first = self.future_puts.partition_point(|put| put.key < range.key);
+        let mut puts = self.future_puts[first..].iter().take_while(|put| keys.contains(&put.key));
+        puts.try_for_each(|put| {
+            allowance.charge(1, if range.keys_only { put.key.len() } else { put.key.len() + put.value.len() })
+        })
     }
 
     /// Loads the records that [`UnloadedResponse::select`] has found, and builds the response.
