@@ -50,12 +50,12 @@ fn expired_ca_fails_the_check_and_the_advice_repairs_it_without_a_restart() -> R
     let dir = tempfile::tempdir()?;
     let certs = dir.path();
     tutorial::make_certificates(certs)?;
+    let _cluster = start(&fabric, certs)?;
     // The CA was created just over five years ago.
     let mut create_ca = Command::new(programs::ours("cli")?);
     create_ca.args("pki gencert -initca -ca-key ca-key.pem --out . --force ca-csr.json".split(' '));
     set_clock(&mut create_ca, -1830 * 86_400)?;
     command::run(create_ca.current_dir(certs))?.ok()?;
-    let _cluster = start(&fabric, certs)?;
 
     put(&fabric, certs, "server")?.exits(1)?;
     let report = health(&fabric, certs)?;
@@ -65,9 +65,12 @@ fn expired_ca_fails_the_check_and_the_advice_repairs_it_without_a_restart() -> R
 
     shell(&fabric, certs, &format!("{advice}; mv ca-new.pem ca.pem"))?.ok()?;
     wait_for("a write", TIMEOUT, || put(&fabric, certs, "server")?.ok().map(drop))?;
-    let report = health(&fabric, certs)?;
-    ensure!(report.ok()?.contains("the first expires in 1824 days, no problems"), "{report}");
-    Ok(())
+    // The members have lost their links meanwhile.
+    wait_for("a healthy cluster", TIMEOUT, || {
+        let report = health(&fabric, certs)?;
+        ensure!(report.ok()?.contains("the first expires in 1824 days, no problems"), "{report}");
+        Ok(())
+    })
 }
 
 #[test]

@@ -12,7 +12,7 @@ use super::{
     ClientError,
     files::FromFiles,
     pem::{self, FileError},
-    trust::{CaNotForServers, ServerTrust},
+    trust::{CaExpiries, CaNotForServers, ExpiredCa, ServerTrust},
     url::Endpoint,
     verifier::{AnyCertificate, ServerVerifier},
 };
@@ -144,8 +144,9 @@ fn server_verifier(
         (Verification::CaOnly, None) => return Ok(None),
     };
 
-    let servers =
-        ServerTrust::new(roots).map_err(|e| config_error("tls.ca", format!("cannot verify servers: {e}")))?;
+    let listed = files.ca.as_deref().map(pem::certificates).transpose().map_err(file_error("tls.ca"))?;
+    let servers = ServerTrust::new(roots, CaExpiries::new(&listed.unwrap_or_default()))
+        .map_err(|e| config_error("tls.ca", format!("cannot verify servers: {e}")))?;
     Ok(Some(Arc::new(ServerVerifier(Arc::new(servers)))))
 }
 
@@ -235,6 +236,7 @@ fn explain_certificate(reason: &CertificateError, host: &str) -> String {
         CertificateError::Other(OtherError(why)) if why.is::<CaNotForServers>() => {
             format!("wrong usage: {why}")
         }
+        CertificateError::Other(OtherError(why)) if why.is::<ExpiredCa>() => format!("expired: {why}"),
         other => format!("the server's certificate is refused: {other}"),
     }
 }

@@ -4,7 +4,7 @@
 //! of `openssl req -x509`), and those with `anyExtendedKeyUsage`. This module accepts both.
 //!
 //! webpki still checks everything else: signatures, the chain, validity periods, name constraints and
-//! revocation.
+//! revocation. It ignores the expiry of the trusted CAs themselves, which [`CaExpiries`] checks as Go does.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,6 +23,7 @@ use webpki::{
     RequiredEkuNotFoundContext, RevocationCheckDepth, RevocationOptionsBuilder, UnknownStatusPolicy,
 };
 use x509_parser::extensions::ParsedExtension;
+use x509_parser::time::ASN1Time;
 
 use super::pem;
 use super::verifier::ServerCheck;
@@ -176,6 +177,67 @@ pub fn verify(
     path.map(drop).map_err(to_rustls_error)
 }
 
+/// A certificate is valid only by a trusted CA that has expired.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the CA {subject}, which signed the certificate, has expired ({not_after}); renew it with \
+     `cli cluster renew` or `cli pki gencert -renewca`, and replace the CA file"
+)]
+pub(super) struct ExpiredCa {
+    subject: String,
+    not_after: ASN1Time,
+}
+
+#[derive(Debug, Clone)]
+struct TrustedCa {
+    certificate: CertificateDer<'static>,
+    subject: String,
+    not_after: ASN1Time,
+}
+
+/// The expiry times of the CAs in a CA file.
+#[derive(Debug, Clone, Default)]
+pub struct CaExpiries(Arc<[TrustedCa]>);
+
+impl CaExpiries {
+    /// Reads the expiry times of these CAs.
+    pub fn new(authorities: &[CertificateDer<'static>]) -> CaExpiries {
+        let parse = |certificate: &CertificateDer<'static>| {
+            let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+            let (subject, not_after) = (parsed.subject().to_string(), parsed.validity().not_after);
+            Some(TrustedCa { certificate: certificate.clone(), subject, not_after })
+        };
+        CaExpiries(authorities.iter().filter_map(parse).collect())
+    }
+
+    /// Checks that a certificate does not depend on an expired CA. This verifies nothing else.
+    ///
+    /// # Errors
+    /// Returns a certificate error that names the CA and the fix.
+    pub fn check(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let has_expired = |ca: &TrustedCa| ca.not_after.timestamp() < now.as_secs().cast_signed();
+        let has_signed = |ca: &TrustedCa| {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates([ca.certificate.clone()]);
+            let purposes = [CertificateRole::Client, CertificateRole::Server];
+            verify(certificate, intermediates, &roots, &[], now, &purposes).is_ok()
+        };
+
+        let Some(expired) = self.0.iter().find(|ca| has_expired(ca) && has_signed(ca)) else { return Ok(()) };
+        // The file may also have the renewed certificate of that CA.
+        if self.0.iter().any(|ca| !has_expired(ca) && has_signed(ca)) {
+            return Ok(());
+        }
+        let why = ExpiredCa { subject: expired.subject.clone(), not_after: expired.not_after };
+        Err(CertificateError::Other(OtherError(Arc::new(why))).into())
+    }
+}
+
 /// Converts a webpki error into the rustls error, which determines the alert that the peer receives.
 fn to_rustls_error(error: webpki::Error) -> Error {
     use webpki::Error as E;
@@ -246,17 +308,21 @@ impl CaNotForServers {
 #[derive(Debug)]
 pub(super) struct ServerTrust {
     roots: Arc<RootCertStore>,
+    expiries: CaExpiries,
     strict: Arc<WebPkiServerVerifier>,
     has_warned: AtomicBool,
 }
 
 impl ServerTrust {
     /// Creates a verifier that accepts certificates that chain to one of `roots`.
-    pub(super) fn new(roots: RootCertStore) -> Result<ServerTrust, rustls::client::VerifierBuilderError> {
+    pub(super) fn new(
+        roots: RootCertStore,
+        expiries: CaExpiries,
+    ) -> Result<ServerTrust, rustls::client::VerifierBuilderError> {
         let roots = Arc::new(roots);
         let strict =
             WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), pem::provider()).build()?;
-        Ok(ServerTrust { roots, strict, has_warned: AtomicBool::new(false) })
+        Ok(ServerTrust { roots, expiries, strict, has_warned: AtomicBool::new(false) })
     }
 }
 
@@ -268,6 +334,7 @@ impl ServerCheck for ServerTrust {
         name: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<(), Error> {
+        self.expiries.check(certificate, intermediates, now)?;
         let verified = self.strict.verify_server_cert(certificate, intermediates, name, &[], now).map(drop);
         let Err(refusal) = &verified else { return verified };
         let verify = || verify(certificate, intermediates, &self.roots, &[], now, &[CertificateRole::Server]);

@@ -699,3 +699,39 @@ async fn a_client_gets_the_group_that_it_prefers_without_a_second_hello() {
         assert_eq!(session.negotiated_key_exchange_group().unwrap().name(), preferred);
     }
 }
+
+#[test]
+fn an_expired_ca_is_not_trusted_until_it_is_renewed() {
+    let key = KeyPair::generate().unwrap();
+    let ca_until = |year| {
+        let mut params = CertificateParams::new(Vec::new()).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.not_after = rcgen::date_time_ymd(year, 1, 1);
+        CertifiedIssuer::self_signed(params, KeyPair::from_pem(&key.serialize_pem()).unwrap()).unwrap()
+    };
+    let (expired, renewed) = (ca_until(2020), ca_until(3000));
+    let (dir, other) = authority(&[]);
+    let leaf_key = KeyPair::generate().unwrap();
+    let leaf = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap().signed_by(&leaf_key, &expired);
+    fs::write(dir.path().join("leaf.pem"), leaf.unwrap().pem()).unwrap();
+    fs::write(dir.path().join("leaf-key.pem"), leaf_key.serialize_pem()).unwrap();
+    let trusting = |name: &str, authorities: [&Ca; 2]| {
+        let file = dir.path().join(name);
+        fs::write(&file, authorities.map(Ca::pem).concat()).unwrap();
+        Tls { trusted_ca: Some(file), ..tls(dir.path(), "leaf", true) }
+    };
+    let (old, new) = (trusting("old.pem", [&expired, &other]), trusting("new.pem", [&expired, &renewed]));
+
+    for is_peer in [false, true] {
+        let connect = |client: &Tls, server: &Tls| {
+            let server = server_config(server, is_peer, &[]).unwrap().unwrap();
+            handshake(&client_config(client).unwrap().unwrap(), &server, "127.0.0.1")
+        };
+        connect(&new, &new).unwrap();
+        let (_, by_server) = connect(&new, &old).unwrap_err();
+        let (by_client, _) = connect(&old, &new).unwrap_err();
+        for why in [by_server, by_client] {
+            assert!(why.contains("which signed the certificate, has expired"), "{why}");
+        }
+    }
+}

@@ -30,7 +30,7 @@ use super::revoked::RevocationList;
 use super::{common_name, server_name, version_1};
 use crate::client::pem::{self, FileError, algorithms};
 use crate::client::trust::{
-    self, CertificateRole, FOR_ALL, MARKED_CA, is_marked_ca, lacks_purpose, weakness,
+    self, CaExpiries, CertificateRole, FOR_ALL, MARKED_CA, is_marked_ca, lacks_purpose, weakness,
 };
 use crate::client::{FromFiles, ServerCheck};
 use crate::config::Tls;
@@ -69,6 +69,7 @@ struct Verifiers {
     version: usize,
     /// The certificates in the CA file, unmodified.
     listed: Arc<Vec<CertificateDer<'static>>>,
+    expiries: CaExpiries,
     roots: Arc<RootCertStore>,
     crls: Arc<Vec<CertRevocationList<'static>>>,
     clients: Arc<dyn ClientCertVerifier>,
@@ -94,9 +95,11 @@ impl Verifiers {
             lists.iter().map(|list| OwnedCertRevocationList::from_der(list).map(Into::into)).collect();
         let parsed = parsed
             .map_err(|error| FileError::new(revoked.unwrap_or(ca), format!("not a usable CRL: {error}")))?;
+        let listed = pem::certificates(ca)?;
         Ok(Verifiers {
             version,
-            listed: Arc::new(pem::certificates(ca)?),
+            expiries: CaExpiries::new(&listed),
+            listed: Arc::new(listed),
             roots,
             crls: Arc::new(parsed),
             clients: clients.build().map_err(unusable)?,
@@ -261,6 +264,7 @@ impl Trust {
                  reissue it with the extended key usage clientAuth",
             ));
         }
+        trusted.expiries.check(certificate, intermediates, now)?;
         let verified = trusted.clients.verify_client_cert(certificate, intermediates, now);
         let Err(refusal) = &verified else { return verified };
         let verify = |purposes: &[CertificateRole]| trusted.verify(certificate, intermediates, now, purposes);
@@ -344,6 +348,7 @@ impl ServerCheck for Trust {
     ) -> Result<(), Error> {
         self.check_allowed(certificate)?;
         let trusted = self.verifiers.current();
+        trusted.expiries.check(certificate, intermediates, now)?;
         let verified =
             trusted.servers.verify_server_cert(certificate, intermediates, name, &[], now).map(drop);
         let Err(refusal) = &verified else { return verified };

@@ -160,7 +160,6 @@ pub(super) fn evaluate(
     let mut problems = Problems::default();
     for (certificate, users) in &certificates {
         let Some(line) = line(certificate, users) else { continue };
-        // Weft itself keeps trusting an expired CA, but other clients do not.
         if certificate.status == Status::Expired {
             problems.add_failure(Code::Certificate, users, line);
         } else {

@@ -40,6 +40,9 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
         &replaced.map(|target| (&target.host, &target.machine)).collect::<Vec<_>>(),
     ));
     findings.extend(to_upgrade.iter().filter_map(|target| access::undecided_member(&layout, target)));
+    findings.extend(
+        to_upgrade.iter().filter_map(|target| access::expired_ca(&target.host.name, &target.machine)),
+    );
     if !to_upgrade.is_empty() {
         findings.extend(cluster_checks::members(&layout, |entry| {
             to_upgrade.iter().any(|target| target.id == entry.id)

@@ -2,6 +2,11 @@
 
 use cli_common::exit::Exit::{Success, Unchanged};
 use cli_protocol::cluster::files;
+use pki::{
+    cluster::{ClusterSpec, EXPIRY, make_ca_called},
+    key::{Curve, KeySpec},
+};
+use time::OffsetDateTime;
 
 use super::{Simulation, regressions::cluster, world::Release};
 
@@ -20,6 +25,23 @@ fn upgrade_refuses_a_member_that_is_open_only_because_of_its_data() {
         sim.world().write(1, files::STORE_ENV, &format!("{settings}{choice}\n"));
         sim.expect(0, "upgrade", Success, "the new binaries run on 3 hosts");
     }
+}
+
+#[test]
+fn upgrade_refuses_a_host_that_trusts_an_expired_ca() {
+    let mut sim = Simulation::new(0, 3);
+    sim.create_legacy_cluster(3);
+    // The clocks of the simulated hosts show the epoch.
+    let spec = ClusterSpec { hosts: Vec::new(), key: KeySpec::Ecdsa(Curve::P256), expiry: EXPIRY };
+    let (expired, _) =
+        make_ca_called("old", &spec, OffsetDateTime::UNIX_EPOCH - EXPIRY - EXPIRY / 2).unwrap();
+    let [path, _] = files::certificate("ca");
+    let trusted = sim.world().machines[1].file(&path).to_owned();
+
+    sim.world().write(1, &path, &format!("{trusted}{}", expired.cert_pem));
+    sim.expect(0, "upgrade --ignore rights", Unchanged, "its CA has expired");
+    sim.world().write(1, &path, &trusted);
+    sim.expect(0, "upgrade", Success, "the new binaries run on 3 hosts");
 }
 
 #[test]

@@ -3,9 +3,10 @@
 use cli_common::hosts::NETWORK_PREFIX;
 use cli_protocol::cluster::files;
 use cli_ssh::finding::Finding;
+use pki::inspect::Certificate;
 use weft_common::flags::parse_bool;
 
-use super::{layout::Layout, target::Target};
+use super::{inspected::InspectedHost, layout::Layout, target::Target};
 
 pub(super) const REQUIRE_CERTIFICATES: &str = "ETCD_CLIENT_CERT_AUTH";
 const WAIVE_CERTIFICATES: &str = "ETCD_ALLOW_CLIENTS_WITHOUT_CERT";
@@ -27,6 +28,19 @@ pub(crate) fn undecided_member(layout: &Layout, Target { host, machine, .. }: &T
         files::STORE_ENV
     );
     Some(Finding::fatal("rights", &host.name, text))
+}
+
+/// Reports an expired CA on a host. Earlier releases kept trusting it, so the upgrade would cut off everybody
+/// with its certificates.
+pub(crate) fn expired_ca(host: &str, machine: &InspectedHost) -> Option<Finding> {
+    let all = machine.certificates("ca");
+    let is_renewed = |old: &Certificate| all.iter().any(|ca| ca.days_left >= 0 && old.signed_by(ca));
+    let expired = all.iter().find(|ca| ca.days_left < 0 && !is_renewed(ca))?;
+    let text = format!(
+        "its CA has expired ({}), and this release trusts no expired CA. Run `cli cluster renew` first",
+        expired.not_after
+    );
+    Some(Finding::fatal("rights", host, text))
 }
 
 /// Returns whether this is a worker host without a worker certificate.

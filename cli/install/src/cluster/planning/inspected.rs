@@ -44,8 +44,14 @@ impl InspectedHost {
 
     /// Returns the number of days until the machine's certificate of this name expires.
     pub(crate) fn days_until_expiry(&self, name: &str) -> Option<i64> {
-        let now = OffsetDateTime::from_unix_timestamp(self.facts.unix_ms / 1000).ok()?;
-        Some(certificate(self.file(&files::certificate(name)[0])?, now)?.days_left)
+        Some(self.certificates(name).first()?.days_left)
+    }
+
+    /// Returns the certificates in the file of this name, as of the host's clock.
+    pub(crate) fn certificates(&self, name: &str) -> Vec<inspect::Certificate> {
+        let now = OffsetDateTime::from_unix_timestamp(self.facts.unix_ms / 1000).ok();
+        let pem = self.file(&files::certificate(name)[0]);
+        pem.zip(now).map_or_default(|(pem, now)| certificates(pem, now))
     }
 
     pub(crate) fn file(&self, path: &str) -> Option<&str> {
@@ -91,10 +97,6 @@ impl InspectedHost {
 }
 
 /// Parses the first certificate in `pem`.
-fn certificate(pem: &str, now: OffsetDateTime) -> Option<inspect::Certificate> {
-    certificates(pem, now).into_iter().next()
-}
-
 pub(crate) fn certificates(pem: &str, now: OffsetDateTime) -> Vec<inspect::Certificate> {
     let items = inspect::parse("", pem.as_bytes(), now).unwrap_or_default();
     let certificate = |item| match item {
