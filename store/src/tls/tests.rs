@@ -735,3 +735,29 @@ fn an_expired_ca_is_not_trusted_until_it_is_renewed() {
         }
     }
 }
+
+/// Certificates are public, so anybody can present another client's without having its key.
+#[tokio::test]
+async fn an_optional_certificate_counts_only_with_a_valid_handshake_signature() {
+    let dir = files(&[("both", BOTH), ("other", BOTH)]);
+    let settings = Tls { implied_auth: ImpliedAuth::Waived, ..tls(dir.path(), "both", false) };
+    let server = server_config(&settings, false, &[]).unwrap().unwrap();
+    let chain = pem::certificates(&dir.path().join("both.pem")).unwrap();
+
+    for disabled_versions in [(true, false), (false, true)] {
+        for (key_file, is_forged) in [("both-key.pem", false), ("other-key.pem", true)] {
+            let key = pem::private_key(&dir.path().join(key_file)).unwrap();
+            let key = pem::provider().key_provider.load_private_key(key).unwrap();
+            let presented = rustls::sign::CertifiedKey::new(chain.clone(), key);
+            let client = client_config(&Tls { disabled_versions, ..tls(dir.path(), "both", false) });
+            let mut client = Arc::unwrap_or_clone(client.unwrap().unwrap());
+            client.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(presented));
+
+            let client = Arc::new(client);
+            let (result, notes) =
+                clients::with_notes(async { handshake(&client, &server, "127.0.0.1") }).await;
+            result.unwrap();
+            assert_eq!(notes.is_tolerated, is_forged, "{disabled_versions:?}");
+        }
+    }
+}
