@@ -10,6 +10,8 @@
 //! | `weft://host/ID` | a host that runs a store member |
 //! | `weft://node/ID?address=192.0.2.7&address=...` | a worker host, whose store access is limited to what overlayd needs |
 //!
+//! A worker host's URI ends with `prefix=/PATH` if its network's keys are not under flannel's default prefix.
+//!
 //! A worker host's addresses are not separate IP SANs, because those would make the certificate valid for a
 //! store member at these addresses.
 
@@ -99,29 +101,54 @@ pub struct HostIdentity {
     pub is_node: bool,
     /// The addresses that a worker host may advertise in its subnet lease. The list is empty for other hosts.
     pub addresses: Vec<IpAddr>,
+    /// The prefix of the keys of a worker host's network, unless that is the default one. It must pass
+    /// [`is_network_prefix`].
+    pub prefix: Option<String>,
+}
+
+/// Returns whether a worker certificate can name this prefix: an absolute path without `.`, `..` or a
+/// trailing slash, whose characters need no escaping in a URI.
+pub fn is_network_prefix(prefix: &str) -> bool {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "._-".contains(letter);
+    let is_name = |name: &str| !["", ".", ".."].contains(&name) && name.chars().all(is_plain);
+    prefix.strip_prefix('/').is_some_and(|path| path.split('/').all(is_name))
 }
 
 impl HostIdentity {
+    /// Returns the identity of a host whose permissions are not restricted.
+    pub fn unrestricted(id: HostId) -> HostIdentity {
+        HostIdentity { id, is_node: false, addresses: Vec::new(), prefix: None }
+    }
+
     /// Returns the URI SAN that encodes this identity.
     pub fn uri(&self) -> String {
         if !self.is_node {
             return format!("{SCHEME}host/{}", self.id);
         }
         let addresses = self.addresses.iter().map(|address| format!("address={address}"));
-        let query = addresses.collect::<Vec<_>>().join("&");
+        let prefix = self.prefix.iter().map(|prefix| format!("prefix={prefix}"));
+        let query = addresses.chain(prefix).collect::<Vec<_>>().join("&");
         format!("{SCHEME}node/{}{}{query}", self.id, if query.is_empty() { "" } else { "?" })
     }
 
     /// Parses the part of the URI after `weft://`.
     fn parse(text: &str) -> Option<HostIdentity> {
         if let Some(id) = text.strip_prefix("host/") {
-            return Some(HostIdentity { id: id.parse().ok()?, is_node: false, addresses: Vec::new() });
+            return Some(HostIdentity::unrestricted(id.parse().ok()?));
         }
         let text = text.strip_prefix("node/")?;
         let (id, query) = text.split_once('?').unwrap_or((text, ""));
-        let addresses = query.split_terminator('&').map(|pair| pair.strip_prefix("address=")?.parse().ok());
-        let addresses = addresses.collect::<Option<_>>()?;
-        Some(HostIdentity { id: id.parse().ok()?, is_node: true, addresses })
+        let mut identity = HostIdentity { is_node: true, ..HostIdentity::unrestricted(id.parse().ok()?) };
+        for pair in query.split_terminator('&') {
+            match pair.split_once('=')? {
+                ("address", address) => identity.addresses.push(address.parse().ok()?),
+                ("prefix", prefix) if identity.prefix.is_none() && is_network_prefix(prefix) => {
+                    identity.prefix = Some(prefix.to_owned());
+                }
+                _ => return None,
+            }
+        }
+        Some(identity)
     }
 }
 
@@ -290,15 +317,16 @@ mod tests {
     fn a_certificate_is_revoked_by_its_host_and_by_its_key() {
         let [key, other] = [(); 2].map(|()| PrivateKey::generate(KEY).unwrap());
         let addresses = ["10.0.0.7", "fd00::7"].map(|address| address.parse().unwrap()).into();
-        let worker = HostIdentity { id: ID, is_node: true, addresses };
+        let worker = HostIdentity { id: ID, is_node: true, addresses, prefix: None };
         assert_eq!(worker.uri(), format!("weft://node/{}?address=10.0.0.7&address=fd00::7", "ab".repeat(16)));
-        let member = HostIdentity { id: ID, is_node: false, addresses: Vec::new() };
+        let member = HostIdentity::unrestricted(ID);
+        let with_prefix = HostIdentity { prefix: Some("/atomic.io/network".to_owned()), ..worker.clone() };
         let without_addresses = HostIdentity { is_node: true, ..member.clone() };
 
         let unnamed = issued(&key, None, &["spiffe://cluster/web1"]).unwrap();
         assert_eq!(unnamed.revocations().collect::<Vec<_>>(), [Revocation::Key(unnamed.key)]);
         assert_ne!(issued(&other, None, &[]).unwrap().key, unnamed.key);
-        for host in [worker, member, without_addresses] {
+        for host in [worker, member, without_addresses, with_prefix] {
             let named = issued(&key, Some(&host), &[]).unwrap();
             let revocations: Vec<_> = named.revocations().collect();
             assert_eq!(revocations, [Revocation::Key(unnamed.key), Revocation::Host(ID)]);
@@ -309,9 +337,9 @@ mod tests {
     #[test]
     fn an_identity_that_is_not_understood_is_an_error() {
         let key = PrivateKey::generate(KEY).unwrap();
-        for uri in
-            [format!("weft://guest/{ID}"), format!("weft://node/{ID}?prefix=/x"), "weft://node/1".into()]
-        {
+        let queries = ["role=x", "prefix=", "prefix=/", "prefix=x", "prefix=/x/..", "prefix=/x&prefix=/y"];
+        let of_workers = queries.map(|query| format!("weft://node/{ID}?{query}"));
+        for uri in [format!("weft://guest/{ID}"), "weft://node/1".into()].into_iter().chain(of_workers) {
             assert_eq!(issued(&key, None, &[&uri]), Err(IdentityError::Uri(uri)));
         }
         let both = [format!("weft://host/{ID}"), format!("weft://node/{ID}")];

@@ -22,7 +22,8 @@ pub struct Revocations {
     /// Whether all clients and peers must present a certificate. If not, a revoked client can connect without
     /// one.
     pub demands_certificates: bool,
-    /// Whether a host with a worker certificate can write its own v2 keys. Members of 0.8.0 refuse that.
+    /// Whether a host with a worker certificate can write its own v2 keys, and can have its own prefix.
+    /// Members of 0.8.0 refuse both.
     #[serde(default)]
     pub accepts_v2_workers: bool,
 }

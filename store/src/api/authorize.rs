@@ -13,7 +13,7 @@ use hyper::http::request::Parts;
 use super::context::ApiContext;
 use super::grpc_status::{GrpcCode, GrpcStatus};
 use super::identity::{ClientCertificate, Credentials, V2Client};
-use crate::api::worker_access::{self, WorkerHost, WorkerRefusal};
+use crate::api::worker_access::{WorkerHost, WorkerRefusal};
 use crate::auth::access::{AccessLevel, Api, AuthEnabled, AuthRequirement, RouteAccess};
 use crate::auth::{UserRefusal, Users};
 use crate::consensus::replica::ProposalMemory;
@@ -318,6 +318,10 @@ fn has_no_keys(tree: &Tree) -> bool {
     keys.is_ok_and(|keys| keys.listing().node.children().is_some_and(Children::is_empty))
 }
 
+fn worker_host(from: SocketAddr, parts: &Parts) -> Option<WorkerHost<'_>> {
+    Some(WorkerHost { host: ClientCertificate::from_request(parts)?.worker_host()?, from: from.ip() })
+}
+
 /// Applies the restrictions of a worker certificate to an HTTP request, if the client has one. `key` is the
 /// path after the route's prefix. A write of a v2 key must also pass [`restrict_v2_write`] once it is parsed.
 ///
@@ -327,18 +331,17 @@ pub(super) fn check_worker_route(
     route: &RouteAccess,
     is_read: bool,
     key: &str,
+    from: SocketAddr,
     parts: &Parts,
 ) -> Result<(), WorkerRefusal> {
-    if ClientCertificate::from_request(parts).is_none_or(|certificate| certificate.worker_host().is_none()) {
-        return Ok(());
-    }
+    let Some(worker) = worker_host(from, parts) else { return Ok(()) };
     if !route.is_for_workers {
         return Err(WorkerRefusal::Request);
     }
 
     match (route.read == AccessLevel::KeyUser, is_read) {
-        (true, true) => worker_access::check_v2_read(key),
-        (true, false) => worker_access::check_v2_read(key).map_err(|_| WorkerRefusal::Write),
+        (true, true) => worker.check_v2_read(key),
+        (true, false) => worker.check_v2_read(key).map_err(|_| WorkerRefusal::Write),
         (false, true) => Ok(()),
         (false, false) => Err(WorkerRefusal::Request),
     }
@@ -355,15 +358,12 @@ pub(super) async fn restrict_v2_write(
     parts: &Parts,
     op: &mut TreeOp,
 ) -> Result<(), ConfirmError> {
-    let Some(host) = ClientCertificate::from_request(parts).and_then(|certificate| certificate.worker_host())
-    else {
-        return Ok(());
-    };
+    let Some(worker) = worker_host(from, parts) else { return Ok(()) };
 
     // Boxed, so that the futures of other clients' writes stay small.
     Box::pin(api.linearize()).await.map_err(ConfirmError::Failed)?;
     let machine = api.handle.shared().machine.read();
-    let restricted = WorkerHost { host, from: from.ip() }.restrict_v2(op, &machine.tree, &machine.keyspace);
+    let restricted = worker.restrict_v2(op, &machine.tree, &machine.keyspace);
     drop(machine);
     restricted.map_err(|refusal| ConfirmError::Denied(worker_refusal(api, from, refusal)))
 }

@@ -108,7 +108,7 @@ async fn dispatch(
 
     let subpath = &path[matched_route.path.len()..];
     let is_read = matches!(parts.method, Method::GET | Method::HEAD);
-    if let Err(refusal) = authorize::check_worker_route(matched_route, is_read, subpath, parts) {
+    if let Err(refusal) = authorize::check_worker_route(matched_route, is_read, subpath, from, parts) {
         discard(body).await;
         return message(StatusCode::FORBIDDEN, &authorize::worker_refusal(api, from, refusal).message);
     }

@@ -1,8 +1,9 @@
 //! Restricts the keys and v3 leases that a worker host (a host that runs no store member) may use with its
 //! worker certificate. With authentication enabled, the host's user needs the permissions too.
 //!
-//! In both APIs, a worker host may read below [`NETWORK`] and `/weft`. It may write only these keys below
-//! [`NETWORK`], in the API that holds the network. DNS records are always v3 keys.
+//! Its network's prefix is the one in its certificate, or else [`NETWORK`]. In both APIs, a worker host may
+//! read below that prefix and `/weft`. It may write only these keys below the prefix, in the API that holds
+//! the network. DNS records are always v3 keys.
 //!
 //! | key | a worker host may |
 //! |---|---|
@@ -30,12 +31,13 @@ use etcd_proto::mvccpb::KeyValue;
 use pki::identity::HostIdentity;
 use serde_json::{Map, Value};
 
+use self::subnets::Keys;
 pub use self::subnets::Subnets;
 use crate::keyspace::NETWORK;
 use crate::keyspace::v2::path;
 
-/// The directories that a worker host may read. `/weft` holds the list of hosts.
-const READABLE: [&str; 2] = [NETWORK, "/weft"];
+/// The directory with the list of hosts.
+const CLUSTER: &str = "/weft";
 /// The key that etcd's clients read to see whether a member answers.
 const HEALTH: &[u8] = b"health";
 
@@ -46,7 +48,7 @@ const HEALTH: &[u8] = b"health";
 pub enum WorkerRefusal {
     #[error("a node's certificate may only do what overlayd needs: use admin.pem, on a host with a member")]
     Request,
-    #[error("a node's certificate may only read below /coreos.com/network/ and /weft/")]
+    #[error("a node's certificate may only read below its network's prefix and /weft/")]
     Read,
     #[error(
         "a node's certificate may only write the subnet, the reports and the DNS records of its own host"
@@ -98,8 +100,8 @@ enum WorkerKey<'a> {
 }
 
 impl<'a> WorkerKey<'a> {
-    fn parse(key: &'a [u8]) -> Option<WorkerKey<'a>> {
-        let relative = std::str::from_utf8(key).ok()?.strip_prefix(NETWORK)?.strip_prefix('/')?;
+    fn parse(network: &str, key: &'a [u8]) -> Option<WorkerKey<'a>> {
+        let relative = std::str::from_utf8(key).ok()?.strip_prefix(network)?.strip_prefix('/')?;
         let segments: Vec<&str> = relative.splitn(5, '/').collect();
         if segments.contains(&"") {
             return None;
@@ -126,37 +128,43 @@ pub fn is_health_check(key: &[u8], range_end: &[u8]) -> bool {
     key == HEALTH && range_end.is_empty()
 }
 
-/// Checks a read or a watch of v3 keys.
-///
-/// # Errors
-/// Returns [`WorkerRefusal::Read`].
-pub fn check_read(key: &[u8], range_end: &[u8]) -> Result<(), WorkerRefusal> {
-    let is_below = |dir: &str| {
-        let starts = |key: &[u8]| key.strip_prefix(dir.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"));
-        // `0` is the byte after `/`.
-        let is_end = range_end.strip_prefix(dir.as_bytes()).is_some_and(|rest| rest == b"0");
-        starts(key) && (range_end.is_empty() || starts(range_end) || is_end)
-    };
-
-    if is_health_check(key, range_end) || READABLE.into_iter().any(is_below) {
-        Ok(())
-    } else {
-        Err(WorkerRefusal::Read)
+impl<'a> WorkerHost<'a> {
+    /// Returns the prefix of the keys of this host's network.
+    pub fn network(self) -> &'a str {
+        self.host.prefix.as_deref().unwrap_or(NETWORK)
     }
-}
 
-/// Checks a read or a watch of a v2 key, with all that is below it.
-///
-/// # Errors
-/// Returns [`WorkerRefusal::Read`].
-pub fn check_v2_read(key: &str) -> Result<(), WorkerRefusal> {
-    let key = path::clean(key);
-    let is_in =
-        |dir: &str| key.strip_prefix(dir).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
-    if READABLE.into_iter().any(is_in) { Ok(()) } else { Err(WorkerRefusal::Read) }
-}
+    /// Checks a read or a watch of v3 keys.
+    ///
+    /// # Errors
+    /// Returns [`WorkerRefusal::Read`].
+    pub fn check_read(self, key: &[u8], range_end: &[u8]) -> Result<(), WorkerRefusal> {
+        let is_below = |dir: &str| {
+            let starts =
+                |key: &[u8]| key.strip_prefix(dir.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"));
+            // `0` is the byte after `/`.
+            let is_end = range_end.strip_prefix(dir.as_bytes()).is_some_and(|rest| rest == b"0");
+            starts(key) && (range_end.is_empty() || starts(range_end) || is_end)
+        };
 
-impl WorkerHost<'_> {
+        if is_health_check(key, range_end) || [self.network(), CLUSTER].into_iter().any(is_below) {
+            Ok(())
+        } else {
+            Err(WorkerRefusal::Read)
+        }
+    }
+
+    /// Checks a read or a watch of a v2 key, with all that is below it.
+    ///
+    /// # Errors
+    /// Returns [`WorkerRefusal::Read`].
+    pub fn check_v2_read(self, key: &str) -> Result<(), WorkerRefusal> {
+        let key = path::clean(key);
+        let is_in =
+            |dir: &str| key.strip_prefix(dir).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+        if [self.network(), CLUSTER].into_iter().any(is_in) { Ok(()) } else { Err(WorkerRefusal::Read) }
+    }
+
     /// Builds the ID of a new v3 lease for this host from a random number.
     pub fn lease_id(self, random: u32) -> i64 {
         (self.lease_prefix() << 32) | i64::from(random)
@@ -187,15 +195,15 @@ impl WorkerHost<'_> {
     /// Returns [`WorkerRefusal`].
     pub fn restrict_txn(self, txn: &mut TxnRequest, subnets: Subnets<'_>) -> Result<(), WorkerRefusal> {
         let TxnRequest { compare, success, failure } = txn;
-        compare.iter().try_for_each(|compare| check_read(&compare.key, &compare.range_end))?;
+        compare.iter().try_for_each(|compare| self.check_read(&compare.key, &compare.range_end))?;
 
         for op in failure.iter() {
             let Some(TxnOp::RequestRange(range)) = &op.request else { return Err(WorkerRefusal::Write) };
-            check_read(&range.key, &range.range_end)?;
+            self.check_read(&range.key, &range.range_end)?;
         }
 
         success.iter().try_for_each(|op| match &op.request {
-            Some(TxnOp::RequestRange(range)) => check_read(&range.key, &range.range_end),
+            Some(TxnOp::RequestRange(range)) => self.check_read(&range.key, &range.range_end),
             Some(TxnOp::RequestPut(put)) => self.check_put(put, compare, subnets),
             Some(TxnOp::RequestDeleteRange(delete)) => self.check_delete(delete, compare, subnets),
             Some(TxnOp::RequestTxn(_)) | None => Err(WorkerRefusal::Write),
@@ -213,7 +221,7 @@ impl WorkerHost<'_> {
             return Err(WorkerRefusal::Write);
         }
 
-        match WorkerKey::parse(&put.key).ok_or(WorkerRefusal::Write)? {
+        match WorkerKey::parse(self.network(), &put.key).ok_or(WorkerRefusal::Write)? {
             WorkerKey::Subnet(name) => {
                 self.check_subnet(name, compares, subnets)?;
                 self.check_subnet_value(&put.value, subnets)?;
@@ -274,7 +282,7 @@ impl WorkerHost<'_> {
         let dir = key.strip_suffix(b"/").filter(|dir| range_end.strip_suffix(b"0") == Some(*dir));
         let target = if range_end.is_empty() { Some(&key[..]) } else { dir };
 
-        match target.and_then(WorkerKey::parse) {
+        match target.and_then(|key| WorkerKey::parse(self.network(), key)) {
             Some(WorkerKey::Subnet(name)) if range_end.is_empty() => {
                 self.check_subnet(name, compares, subnets)
             }
@@ -310,11 +318,11 @@ impl WorkerHost<'_> {
         subnets: Subnets<'_>,
     ) -> Result<(), WorkerRefusal> {
         // In a network with v2 keys, a v3 subnet could make the other hosts switch to the v3 API.
-        if matches!(subnets, Subnets::V2(_)) {
+        if matches!(subnets.keys, Keys::V2(_)) {
             return Err(WorkerRefusal::Write);
         }
 
-        let key = Bytes::from(format!("{NETWORK}/subnets/{name}"));
+        let key = Bytes::from(format!("{}/subnets/{name}", self.network()));
         let found =
             compares.iter_mut().find_map(|compare| Some((expected_revision(compare, &key)?, compare)));
         let (expected, compare) = found.ok_or(WorkerRefusal::Write)?;

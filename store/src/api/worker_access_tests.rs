@@ -17,6 +17,7 @@ fn host(number: u8) -> HostIdentity {
         id: HostId::from_bytes([number; 16]),
         is_node: true,
         addresses: vec![[10, 0, 0, number].into()],
+        prefix: None,
     }
 }
 
@@ -68,17 +69,23 @@ fn apply(keyspace: &mut Keyspace, txn: TxnRequest) -> bool {
     matches!(response, V3Response::Kv(response) if response.has_succeeded())
 }
 
+fn v3_subnets(keyspace: &Keyspace) -> Subnets<'_> {
+    Subnets { network: NETWORK, keys: Keys::V3(keyspace) }
+}
+
 fn submit(
     worker: WorkerHost<'_>,
     keyspace: &mut Keyspace,
     mut txn: TxnRequest,
 ) -> Result<bool, WorkerRefusal> {
-    worker.restrict_txn(&mut txn, Subnets::V3(keyspace))?;
+    worker.restrict_txn(&mut txn, v3_subnets(keyspace))?;
     Ok(apply(keyspace, txn))
 }
 
 #[test]
 fn worker_host_reads_only_the_network_and_the_host_list() {
+    let host = host(1);
+    let worker = connecting_from(&host, 1);
     for (key, end, is_allowed) in [
         ("/coreos.com/network/config", "", true),
         ("/coreos.com/network/", "/coreos.com/network0", true),
@@ -94,7 +101,7 @@ fn worker_host_reads_only_the_network_and_the_host_list() {
         ("/registry/secrets/a", "", false),
         ("", "\0", false),
     ] {
-        assert_eq!(check_read(key.as_bytes(), end.as_bytes()).is_ok(), is_allowed, "{key} {end}");
+        assert_eq!(worker.check_read(key.as_bytes(), end.as_bytes()).is_ok(), is_allowed, "{key} {end}");
     }
     for (key, is_allowed) in [
         ("/coreos.com/network", true),
@@ -104,7 +111,7 @@ fn worker_host_reads_only_the_network_and_the_host_list() {
         ("/coreos.com", false),
         ("", false),
     ] {
-        assert_eq!(check_v2_read(key).is_ok(), is_allowed, "{key}");
+        assert_eq!(worker.check_v2_read(key).is_ok(), is_allowed, "{key}");
     }
 }
 
@@ -181,7 +188,7 @@ fn comparing_a_future_revision_cannot_take_over_a_subnet() {
     let (mut keyspace, [own_lease, other_lease]) = keyspace();
     let subnet = "subnets/172.17.2.0-24";
     let mut early = when(subnet, keyspace.revision() + 1, put(subnet, OWN_VALUE, own_lease));
-    connecting_from(&host(1), 1).restrict_txn(&mut early, Subnets::V3(&keyspace)).unwrap();
+    connecting_from(&host(1), 1).restrict_txn(&mut early, v3_subnets(&keyspace)).unwrap();
     assert!(apply(&mut keyspace, always(put(subnet, OTHER_HOST_VALUE, other_lease))));
     assert!(!apply(&mut keyspace, early));
 }

@@ -261,7 +261,7 @@ impl Authority {
         id: HostId,
         request: &str,
     ) -> Result<String> {
-        let identity = HostIdentity { id, is_node: false, addresses: Vec::new() };
+        let identity = HostIdentity::unrestricted(id);
         self.sign_with(host, request, |spec| {
             let (mut template, profile) = leaf_of_host("admin", spec, &identity);
             template.subject.common_name = Some(common_name.to_owned());
@@ -324,8 +324,7 @@ mod tests {
 
     #[test]
     fn no_certificate_of_a_host_has_a_kubernetes_group() {
-        let identity =
-            HostIdentity { id: "ab".repeat(16).parse().unwrap(), is_node: false, addresses: Vec::new() };
+        let identity = HostIdentity::unrestricted("ab".repeat(16).parse().unwrap());
         for name in cluster::LEAVES {
             assert_eq!(
                 leaf_of_host(name, &spec(Vec::new()), &identity).0.subject.organization,

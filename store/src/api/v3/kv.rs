@@ -26,7 +26,7 @@ use crate::shared::limits::{MAX_UNCHUNKED_RANGE_BYTES, UNCOUNTED_BYTES};
 /// Reads keys. Returns the encoded response.
 pub(super) async fn range(caller: &Caller, request: RangeRequest) -> Result<UnaryResponse, GrpcStatus> {
     check::range(&request)?;
-    caller.check_worker(|_| worker_access::check_read(&request.key, &request.range_end))?;
+    caller.check_worker(|worker| worker.check_read(&request.key, &request.range_end))?;
     if !request.serializable {
         caller.linearize().await?;
     }
@@ -163,7 +163,7 @@ async fn restrict_for_worker(caller: &Caller, request: &mut TxnRequest) -> Resul
     caller.linearize().await?;
     let machine = caller.shared().machine.read_async().await;
     caller.check_worker(|worker| {
-        worker.restrict_txn(request, Subnets::in_use(&machine.tree, &machine.keyspace)?)
+        worker.restrict_txn(request, Subnets::in_use(worker.network(), &machine.tree, &machine.keyspace)?)
     })
 }
 

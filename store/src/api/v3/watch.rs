@@ -20,7 +20,6 @@ use crate::api::admission::permits::StreamPermit;
 use crate::api::authorize::{ReadKind, check_v3_reader};
 use crate::api::clients::OpenWatch;
 use crate::api::grpc_status::GrpcStatus;
-use crate::api::worker_access;
 use crate::auth::permission::KeyAccess;
 use crate::keyspace::v3::allowance::ResponseFormat;
 use crate::keyspace::v3::watch::{Notification, NotificationContent};
@@ -149,7 +148,7 @@ impl WatchCall {
         let key: &[u8] = if create.key.is_empty() { &[0] } else { &create.key };
         let users = self.caller.shared().users();
         let checked = user.and_then(|user| users.check(&user, KeyAccess::Read, key, &create.range_end));
-        let as_worker = self.caller.check_worker(|_| worker_access::check_read(key, &create.range_end));
+        let as_worker = self.caller.check_worker(|worker| worker.check_read(key, &create.range_end));
         as_worker.and(as_v2_user).and(checked.map_err(GrpcStatus::from)).map_err(
             |GrpcStatus { code, message }| {
                 WatchResponse {

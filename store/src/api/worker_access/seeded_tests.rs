@@ -31,7 +31,7 @@ const SECRET_KEYS: [&str; 7] = [
 
 const OWN: &str = r#"{"PublicIP":"10.0.0.1"}"#;
 const FOREIGN: &str = r#"{"PublicIP":"10.0.0.2"}"#;
-/// The keys of other hosts below [`NETWORK`], which have the value [`FOREIGN`].
+/// The keys of other hosts below the network's prefix, which have the value [`FOREIGN`].
 const FOREIGN_KEYS: [&str; 5] =
     ["config", "subnets/b", "mesh/nodes/b", "mesh/results/1/b", "refused/10.0.0.2"];
 const OTHER_KEYS: [&str; 9] = [
@@ -64,13 +64,17 @@ impl<'a> Scene<'a> {
             scene.put(Api::V2, key, SECRET);
             scene.put(Api::V3, key, SECRET);
         }
+        let network = worker.network();
         for api in network_apis {
             for name in FOREIGN_KEYS {
-                scene.put(*api, &format!("{NETWORK}/{name}"), FOREIGN);
+                scene.put(*api, &format!("{network}/{name}"), FOREIGN);
+                if network != NETWORK {
+                    scene.put(*api, &format!("{NETWORK}/{name}"), SECRET);
+                }
             }
         }
         // DNS records are v3 keys in every network.
-        scene.put(Api::V3, &format!("{NETWORK}/names/b/1"), FOREIGN);
+        scene.put(Api::V3, &format!("{network}/names/b/1"), FOREIGN);
         scene
     }
 
@@ -94,11 +98,14 @@ impl<'a> Scene<'a> {
     }
 
     fn random_key(&mut self) -> String {
+        // Some requests are for the default network, which may be another one.
+        let own = self.worker.network();
+        let network = self.pick(&[own, own, own, NETWORK]);
         let mut key = match self.random.below(8) {
             0 => self.pick(&SECRET_KEYS).to_owned(),
-            1 => self.pick(&["", "\0", "/coreos.com", NETWORK, "/weft", "health"]).to_owned(),
-            2..5 => format!("{NETWORK}/{}", self.pick(&FOREIGN_KEYS)),
-            _ => format!("{NETWORK}/{}", self.pick(&OTHER_KEYS)),
+            1 => self.pick(&["", "\0", "/coreos.com", network, "/weft", "health"]).to_owned(),
+            2..5 => format!("{network}/{}", self.pick(&FOREIGN_KEYS)),
+            _ => format!("{network}/{}", self.pick(&OTHER_KEYS)),
         };
         while self.random.below(5) == 0 {
             key += self.pick(&TRICKS);
@@ -108,10 +115,11 @@ impl<'a> Scene<'a> {
 
     /// Returns the version that `key` has in one keyspace, or sometimes the next one.
     fn random_version(&mut self, api: Api, key: &str) -> i64 {
-        let (subnets, newest) = match api {
-            Api::V2 => (Subnets::V2(&self.tree), self.tree.index().cast_signed()),
-            Api::V3 => (Subnets::V3(&self.keyspace), self.keyspace.revision()),
+        let (keys, newest) = match api {
+            Api::V2 => (Keys::V2(&self.tree), self.tree.index().cast_signed()),
+            Api::V3 => (Keys::V3(&self.keyspace), self.keyspace.revision()),
         };
+        let subnets = Subnets { network: self.worker.network(), keys };
         let current = subnets.named(path::name(key)).unwrap().map_or(0, |subnet| subnet.mod_revision);
         self.pick(&[current, current, 0, newest + 1])
     }
@@ -127,7 +135,7 @@ impl<'a> Scene<'a> {
         let query = [self.pick(&options), self.pick(&["ttl=9", ""]), condition, &value].join("&");
 
         let request = v2_request::parse(method, &key, &query, None).ok()?;
-        check_v2_read(&key).ok()?;
+        self.worker.check_v2_read(&key).ok()?;
         match request {
             V2Request::Get(get) | V2Request::QuorumGet(get) => {
                 // This includes the hidden keys below the path.
@@ -153,7 +161,9 @@ impl<'a> Scene<'a> {
         let revision = self.random_version(Api::V3, &key);
         let key = Bytes::from(key);
         let range = KeyRange::new(&key, &range_end);
-        let is_secret = SECRET_KEYS.iter().any(|secret| range.contains(secret.as_bytes()));
+        let is_of_other_network = self.worker.network() != NETWORK && key.starts_with(NETWORK.as_bytes());
+        let is_secret =
+            is_of_other_network || SECRET_KEYS.iter().any(|secret| range.contains(secret.as_bytes()));
         let revealed = if is_secret { SECRET } else { "" }.to_owned();
 
         let compare = Compare {
@@ -163,7 +173,7 @@ impl<'a> Scene<'a> {
             ..Compare::default()
         };
         let op = match self.random.below(4) {
-            0 => return check_read(&key, &range_end).ok().map(|()| revealed),
+            0 => return self.worker.check_read(&key, &range_end).ok().map(|()| revealed),
             1 => TxnOp::RequestRange(RangeRequest { key, range_end, ..RangeRequest::default() }),
             2 => TxnOp::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: true }),
             _ if range_end.is_empty() => {
@@ -176,7 +186,8 @@ impl<'a> Scene<'a> {
 
         let success = vec![RequestOp { request: Some(op) }];
         let mut txn = TxnRequest { compare: vec![compare], success, failure: Vec::new() };
-        self.worker.restrict_txn(&mut txn, Subnets::in_use(&self.tree, &self.keyspace).unwrap()).ok()?;
+        let subnets = Subnets::in_use(self.worker.network(), &self.tree, &self.keyspace).unwrap();
+        self.worker.restrict_txn(&mut txn, subnets).ok()?;
         self.apply_v3(V3Op::Txn(txn));
         Some(revealed)
     }
@@ -201,9 +212,19 @@ impl<'a> Scene<'a> {
 
 #[test]
 fn worker_host_reads_only_the_overlay_and_changes_only_its_own_keys() {
+    send_random_requests(None);
+}
+
+#[test]
+fn worker_host_with_a_prefix_is_confined_to_that_network() {
+    send_random_requests(Some("/atomic.io/network".to_owned()));
+}
+
+fn send_random_requests(prefix: Option<String>) {
     let addresses = vec![[10, 0, 0, 1].into()];
-    let host = HostIdentity { id: HostId::from_bytes([1; 16]), is_node: true, addresses };
+    let host = HostIdentity { id: HostId::from_bytes([1; 16]), is_node: true, addresses, prefix };
     let worker = WorkerHost { host: &host, from: [10, 0, 0, 1].into() };
+    let network = worker.network();
 
     for network_apis in [&[Api::V2][..], &[Api::V3], &[Api::V2, Api::V3]] {
         let mut written = BTreeMap::new();
@@ -229,16 +250,17 @@ fn worker_host_reads_only_the_overlay_and_changes_only_its_own_keys() {
 
         // The worker has a subnet only where the network is, and can publish its DNS records.
         for (api, name, root) in [(Api::V2, "v2", "/1"), (Api::V3, "v3", "")] {
-            let has_subnet = written.contains_key(&(name, format!("{root}{NETWORK}/subnets/a")));
+            let has_subnet = written.contains_key(&(name, format!("{root}{network}/subnets/a")));
             assert_eq!(has_subnet, network_apis.contains(&api), "{network_apis:?}: {name}");
         }
-        assert!(written.contains_key(&("v3", format!("{NETWORK}/names/a/1"))), "{network_apis:?}");
+        assert!(written.contains_key(&("v3", format!("{network}/names/a/1"))), "{network_apis:?}");
     }
 }
 
 #[test]
 fn a_future_index_cannot_take_over_a_v2_subnet() {
-    let host = HostIdentity { id: HostId::from_bytes([1; 16]), is_node: true, addresses: Vec::new() };
+    let host =
+        HostIdentity { id: HostId::from_bytes([1; 16]), is_node: true, addresses: Vec::new(), prefix: None };
     let worker = WorkerHost { host: &host, from: [10, 0, 0, 1].into() };
     let mut scene = Scene::new(worker, &[Api::V2], 0);
     let key = format!("{NETWORK}/subnets/b");
@@ -255,7 +277,7 @@ fn worker_host_writes_no_v2_subnet_that_it_could_not_renew() {
     const CERTIFIED: &str = r#"{"PublicIP":"10.0.0.7"}"#;
     const LOST: &str = r#"{"PublicIP":"0.0.0.0","BackendData":{"LostIP":"10.0.0.7"}}"#;
     let addresses = vec![[10, 0, 0, 7].into()];
-    let host = HostIdentity { id: HostId::from_bytes([1; 16]), is_node: true, addresses };
+    let host = HostIdentity { id: HostId::from_bytes([1; 16]), is_node: true, addresses, prefix: None };
     let worker = WorkerHost { host: &host, from: [10, 0, 0, 1].into() };
     let mut scene = Scene::new(worker, &[Api::V2], 0);
     let key = format!("{NETWORK}/subnets/a");

@@ -6,15 +6,22 @@ use etcd_proto::etcdserverpb::RangeRequest;
 use etcd_proto::mvccpb::KeyValue;
 
 use super::WorkerRefusal;
-use crate::keyspace::NETWORK;
 use crate::keyspace::v2::{Node, Tree};
 use crate::keyspace::v3::Keyspace;
 use crate::wire::v2::full_path;
 
-/// The subnet leases in one keyspace. A v2 key appears as a v3 key without a v3 lease, whose revisions are
-/// its indexes.
+/// The subnet leases of one network in one keyspace. A v2 key appears as a v3 key without a v3 lease, whose
+/// revisions are its indexes.
 #[derive(Debug, Clone, Copy)]
-pub enum Subnets<'a> {
+pub struct Subnets<'a> {
+    /// The prefix of the network's keys.
+    pub(super) network: &'a str,
+    pub(super) keys: Keys<'a>,
+}
+
+/// The keyspace of one API.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Keys<'a> {
     V2(&'a Tree),
     V3(&'a Keyspace),
 }
@@ -25,9 +32,9 @@ impl<'a> Subnets<'a> {
     ///
     /// # Errors
     /// Fails if the v3 keyspace cannot be read.
-    pub fn in_use(tree: &'a Tree, keyspace: &'a Keyspace) -> Result<Self, WorkerRefusal> {
-        let v2 = Subnets::V2(tree);
-        let v3 = Subnets::V3(keyspace);
+    pub fn in_use(network: &'a str, tree: &'a Tree, keyspace: &'a Keyspace) -> Result<Self, WorkerRefusal> {
+        let v2 = Subnets { network, keys: Keys::V2(tree) };
+        let v3 = Subnets { network, keys: Keys::V3(keyspace) };
         if !v2.has_config()? {
             return Ok(v3);
         }
@@ -37,12 +44,12 @@ impl<'a> Subnets<'a> {
     }
 
     pub(super) fn has_config(self) -> Result<bool, WorkerRefusal> {
-        Ok(self.key(format!("{NETWORK}/config"))?.is_some())
+        Ok(self.key(format!("{}/config", self.network))?.is_some())
     }
 
     /// Returns the subnet lease with exactly this name.
     pub(super) fn named(self, name: &str) -> Result<Option<KeyValue>, WorkerRefusal> {
-        self.key(format!("{NETWORK}/subnets/{name}"))
+        self.key(format!("{}/subnets/{name}", self.network))
     }
 
     pub(super) fn all(self) -> Result<Vec<KeyValue>, WorkerRefusal> {
@@ -57,26 +64,26 @@ impl<'a> Subnets<'a> {
     }
 
     fn key(self, key: String) -> Result<Option<KeyValue>, WorkerRefusal> {
-        match self {
-            Subnets::V2(tree) => {
+        match self.keys {
+            Keys::V2(tree) => {
                 let found = tree.get(&full_path(&key), false).ok();
                 Ok(found.and_then(|found| from_v2(key, found.listing().node)))
             }
-            Subnets::V3(keyspace) => Ok(range(keyspace, key.into(), Bytes::new())?.pop()),
+            Keys::V3(keyspace) => Ok(range(keyspace, key.into(), Bytes::new())?.pop()),
         }
     }
 
     fn starting_with(self, start: &str) -> Result<Vec<KeyValue>, WorkerRefusal> {
-        let dir = format!("{NETWORK}/subnets");
-        match self {
-            Subnets::V2(tree) => {
+        let dir = format!("{}/subnets", self.network);
+        match self.keys {
+            Keys::V2(tree) => {
                 let Ok(found) = tree.get(&full_path(&dir), false) else { return Ok(Vec::new()) };
                 let matching = found.listing().children().filter(|(name, _)| name.starts_with(start));
                 Ok(matching
                     .filter_map(|(name, child)| from_v2(format!("{dir}/{name}"), child.node))
                     .collect())
             }
-            Subnets::V3(keyspace) => {
+            Keys::V3(keyspace) => {
                 let key = format!("{dir}/{start}");
                 // No name contains this byte, because names are UTF-8.
                 let end = [key.as_bytes(), &[0xff]].concat();

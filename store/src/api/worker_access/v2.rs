@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use etcd_proto::mvccpb::KeyValue;
 
-use super::{Subnets, WorkerHost, WorkerKey, WorkerRefusal};
+use super::{Keys, Subnets, WorkerHost, WorkerKey, WorkerRefusal};
 use crate::keyspace::v2::{Tree, TreeOp};
 use crate::keyspace::v3::Keyspace;
 use crate::wire::v2::user_path;
@@ -16,32 +16,38 @@ impl WorkerHost<'_> {
     /// # Errors
     /// Returns [`WorkerRefusal`].
     pub fn restrict_v2(self, op: &mut TreeOp, tree: &Tree, keyspace: &Keyspace) -> Result<(), WorkerRefusal> {
-        let subnets = Subnets::V2(tree);
+        let subnets = Subnets { network: self.network(), keys: Keys::V2(tree) };
         if !subnets.has_config()? {
             return Err(WorkerRefusal::Write);
         }
 
         match op {
-            TreeOp::Create { path, dir: false, in_order: false, value, expires_ns } => match parse(path)? {
-                WorkerKey::Subnet(name) => {
-                    // `--mirror-overlay` may not have copied another host's v3 key yet, and would replace it.
-                    if let in_use @ Subnets::V3(_) = Subnets::in_use(tree, keyspace)?
-                        && in_use.named(name)?.is_some_and(|subnet| !self.owns(&subnet))
-                    {
-                        return Err(WorkerRefusal::Write);
+            TreeOp::Create { path, dir: false, in_order: false, value, expires_ns } => {
+                match self.v2_key(path)? {
+                    WorkerKey::Subnet(name) => {
+                        // `--mirror-overlay` may not have copied another host's v3 key yet, and would
+                        // replace it.
+                        let in_use = Subnets::in_use(self.network(), tree, keyspace)?;
+                        if matches!(in_use.keys, Keys::V3(_))
+                            && in_use.named(name)?.is_some_and(|subnet| !self.owns(&subnet))
+                        {
+                            return Err(WorkerRefusal::Write);
+                        }
+                        self.check_v2_value(value, subnets)
                     }
-                    self.check_v2_value(value, subnets)
+                    key if expires_ns.is_some() => self.check_diagnosis_key(key, subnets),
+                    _ => Err(WorkerRefusal::Write),
                 }
-                key if expires_ns.is_some() => self.check_diagnosis_key(key, subnets),
-                _ => Err(WorkerRefusal::Write),
-            },
-            TreeOp::Set { path, dir: false, refresh: false, expires_ns: Some(_), .. } => {
-                self.check_diagnosis_key(parse(path)?, subnets)
             }
-            TreeOp::Set { path, dir: true, refresh: false, expires_ns: Some(_), .. } => match parse(path)? {
-                WorkerKey::Results => Ok(()),
-                _ => Err(WorkerRefusal::Write),
-            },
+            TreeOp::Set { path, dir: false, refresh: false, expires_ns: Some(_), .. } => {
+                self.check_diagnosis_key(self.v2_key(path)?, subnets)
+            }
+            TreeOp::Set { path, dir: true, refresh: false, expires_ns: Some(_), .. } => {
+                match self.v2_key(path)? {
+                    WorkerKey::Results => Ok(()),
+                    _ => Err(WorkerRefusal::Write),
+                }
+            }
             TreeOp::CompareAndSwap { path, prev_index: Some(index), value, refresh: false, .. } => {
                 self.check_v2_subnet(path, index, subnets)?;
                 self.check_v2_value(value, subnets)
@@ -49,7 +55,7 @@ impl WorkerHost<'_> {
             TreeOp::CompareAndDelete { path, prev_index: Some(index), .. } => {
                 self.check_v2_subnet(path, index, subnets)
             }
-            TreeOp::Delete { path, .. } => match parse(path)? {
+            TreeOp::Delete { path, .. } => match self.v2_key(path)? {
                 WorkerKey::Request | WorkerKey::Results => Ok(()),
                 _ => Err(WorkerRefusal::Write),
             },
@@ -67,15 +73,15 @@ impl WorkerHost<'_> {
 
     /// Checks that a comparison with `index` can only succeed if `path` is a subnet of this host.
     fn check_v2_subnet(self, path: &str, index: &mut u64, subnets: Subnets<'_>) -> Result<(), WorkerRefusal> {
-        let WorkerKey::Subnet(name) = parse(path)? else { return Err(WorkerRefusal::Write) };
+        let WorkerKey::Subnet(name) = self.v2_key(path)? else { return Err(WorkerRefusal::Write) };
         if !self.is_own_version(name, index.cast_signed(), subnets)? {
             // No key has this index, so the comparison always fails.
             *index = u64::MAX;
         }
         Ok(())
     }
-}
 
-fn parse(path: &str) -> Result<WorkerKey<'_>, WorkerRefusal> {
-    WorkerKey::parse(user_path(path).as_bytes()).ok_or(WorkerRefusal::Write)
+    fn v2_key(self, path: &str) -> Result<WorkerKey<'_>, WorkerRefusal> {
+        WorkerKey::parse(self.network(), user_path(path).as_bytes()).ok_or(WorkerRefusal::Write)
+    }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
-use cli_common::hosts::{self, Host};
+use cli_common::hosts::{self, Roster};
 use cli_protocol::cluster::{
     adoption::{
         RECORD, Switch,
@@ -76,11 +76,11 @@ impl PlannedSwitch {
         remote: &impl Remote,
         host: &AdoptedHost,
         target: &Target,
-        all: &[Host],
+        roster: &Roster,
         restricts: bool,
         authority: &Authority,
     ) -> Result<Switch> {
-        let identity = certificates::identity(target, all, restricts);
+        let identity = certificates::identity(target, roster, restricts);
         let mut certificates = BTreeMap::new();
         for name in &self.certificates {
             let request = target.request(remote, requests::Key { path: staged_key(name).into() }).await?;
@@ -126,13 +126,13 @@ impl<R: Remote> Cluster<'_, R> {
         authority: &Authority,
     ) -> Result<()> {
         let remote = self.remote;
-        let all = self.roster.list();
+        let roster = self.roster.clone();
         let name = &host.candidate.machine.facts.name;
         let service = planned.daemon.service;
         self.screen.progress(&format!("{name}: {}", service.name()));
 
         let switch = async |target: &mut Target| {
-            let switch = planned.sign(remote, host, target, &all, restricts, authority).await?;
+            let switch = planned.sign(remote, host, target, &roster, restricts, authority).await?;
             target.request(remote, requests::SwitchDaemon { switch: switch.clone() }).await?;
             note_certificates(target, switch);
             Ok(())
@@ -153,12 +153,11 @@ impl<R: Remote> Cluster<'_, R> {
         members: &[(&AdoptedHost, &PlannedSwitch)],
         authority: &Authority,
     ) -> Result<()> {
-        let all = self.roster.list();
         let mut switches = Vec::new();
         for &(host, planned) in members {
             let index = self.targets.iter().position(|target| target.id == host.id).context(UNFINISHED)?;
             let target = &self.targets[index];
-            let signed = planned.sign(self.remote, host, target, &all, false, authority).await;
+            let signed = planned.sign(self.remote, host, target, &self.roster, false, authority).await;
             switches.push((index, signed.with_context(|| target.host.name.clone())?));
         }
 

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use anyhow::Result;
-use cli_common::hosts::{self, Host, Roster};
+use cli_common::hosts::{self, Roster};
 use cli_protocol::cluster::{files, requests};
 use overlay_api::{host_networks::is_overlay_device, runtimes::RUNTIME_BRIDGES};
 use pki::identity::HostIdentity;
@@ -22,13 +22,17 @@ use crate::cluster::{
 };
 
 /// Returns the identity to put into a host's certificates. A restricted worker certificate also lists the
-/// addresses that the host may use.
+/// addresses and the network that the host may use.
 pub(super) fn identity(
     Target { id, host, machine, credentials, .. }: &Target,
-    all_hosts: &[Host],
+    roster: &Roster,
     restricts: bool,
 ) -> HostIdentity {
     let is_node = !host.is_store && (restricts || credentials.is_restricted());
+    if !is_node {
+        return HostIdentity::unrestricted(*id);
+    }
+
     // Operators may have told overlayd to use another address of the host.
     let host_addresses = machine.facts.addresses.iter().filter(|address| {
         let name = address.interface.as_str();
@@ -46,13 +50,13 @@ pub(super) fn identity(
         .chain(configured_public_ip)
         .chain(host_addresses.map(|address| address.ip))
     {
-        let belongs_to_other_host =
-            address != host.reached_at() && all_hosts.iter().any(|other| other.reached_at() == address);
-        if is_node && !belongs_to_other_host && !addresses.contains(&address.into()) {
+        let belongs_to_other_host = address != host.reached_at()
+            && roster.hosts.iter().any(|other| other.host.reached_at() == address);
+        if !belongs_to_other_host && !addresses.contains(&address.into()) {
             addresses.push(address.into());
         }
     }
-    HostIdentity { id: *id, is_node, addresses }
+    HostIdentity { id: *id, is_node, addresses, prefix: roster.choices.network_prefix.clone() }
 }
 
 impl Target {
@@ -62,7 +66,7 @@ impl Target {
         agent: &impl Agent,
         authority: &Authority,
         certificates: &Certificates,
-        all_hosts: &[Host],
+        roster: &Roster,
         crl: Option<&str>,
     ) -> Result<()> {
         // Write an empty host list first. If this command is interrupted, that file shows that `cli cluster`
@@ -75,7 +79,7 @@ impl Target {
             self.write(agent, files::CRL, 0o644, crl).await?;
         }
 
-        let identity = identity(self, all_hosts, certificates.restricts);
+        let identity = identity(self, roster, certificates.restricts);
         let kept_names = record::kept_server_names(self);
         for name in &certificates.names {
             let [certificate, key] = files::certificate(name);
@@ -99,10 +103,10 @@ impl<R: Remote> Cluster<'_, R> {
         certificates: &PerHost<Certificates>,
     ) -> Result<()> {
         let remote = self.remote;
-        let all = self.roster.list();
+        let roster = self.roster.clone();
         let crl = newest_crl(self.targets.iter().map(|target| &target.machine)).map(str::to_owned);
         let certify = async |target: &mut Target, certificates: &Certificates| {
-            target.certify(remote, authority, certificates, &all, crl.as_deref()).await
+            target.certify(remote, authority, certificates, &roster, crl.as_deref()).await
         };
         self.on_hosts(certificates, certify).await.map(drop)
     }

@@ -199,7 +199,7 @@ async fn pack(
     installer.install(&target.machine, binaries).await?;
     let certificates =
         Certificates { names: files::certificates_of(host).to_vec(), restricts: !host.is_store };
-    target.certify(installer, authority, &certificates, &all, None).await?;
+    target.certify(installer, authority, &certificates, roster, None).await?;
     target.write_settings(installer, &all, &OverlaySettings::default()).await?;
     installer.record(&tell("installed"), &[])?;
     if host.is_store {

@@ -1,15 +1,16 @@
 //! The preflight checks of who may access the store. This module performs no I/O.
 
-use cli_common::hosts::NETWORK_PREFIX;
 use cli_protocol::cluster::files;
 use cli_ssh::finding::Finding;
-use pki::inspect::Certificate;
+use pki::{identity::is_network_prefix, inspect::Certificate};
 use weft_common::flags::parse_bool;
 
 use super::{inspected::InspectedHost, layout::Layout, target::Target};
 
 pub(super) const REQUIRE_CERTIFICATES: &str = "ETCD_CLIENT_CERT_AUTH";
 const WAIVE_CERTIFICATES: &str = "ETCD_ALLOW_CLIENTS_WITHOUT_CERT";
+/// The default prefix of a Kubernetes API server's keys.
+const KUBERNETES_PREFIX: &str = "/registry";
 
 /// Reports a member that admits clients without a certificate only because of its data directory. With the
 /// binaries of this release, it would refuse to start.
@@ -50,27 +51,39 @@ fn has_full_permissions(Target { host, credentials, .. }: &Target) -> bool {
 
 /// Returns why the host's overlayd would not work with a worker certificate, and the fix.
 fn obstacle(layout: &Layout, Target { machine, .. }: &Target) -> Option<String> {
-    if let Some(prefix) = &layout.roster.choices.network_prefix {
-        let text =
-            format!("a worker certificate allows only the network under {NETWORK_PREFIX}, not {prefix}");
-        return Some(text);
-    }
-    let prefix = files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), files::PREFIX);
-    if prefix.is_some_and(|prefix| prefix != NETWORK_PREFIX) {
+    let choices = &layout.roster.choices;
+    let prefix = choices.prefix();
+    if !is_network_prefix(prefix) || prefix == KUBERNETES_PREFIX {
         return Some(format!(
-            "a worker certificate allows only the network under {NETWORK_PREFIX}: remove \
-             FLANNELD_ETCD_PREFIX from {}, and run `cli cluster up`",
+            "the network's prefix {prefix:?} is not an absolute path that only the network uses: move the \
+             network's keys"
+        ));
+    }
+    let own = files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), files::PREFIX);
+    if own.is_some_and(|own| own.trim_end_matches('/') != prefix) {
+        return Some(format!(
+            "a worker certificate allows only the network under {prefix}: correct FLANNELD_ETCD_PREFIX in \
+             {}, and run `cli cluster up`",
             files::OVERLAYD_ENV
         ));
     }
 
+    // The members that accept a worker's v2 writes also accept its prefix.
     let store = &layout.store;
-    if store.is_network_v2 && store.members.iter().any(|member| member.refuses_v2_workers) {
-        let text = "the network config is a v2 key, for which members of earlier releases accept no worker \
-            certificate: upgrade all members, and then run `cli cluster up`";
-        return Some(text.to_owned());
+    if !store.members.iter().any(|member| member.refuses_v2_workers) {
+        return None;
     }
-    None
+    let cause = if store.is_network_v2 {
+        "the network config is a v2 key"
+    } else if choices.network_prefix.is_some() {
+        "the network has its own prefix"
+    } else {
+        return None;
+    };
+    Some(format!(
+        "{cause}, for which members of earlier releases accept no worker certificate: upgrade all members, \
+         and then run `cli cluster up`"
+    ))
 }
 
 /// Returns whether this is a worker host whose certificate has more permissions than it needs, and which can
