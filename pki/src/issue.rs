@@ -75,6 +75,11 @@ impl Authority {
         Ok(authority)
     }
 
+    /// Returns whether `key_pem` has the private key of the first CA in `cert_pem`, even of an expired one.
+    pub fn is_key_of(cert_pem: &[u8], key_pem: &[u8]) -> bool {
+        Self::read("", cert_pem, "", key_pem).is_ok()
+    }
+
     /// Loads a CA like [`Authority::new`], but does not check the validity period.
     pub(crate) fn read(
         file: &str,

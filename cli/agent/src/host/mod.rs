@@ -295,6 +295,7 @@ async fn handle_request(
         }
         Request::ListSnapshots(call) => call.respond(Restic::new(&call.repository, &call.project)?.list()?),
         Request::FindDaemons(call) => call.respond(adoption::daemons::find().await?),
+        Request::FindCaKeys(call) => call.respond(adoption::ca_keys::find(&call.beside, &call.ca)),
         Request::ReadExistingStore(call) => {
             call.respond(existing_store::read(&call.member, &call.prefix).await?)
         }

@@ -14,13 +14,13 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use cli_common::hosts::{self, Host};
-use cli_protocol::cluster::files;
+use cli_protocol::cluster::{adoption::FileId, files};
 use pki::{
     cluster::{self, ClusterSpec, EXPIRY, file_names},
     disk::{self, Access, File},
     host::Host as Name,
     identity::{HostId, HostIdentity},
-    issue::{self, IssueError},
+    issue,
     key::{Curve, KeySpec},
     profile::Profile,
     renew,
@@ -122,6 +122,12 @@ impl CaDirs {
     /// Returns the directory of this user's CAs, if it lacks the key of this one.
     pub(crate) fn root_without(&self, authority: &Authority) -> Option<&Path> {
         self.0.as_deref().filter(|_| self.find_key_dir(&authority.pem, None).is_err())
+    }
+
+    /// Identifies the file in this user's CA directories that has the key of the first CA in `trusted`.
+    pub(crate) fn kept_key(&self, trusted: &str) -> Option<FileId> {
+        let [_, key] = ca_paths(&self.find_key_dir(trusted, None).ok()?);
+        Some(FileId::of(&fs::metadata(key).ok()?))
     }
 
     /// Copies an existing CA into a new directory, unless commands already find its key without `--ca`.
@@ -304,9 +310,7 @@ fn ca_paths(dir: &Path) -> [PathBuf; 2] {
 
 /// Whether the key in this directory matches a CA certificate, even one that is expired or not yet valid.
 fn has_key_for(dir: &Path, certificate: &str) -> bool {
-    let Ok(key) = disk::read(&ca_paths(dir)[1]) else { return false };
-    let result = issue::Authority::new("", certificate.as_bytes(), "", &key, now());
-    matches!(result, Ok(_) | Err(IssueError::NotValidNow { .. }))
+    disk::read(&ca_paths(dir)[1]).is_ok_and(|key| issue::Authority::is_key_of(certificate.as_bytes(), &key))
 }
 
 fn spec(hosts: Vec<Name>) -> ClusterSpec {

@@ -7,7 +7,7 @@ use overlay_api::containers::Name;
 
 use super::{
     adoption::{
-        Daemon, ExistingStore, Installation, Switch,
+        CaKeyCopy, Daemon, ExistingStore, Installation, Switch,
         cutover::{Excerpt, Order, Plan, Progress},
     },
     clients::{ClientState, Files, Registration},
@@ -117,6 +117,8 @@ requests! {
     ListSnapshots { project: Name, repository: Repository } -> Listing;
     /// Finds the running daemons and their settings, under any unit.
     FindDaemons -> Installation;
+    /// Finds the private key of the first CA in `ca` in the directories of these files.
+    FindCaKeys { beside: Vec<String>, ca: String } -> Vec<CaKeyCopy>;
     /// Reads the store through this member of the host, with a certificate that the host already has.
     ReadExistingStore { member: Daemon, prefix: String } -> ExistingStore;
     /// Works like `KeepBackup`, with the same certificate as `ReadExistingStore`.

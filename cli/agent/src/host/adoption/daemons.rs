@@ -17,7 +17,7 @@ use cli_protocol::cluster::{
 };
 use overlay_api::wire::env::{sibling_file, variables};
 
-use super::{cutover, process, switch, undo};
+use super::{ca_keys, cutover, process, switch, undo};
 use crate::host::{
     aside, docker,
     process::Process,
@@ -100,8 +100,8 @@ async fn inspect(process: &Process, service: Service) -> Result<Daemon> {
     }
 
     let (authorities, certificate) = process::certificates(service, &flags, str::to_owned)?;
-    let ca = flags.get(process::ca_flags(service)[0]);
-    let ca_key = ca.map(|ca| Path::new(ca).with_file_name("ca-key.pem")).filter(|key| key.exists());
+    let ca = flags.get(flags::ca_flags(service)[0]);
+    let ca_key = ca.and_then(|file| ca_keys::paths(file, &authorities[0]).pop_first());
 
     let (state_dir, network_config) = match service {
         Service::Store => (data_to_move(process, &flags, is_foreign)?, None),

@@ -4,11 +4,13 @@
 //! |---|---|
 //! | [`process`] | Inspects a running program |
 //! | [`daemons`] | Finds the running daemons, and reads their settings from their processes |
+//! | [`ca_keys`] | Finds the copies of the CA's private key |
 //! | [`existing_store`] | Accesses the store with a certificate from before the adoption |
 //! | [`undo`] | Records a service's old unit and files, and returns to them |
 //! | [`switch`] | Moves one daemon to its packaged unit, or back if that fails |
 //! | [`cutover`] | Plays this host's part when all members change between etcd and the store |
 
+pub(super) mod ca_keys;
 pub(super) mod cutover;
 pub(super) mod daemons;
 pub(super) mod existing_store;

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use cli_common::run::SUBPROCESS_TIMEOUT;
-use cli_protocol::cluster::wire::Service;
+use cli_protocol::cluster::{adoption::flags::ca_flags, wire::Service};
 use overlay_types::sockets;
 use tokio::{process::Command, time::timeout};
 
@@ -115,14 +115,6 @@ pub(super) fn clients_of(port: u16) -> BTreeSet<IpAddr> {
     };
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(read_trimmed);
     tables.iter().flat_map(|table| table.lines()).filter_map(client).collect()
-}
-
-/// Returns the flags that name a daemon's CA files.
-pub(super) fn ca_flags(service: Service) -> &'static [&'static str] {
-    match service {
-        Service::Store => &["trusted-ca-file", "peer-trusted-ca-file"],
-        Service::Overlayd => &["etcd-cafile"],
-    }
 }
 
 /// Reads a daemon's CA files and its certificate. `locate` says where the file with a given path is.

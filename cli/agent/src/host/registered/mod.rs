@@ -3,7 +3,7 @@
 
 mod api_server;
 mod mentions;
-mod readers;
+pub(super) mod readers;
 
 use std::{
     fs::{self, File},

@@ -40,14 +40,14 @@ struct FileUse {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Readers(Vec<Reader>);
+pub(in crate::host) struct Readers(Vec<Reader>);
 
 /// Resolves the symlinks in a path, if it exists.
-pub(super) fn real_path(path: impl AsRef<Path>) -> PathBuf {
+pub(in crate::host) fn real_path(path: impl AsRef<Path>) -> PathBuf {
     fs::canonicalize(&path).unwrap_or_else(|_| path.as_ref().to_owned())
 }
 
-pub(super) fn read_settings(path: &Path) -> String {
+pub(in crate::host) fn read_settings(path: &Path) -> String {
     let is_small = fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() <= MAX_SETTINGS_BYTES);
     if is_small { fs::read_to_string(path).unwrap_or_default() } else { String::new() }
 }
@@ -137,8 +137,15 @@ impl Reader {
 }
 
 impl Readers {
-    pub(super) fn find() -> Self {
+    pub(in crate::host) fn find() -> Self {
         Self(Process::all().iter().filter_map(of_process).chain(of_services()).collect())
+    }
+
+    /// Returns the names of the programs and services that name the file with this real path.
+    pub(in crate::host) fn of_file(&self, path: &Path) -> Vec<String> {
+        let users = self.0.iter().filter(|reader| reader.uses.iter().any(|used| used.real_path == path));
+        let names: BTreeSet<String> = users.map(|reader| reader.name.clone()).collect();
+        names.into_iter().collect()
     }
 
     /// Returns the running programs that belong to `unit`, or that name the CA file.

@@ -3,7 +3,10 @@
 use std::net::IpAddr;
 
 use anyhow::Result;
-use cli_common::hosts::{self, Roster};
+use cli_common::{
+    hosts::{self, Roster},
+    section::plural,
+};
 use cli_protocol::cluster::{files, requests};
 use overlay_api::{host_networks::is_overlay_device, runtimes::RUNTIME_BRIDGES};
 use pki::identity::HostIdentity;
@@ -123,6 +126,26 @@ impl<R: Remote> Cluster<'_, R> {
             }
         })
         .await
+    }
+
+    /// Deletes these copies of the CA's key, after it has verified again that this machine has that key.
+    pub(super) async fn delete_ca_keys(&mut self, paths: &PerHost<Vec<String>>) -> Result<()> {
+        let remote = self.remote;
+        let dir = self.session.authorities.find_key_dir(&self.layout.trusted().pem, None)?;
+        let delete = async |target: &mut Target, paths: &Vec<String>| {
+            for path in paths {
+                target.delete(remote, path).await?;
+            }
+            Ok(())
+        };
+
+        let count = self.on_hosts(paths, delete).await?;
+        self.screen.step(&format!(
+            "the CA's key is deleted from {}. Keep a copy of {} where nobody else can read it",
+            plural(count, "host"),
+            dir.join("ca-key.pem").display()
+        ));
+        Ok(())
     }
 
     /// Writes the CA bundle `authorities` to every host.

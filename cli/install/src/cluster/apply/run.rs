@@ -139,6 +139,7 @@ impl Step {
                 cluster.register_clients(authority, clients).await?;
             }
             Self::RevokeSharedKeys(keys) => cluster.revoke_shared_keys(keys).await?,
+            Self::DeleteCaKeys(paths) => cluster.delete_ca_keys(paths).await?,
             Self::StartBackups(hosts) => cluster.start_backups(hosts).await?,
             Self::RemoveRules(rules) => cluster.remove_rules(rules).await?,
             Self::WaitForMembers => session.screen.step(&cluster.wait_for_store().await?),

@@ -9,7 +9,7 @@ use std::{fmt::Write as _, net::Ipv4Addr};
 use anyhow::{Context as _, Result};
 use cli_common::{exit::Exit, hosts::Host, output::with_causes};
 use cli_protocol::cluster::{
-    adoption::{ExistingStore, Stage},
+    adoption::{ExistingStore, FileId, Stage},
     requests,
     wire::Service,
 };
@@ -17,7 +17,7 @@ use cli_ssh::finding::Finding;
 use futures_util::future::join_all;
 
 use super::{
-    clients, survey, undo_adoption,
+    ca_keys, clients, survey, undo_adoption,
     up::{self, PlanRequest},
 };
 use crate::cluster::{
@@ -25,13 +25,15 @@ use crate::cluster::{
     args::{AdoptArgs, ConsentArgs},
     authority::Authority,
     planning::{
-        adoption::{self, Candidate, Step},
+        adoption::{self, Adoption, Candidate, Step},
         change::NetworkOptions,
         dns::Scope,
         inspected::InspectedHost,
         layout::{DesiredChange, Layout},
         plan::Wishes,
         recognize::Survey,
+        step::Plan,
+        target::Target,
     },
     remote::Remote,
     session::{Refusal, Session},
@@ -71,6 +73,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &AdoptArgs) -
     if let Some(root) = session.authorities.root_without(&authority) {
         let _ = writeln!(text, "  copy the CA's key into {}, where later commands find it", root.display());
     }
+    text += &Box::pin(announce_ca_keys(session, &layout, &adoption, &authority)).await;
     session.confirm(consent, &text, steps.iter().any(Step::stops_containers))?;
 
     let authority = session.authorities.keep(authority, &layout.roster.hosts[0].host)?;
@@ -85,6 +88,29 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &AdoptArgs) -
     };
     adopted.findings.retain(|finding| finding.is_problem || !was_shown(finding));
     Box::pin(complete(session, consent, adopted, true)).await
+}
+
+/// Returns the lines for the first plan that announce which copies of the CA's key the second one deletes.
+/// The second plan warns of the others.
+async fn announce_ca_keys<R: Remote>(
+    session: &Session<'_, R>,
+    layout: &Layout,
+    adoption: &Adoption,
+    authority: &Authority,
+) -> String {
+    if !session.default_features().restrict_workers {
+        return String::new();
+    }
+
+    // The copy that this command is about to make differs from every file that exists.
+    let new_copy = session.authorities.root_without(authority).map(|_| FileId::default());
+    let kept = new_copy.or(session.authorities.kept_key(&authority.pem));
+    let record = |target: &Target| {
+        let host = adoption.hosts.iter().find(|host| host.id == target.id);
+        host.map_or_else(|| adoption::record::read(&target.machine), |host| host.record.clone())
+    };
+    let step = ca_keys::plan(session.remote, layout, record, kept, &mut Vec::new()).await;
+    step.map_or_default(|step| Plan { steps: vec![step], ..Plan::default() }.describe(layout))
 }
 
 /// Prints the problems of this many hosts, none of which `--ignore` overrides.

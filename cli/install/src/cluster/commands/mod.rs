@@ -3,6 +3,7 @@
 
 pub(super) mod adopt;
 pub(super) mod backup;
+mod ca_keys;
 pub(super) mod check;
 pub(super) mod client;
 mod clients;

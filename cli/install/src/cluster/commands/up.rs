@@ -7,7 +7,7 @@ use cli_ssh::finding::Finding;
 use futures_util::future::join_all;
 
 use super::{
-    clients, loss,
+    ca_keys, clients, loss,
     new_address::{self, Next},
     survey,
 };
@@ -25,7 +25,7 @@ use crate::cluster::{
         recognize::has_host_address,
         releases::VERSION,
         step::{Plan, Step},
-        target::Hosts,
+        target::{Hosts, Target},
     },
     remote::Remote,
     session::{Refusal, Session},
@@ -159,8 +159,15 @@ pub(super) async fn plan<R: Remote>(
         && let Some(plan) = &mut plan
     {
         findings.extend(check_plan(session, layout, plan, departure).await?);
-        findings
-            .extend(Box::pin(clients::complete_plan(session, layout, plan, request.wishes.features)).await);
+        let features = request.wishes.features;
+        findings.extend(Box::pin(clients::complete_plan(session, layout, plan, features)).await);
+
+        if features.restrict_workers && features.include_existing_hosts && layout.status == Status::Working {
+            let kept = session.authorities.kept_key(&layout.trusted().pem);
+            let record = |target: &Target| record::read(&target.machine);
+            plan.steps
+                .extend(Box::pin(ca_keys::plan(session.remote, layout, record, kept, &mut findings)).await);
+        }
     }
 
     let is_teardown = layout.roster.hosts.is_empty() && !layout.departures.is_empty();

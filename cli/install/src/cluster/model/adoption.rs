@@ -5,7 +5,10 @@ use std::{collections::BTreeSet, net::IpAddr};
 use anyhow::{Result, bail, ensure};
 use cli_common::exit::Exit::{Success, Unchanged};
 use cli_protocol::cluster::{
-    adoption::{Daemon, ExistingStore, Installation, OwnUnit, Stage, Switch, WayBack, flags, staged_key},
+    adoption::{
+        CaKeyCopy, Daemon, ExistingStore, FileId, Installation, OwnUnit, Stage, Switch, WayBack, flags,
+        staged_key,
+    },
     files, settings,
     wire::{DnsFacts, Facts, Service},
 };
@@ -18,6 +21,9 @@ use super::{
     world::World,
 };
 use crate::cluster::planning::releases::VERSION;
+
+/// The copy of the CA's key that the tutorial leaves on every host. Its simulated contents name its users.
+const CA_KEY: &str = "/opt/etcd/ssl/ca-key.pem";
 
 /// The parts of a machine that `cli cluster` has not set up.
 #[derive(Debug, Clone, Default)]
@@ -88,7 +94,7 @@ impl World {
                 flags: names.iter().filter_map(flag).collect(),
                 authorities: vec![machine.file(files::CA).to_owned()],
                 certificate: machine.certificate(certificate).to_owned(),
-                ca_key: None,
+                ca_key: disk.files.contains_key(CA_KEY).then(|| CA_KEY.to_owned()),
                 state_dir: None,
                 network_config: disk.files.get(files::CONFIG_IN_USE).cloned(),
             }
@@ -112,6 +118,16 @@ impl World {
             ways_back: disk.manual.originals.iter().map(|original| original.way_back.clone()).collect(),
             ..Installation::default()
         }
+    }
+
+    pub(super) fn find_ca_keys(&self, at: usize) -> Vec<CaKeyCopy> {
+        let copy = |users: &String| CaKeyCopy {
+            path: CA_KEY.to_owned(),
+            id: FileId::of(&std::fs::metadata("/").unwrap()),
+            users: users.lines().map(str::to_owned).collect(),
+            has_cfssl_config: false,
+        };
+        self.machines[at].disk.files.get(CA_KEY).map(copy).into_iter().collect()
     }
 
     pub(super) fn prepare_adoption(&mut self, at: usize, daemons: &[Daemon]) {
@@ -271,6 +287,7 @@ impl Simulation {
             disk.files.get_mut(files::OVERLAYD_ENV).unwrap().push_str("FLANNELD_IP_MASQ=true\n");
             if has_own_units {
                 disk.binaries = None;
+                disk.files.insert(CA_KEY.to_owned(), String::new());
                 disk.manual.own_units.extend(disk.store.map(|_| Service::Store));
                 disk.manual.own_units.push(Service::Overlayd);
                 let is_own = |path: &&String| path.starts_with("/etc/");
@@ -302,6 +319,10 @@ impl Simulation {
         }
     }
 
+    fn count_ca_keys(&self) -> usize {
+        self.world().machines.iter().filter(|machine| machine.disk.files.contains_key(CA_KEY)).count()
+    }
+
     fn member_ids(&self) -> Vec<u64> {
         self.world().store.members.iter().map(|member| member.id).collect()
     }
@@ -330,6 +351,7 @@ fn interrupt_the_adoption(stride: usize) {
             assert_eq!(sim.member_ids(), members);
             if has_ended {
                 sim.expect(0, &adopt, Success, "nothing to do");
+                assert_eq!(sim.count_ca_keys(), 0);
                 break;
             }
         }
@@ -381,6 +403,26 @@ fn return_is_refused_after_a_new_ca_or_a_new_host() {
 }
 
 #[test]
+fn copy_of_the_cas_key_stays_while_it_is_used_or_may_be_the_last_one() {
+    let mut sim = Simulation::new(0, 4);
+    let adopt = sim.create_manual_cluster(4, true);
+    sim.world().write(0, CA_KEY, "kube-controller");
+    sim.expect(0, &adopt, Success, "It stays because of kube-controller");
+    assert_eq!(sim.count_ca_keys(), 1);
+
+    sim.world().write(0, CA_KEY, "");
+    sim.expect(0, "up --ignore rights", Success, "nothing to do");
+    let [config, away] = ["config", "away"].map(|name| sim.admins[0].path(name));
+    std::fs::rename(&config, &away).unwrap();
+    sim.expect(0, "up", Success, "It may be the last copy");
+    assert_eq!(sim.count_ca_keys(), 1);
+
+    std::fs::rename(&away, &config).unwrap();
+    sim.expect(0, "up", Success, "web1: delete the CA's key in /opt/etcd/ssl/ca-key.pem");
+    assert_eq!(sim.count_ca_keys(), 0);
+}
+
+#[test]
 fn adoption_without_all_members_changes_nothing() {
     let mut sim = Simulation::new(0, 3);
     let adopt = sim.create_manual_cluster(3, true);
@@ -418,6 +460,7 @@ fn play_histories_after_an_adoption(seeds: impl Iterator<Item = u64>) {
         sim.expect(0, &adopt, Success, "");
         sim.assert_works();
         assert_eq!(sim.member_ids(), members);
+        assert_eq!(sim.count_ca_keys(), 0);
 
         // With complete tables, the history also revokes the keys from before the adoption.
         sim.world().tables.are_young = seed % 3 != 0;

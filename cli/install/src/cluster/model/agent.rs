@@ -40,6 +40,7 @@ pub(super) fn is_read_only(request: &Request) -> bool {
             | Request::ReadSchedule(_)
             | Request::ListSnapshots(_)
             | Request::FindDaemons(_)
+            | Request::FindCaKeys(_)
             | Request::ReadExistingStore(_)
     )
 }
@@ -94,6 +95,7 @@ impl World {
             Request::ReadSchedule(call) => call.respond(None),
             Request::ListSnapshots(call) => call.respond(Listing::Snapshots(Vec::new())),
             Request::FindDaemons(call) => call.respond(self.find_daemons(at)),
+            Request::FindCaKeys(call) => call.respond(self.find_ca_keys(at)),
             Request::ReadExistingStore(call) => call.respond(self.read_existing_store()?),
             Request::BackUpExistingStore(call) => call.respond(OptionalLine(Some("backup.db".to_owned()))),
             Request::LeadCutover(call) => call.respond(self.lead_cutover(at, &call.id, &call.order)?),

@@ -26,6 +26,7 @@ enum Topic {
     Installation,
     Member,
     Key,
+    CaKey,
     Overlay,
     Dns,
     Certificates,
@@ -164,6 +165,13 @@ impl Step {
                 text.about(target, Topic::Restart, RESTART);
             }),
             Self::RevokeSharedKeys(keys) => text.add(Topic::Clients, describe_revocation(keys.len())),
+            Self::DeleteCaKeys(paths) => text.each(paths, |text, target, paths| {
+                let phrase = format!(
+                    "delete the CA's key in {}, which this machine keeps (skip with --ignore rights)",
+                    paths.join(" and ")
+                );
+                text.about(target, Topic::CaKey, phrase);
+            }),
             Self::RestartStore { stopped, .. } => {
                 text.about_all(stopped, Topic::Member, START);
                 text.add(Topic::NextPlan, "  when the store works, plan the remaining work\n");

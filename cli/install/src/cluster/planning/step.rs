@@ -91,6 +91,8 @@ pub(crate) enum Step {
     RequireCertificates(PerHost<MemberSettings>),
     /// Revokes these keys from before the adoption.
     RevokeSharedKeys(BTreeSet<KeyHash>),
+    /// Deletes these copies of the CA's private key.
+    DeleteCaKeys(PerHost<Vec<String>>),
     /// Starts the `stopped` ones of the `members` of a store without a quorum. Another plan follows.
     RestartStore {
         members: Hosts,
@@ -175,6 +177,7 @@ impl Step {
             | Self::ClosePlaintextPorts(members)
             | Self::RequireCertificates(members) => ids(members),
             Self::RegisterClients(clients) => ids(clients),
+            Self::DeleteCaKeys(paths) => ids(paths),
             Self::WriteSettings(settings) => ids(settings),
             Self::AddMembers { stopped, new } => stopped | &ids(new),
             Self::ConfigureRuntimes(runtimes) => ids(runtimes),

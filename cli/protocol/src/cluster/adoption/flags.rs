@@ -233,6 +233,14 @@ pub fn check_foreign_version(service: Service, version: &str) -> anyhow::Result<
     Ok(())
 }
 
+/// Returns the flags that name a daemon's CA files.
+pub fn ca_flags(service: Service) -> &'static [&'static str] {
+    match service {
+        Service::Store => &["trusted-ca-file", "peer-trusted-ca-file"],
+        Service::Overlayd => &["etcd-cafile"],
+    }
+}
+
 /// Returns the environment variable that sets a flag.
 pub fn variable(service: Service, flag: &str) -> String {
     let (.., prefix) = table(service);

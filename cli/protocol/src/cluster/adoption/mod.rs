@@ -10,7 +10,9 @@ pub mod units;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fs::Metadata,
     net::IpAddr,
+    os::unix::fs::MetadataExt as _,
 };
 
 use overlay_types::Subnet;
@@ -103,7 +105,7 @@ pub struct Daemon {
     pub authorities: Vec<String>,
     /// The certificate with which a member serves clients, or with which overlayd connects.
     pub certificate: String,
-    /// The path of a `ca-key.pem` beside the CA's certificate.
+    /// The path of a file with the CA's key beside the CA's certificate.
     #[serde(deserialize_with = "checked::optional_line")]
     pub ca_key: Option<String>,
     /// The directory with the daemon's state, unless the packaged unit uses the same one.
@@ -204,6 +206,33 @@ pub struct Switch {
     pub certificates: BTreeMap<String, String>,
 }
 
+/// Tells whether two paths lead to the same file, also through a link, a bind mount or NFS.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileId {
+    inode: u64,
+    modified: (i64, i64),
+}
+
+impl FileId {
+    pub fn of(file: &Metadata) -> Self {
+        Self { inode: file.ino(), modified: (file.mtime(), file.mtime_nsec()) }
+    }
+}
+
+/// A file on a host that has the private key of the cluster's CA.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CaKeyCopy {
+    /// Its path without symbolic links.
+    #[serde(deserialize_with = "checked::line")]
+    pub path: String,
+    pub id: FileId,
+    /// The programs and services whose arguments or settings name it.
+    #[serde(deserialize_with = "checked::lines")]
+    pub users: Vec<String>,
+    /// Whether cfssl's `ca-config.json` is beside it, so that somebody may issue certificates there.
+    pub has_cfssl_config: bool,
+}
+
 /// The facts about a host's past that later commands need.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -215,6 +244,9 @@ pub struct Record {
     /// The path of a copy of the CA's key on this host.
     #[serde(deserialize_with = "checked::optional_line", skip_serializing_if = "Option::is_none")]
     pub ca_key: Option<String>,
+    /// The CA files of the host's earlier daemons, beside which there may be further copies.
+    #[serde(deserialize_with = "checked::lines", skip_serializing_if = "Vec::is_empty")]
+    pub ca_files: Vec<String>,
     /// The network config with which flanneld has run, if any host had flanneld.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flannel_config: Option<String>,

@@ -22,12 +22,6 @@ impl Adoption {
         let mut findings = Vec::new();
         for host @ AdoptedHost { candidate, .. } in &self.hosts {
             let mut warn = |text: String| findings.push(Finding::warning("rights", candidate.name(), text));
-            if let Some(path) =
-                candidate.installation.daemons.iter().find_map(|daemon| daemon.ca_key.as_ref())
-            {
-                warn(format!("root there can issue certificates with {path}: delete it after the adoption"));
-            }
-
             let settings = host.switch(Service::Store).map_or("", |switch| switch.settings.as_str());
             if files::variable(settings, REQUIRE_CERTIFICATES) == Some("false") {
                 warn(

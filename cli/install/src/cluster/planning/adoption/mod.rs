@@ -12,8 +12,10 @@
 //! | [`steps`] | Lists the steps |
 //! | [`describe`] | Formats the steps |
 //! | [`record`] | Keeps what later commands must know about the earlier certificates |
+//! | [`ca_keys`] | Decides which copies of the CA's key are deleted |
 //! | [`way_back`] | Plans the return to the old units |
 
+pub(crate) mod ca_keys;
 mod describe;
 mod identify;
 mod obstacles;

@@ -2,7 +2,7 @@
 
 use cli_common::hosts::Host;
 use cli_protocol::cluster::{
-    adoption::{RECORD, Record},
+    adoption::{RECORD, Record, flags::ca_flags},
     files,
     wire::Service,
 };
@@ -17,7 +17,7 @@ use crate::cluster::planning::{
 /// The names that every member's certificate has.
 const LOCAL_NAMES: [&str; 3] = ["DNS:localhost", "IP:127.0.0.1", "IP:::1"];
 
-pub(super) fn read(machine: &InspectedHost) -> Record {
+pub(crate) fn read(machine: &InspectedHost) -> Record {
     serde_json::from_str(machine.facts.weft.file(RECORD)).unwrap_or_default()
 }
 
@@ -50,6 +50,12 @@ pub(super) fn of_host(host: &Host, own: &Candidate, candidates: &[Candidate]) ->
 
     let ca_key = own.installation.daemons.iter().find_map(|daemon| daemon.ca_key.clone());
     record.ca_key = record.ca_key.or(ca_key);
+    for daemon in &own.installation.daemons {
+        let paths = ca_flags(daemon.service).iter().filter_map(|flag| daemon.flag(flag));
+        record.ca_files.extend(paths.map(str::to_owned));
+    }
+    record.ca_files.sort();
+    record.ca_files.dedup();
 
     // The record must outlive the host whose certificate it lists, so every host has all of them.
     for candidate in candidates {
@@ -98,8 +104,7 @@ pub(crate) fn unrevoked_certificates(layout: &Layout) -> Option<Finding> {
         .to_owned();
     let is_reached = layout.departures.iter().any(|target| target.id == departing.id);
     if !is_reached && layout.targets.iter().any(|target| ca_key(&target.machine).is_some()) {
-        text += ". Like other hosts, it may also have the CA's key: replace that with \
-                 `cli cluster renew --new-ca`";
+        text += ". If it still had a copy of the CA's key, replace that with `cli cluster renew --new-ca`";
     }
     earlier.any(|pem| is_accepted(&pem)).then(|| Finding::warning("rights", &departing.host.name, text))
 }
