@@ -38,3 +38,16 @@ impl Finding {
         Self { check, host: host.to_owned(), is_problem: false, is_fatal: false, text: text.into() }
     }
 }
+
+/// Joins the findings that differ only in their host.
+pub fn merged<'a>(findings: impl IntoIterator<Item = &'a Finding>) -> Vec<Finding> {
+    let mut merged: Vec<Finding> = Vec::new();
+    for finding in findings {
+        let is_same = |other: &Finding| *other == Finding { host: other.host.clone(), ..finding.clone() };
+        match merged.iter().position(is_same) {
+            Some(same) => merged[same].host.extend([", ", finding.host.as_str()]),
+            None => merged.push(finding.clone()),
+        }
+    }
+    merged
+}

@@ -23,7 +23,7 @@ use serde::Serialize;
 use serde_json::Value;
 use store_client::Printable;
 
-use crate::finding::Finding;
+use crate::finding::{Finding, merged};
 
 /// Reports a command's progress as text or JSON, and prompts for confirmation.
 pub struct Screen {
@@ -187,8 +187,9 @@ impl Screen {
     pub fn print_check_results(&self, hosts: usize, findings: &[Finding]) {
         let seconds =
             self.checks_begun.lock().unwrap_or_else(PoisonError::into_inner).elapsed().as_secs_f64();
-        let problems = findings.iter().filter(|finding| finding.is_problem).count();
-        let warnings = findings.len() - problems;
+        let lines = merged(findings);
+        let problems = lines.iter().filter(|finding| finding.is_problem).count();
+        let warnings = lines.len() - problems;
         let mut text = format!("{} reached and checked in {seconds:.0} s", plural(hosts, "host"));
         for (number, name) in [(problems, "problem"), (warnings, "warning")] {
             if number > 0 {
@@ -201,11 +202,13 @@ impl Screen {
         self.print_findings(problem_findings.into_iter().chain(warning_findings));
     }
 
-    /// Prints the findings, one per line.
+    /// Prints the findings, one per line. Hosts with the same finding share a line, except in JSON.
     pub fn print_findings<'a>(&self, findings: impl IntoIterator<Item = &'a Finding>) {
+        let findings =
+            if self.report.is_some() { findings.into_iter().cloned().collect() } else { merged(findings) };
         for finding in findings {
             let text = format!("  {}: {}", finding.host, finding.text);
-            self.emit(&text, |report| report.findings.push(finding.clone()));
+            self.emit(&text, |report| report.findings.push(finding));
         }
     }
 

@@ -44,11 +44,11 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &AdoptArgs) -
     let (survey, candidates) = Box::pin(inspect(session, consent)).await?;
     let count = candidates.len();
 
-    require_none(session, count, adoption::reported_obstacles(&candidates))?;
+    require_none(session, count, &adoption::reported_obstacles(&candidates))?;
     let found = read_store(session.remote, &candidates).await;
-    let (store, through) = found.map_err(|finding| refuse(session, count, vec![finding]))?;
+    let (store, through) = found.map_err(|finding| refuse(session, count, &[finding]))?;
     let planned = adoption::plan(survey, &candidates, &store, &session.seed);
-    let (adoption, mut layout) = planned.map_err(|findings| refuse(session, count, findings))?;
+    let (adoption, mut layout) = planned.map_err(|findings| refuse(session, count, &findings))?;
 
     let network = NetworkOptions::default();
     let desired = DesiredChange {
@@ -64,7 +64,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &AdoptArgs) -
     }
     layout.findings.retain(|finding| !adoption.resolves(finding));
     let shown = layout.findings.iter().filter(|finding| !adoption.is_about_unused_runtime(finding));
-    session.accept_findings(count, adoption::merged(shown.cloned().collect()))?;
+    session.accept_findings(count, shown.cloned().collect())?;
 
     let authority = find_authority(session, &layout, &candidates, consent)?;
     let steps = adoption.steps(&layout, through, session.default_features().restrict_workers);
@@ -114,12 +114,12 @@ async fn announce_ca_keys<R: Remote>(
 }
 
 /// Prints the problems of this many hosts, none of which `--ignore` overrides.
-pub(super) fn refuse<R>(session: &Session<'_, R>, count: usize, problems: Vec<Finding>) -> Refusal {
-    session.screen.print_check_results(count, &adoption::merged(problems));
+pub(super) fn refuse<R>(session: &Session<'_, R>, count: usize, problems: &[Finding]) -> Refusal {
+    session.screen.print_check_results(count, problems);
     Refusal::Problems
 }
 
-fn require_none<R>(session: &Session<'_, R>, count: usize, problems: Vec<Finding>) -> Result<(), Refusal> {
+fn require_none<R>(session: &Session<'_, R>, count: usize, problems: &[Finding]) -> Result<(), Refusal> {
     if problems.is_empty() { Ok(()) } else { Err(refuse(session, count, problems)) }
 }
 
@@ -144,11 +144,11 @@ pub(super) async fn inspect<R: Remote>(
     loop {
         let survey = survey::survey(session, false).await?;
         let failures = survey.failures.iter().map(|(login, why)| Finding::fatal("login", login, why));
-        require_none(session, survey.machines.len(), failures.collect())?;
+        require_none(session, survey.machines.len(), &Vec::from_iter(failures))?;
 
         let machines: Vec<_> = survey.machines.iter().map(|machine| &machine.inspected).collect();
         let candidates = find_daemons(session.remote, &machines).await?;
-        require_none(session, candidates.len(), adoption::unsupported_releases(&candidates))?;
+        require_none(session, candidates.len(), &adoption::unsupported_releases(&candidates))?;
 
         // A plan names its cluster by these hosts. Their addresses are not known without the store.
         let named = candidates

@@ -38,8 +38,8 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
     }
 
     let found = read_store(session.remote, &candidates).await;
-    let (store, _) = found.map_err(|finding| refuse(session, count, vec![finding]))?;
-    session.accept_findings(count, adoption::merged(way_back::check(&candidates, &store)))?;
+    let (store, _) = found.map_err(|finding| refuse(session, count, &[finding]))?;
+    session.accept_findings(count, way_back::check(&candidates, &store))?;
 
     let steps = way_back::steps(&candidates, &store);
     session.confirm(consent, &way_back::describe(&steps), steps.iter().any(Step::stops_containers))?;

@@ -46,19 +46,6 @@ impl Adoption {
     }
 }
 
-/// Joins the findings that differ only in their host.
-pub(crate) fn merged(findings: Vec<Finding>) -> Vec<Finding> {
-    let mut merged: Vec<Finding> = Vec::new();
-    for finding in findings {
-        let is_same = |other: &Finding| *other == Finding { host: other.host.clone(), ..finding.clone() };
-        match merged.iter().position(is_same) {
-            Some(same) => merged[same].host.extend([", ", finding.host.as_str()]),
-            None => merged.push(finding),
-        }
-    }
-    merged
-}
-
 /// The parts of the text, in the order in which they are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Topic {

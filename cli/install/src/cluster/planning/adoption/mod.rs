@@ -39,11 +39,7 @@ use overlay_api::wire::env::{Previous, SubnetFile};
 use overlay_types::Family;
 use pki::identity::HostId;
 
-pub(crate) use self::{
-    describe::{describe, merged},
-    obstacles::unsupported_releases,
-    steps::Step,
-};
+pub(crate) use self::{describe::describe, obstacles::unsupported_releases, steps::Step};
 use super::{
     checks,
     credentials::{Credentials, TrustedCas},

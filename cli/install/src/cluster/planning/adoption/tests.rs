@@ -167,7 +167,7 @@ fn members_of_etcd_change_at_once_and_the_prefix_is_kept() {
     }
     let (adoption, layout) = site.plan().unwrap();
     assert!(layout.findings.iter().all(|finding| !finding.is_problem), "{:?}", layout.findings);
-    assert_eq!(merged(layout.findings.clone()).len(), 1, "the plaintext port is one warning");
+    assert_eq!(cli_ssh::finding::merged(&layout.findings).len(), 1, "the plaintext port is one warning");
     assert_eq!(layout.roster.choices.prefix(), "/atomic.io/network");
     assert_eq!(site.setting(Service::Overlayd, files::PREFIX).unwrap(), "/atomic.io/network/");
 
