@@ -39,6 +39,8 @@ use crate::cluster::{
     session::{Refusal, Session},
 };
 
+const LOST_HOST: &str = "If that host is lost for good, leave it out";
+
 pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &AdoptArgs) -> Result<Exit> {
     let consent = &args.maintenance.consent;
     let (survey, candidates) = Box::pin(inspect(session, consent)).await?;
@@ -63,6 +65,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &AdoptArgs) -
         return Box::pin(complete(session, consent, layout, false)).await;
     }
     layout.findings.retain(|finding| !adoption.resolves(finding));
+    layout.findings.extend(adoption.conflicts(&layout));
     let shown = layout.findings.iter().filter(|finding| !adoption.is_about_unused_runtime(finding));
     session.accept_findings(count, shown.cloned().collect())?;
 
@@ -143,7 +146,10 @@ pub(super) async fn inspect<R: Remote>(
 ) -> Result<(Survey, Vec<Candidate>)> {
     loop {
         let survey = survey::survey(session, false).await?;
-        let failures = survey.failures.iter().map(|(login, why)| Finding::fatal("login", login, why));
+        let failures = survey
+            .failures
+            .iter()
+            .map(|(login, why)| Finding::fatal("login", login, format!("{why}. {LOST_HOST}")));
         require_none(session, survey.machines.len(), &Vec::from_iter(failures))?;
 
         let machines: Vec<_> = survey.machines.iter().map(|machine| &machine.inspected).collect();

@@ -110,14 +110,29 @@ impl Adoption {
     /// Returns whether a finding of the ordinary preflight checks may only mean that a host is not adopted
     /// yet. The checks run again after the switches.
     pub(crate) fn resolves(&self, finding: &Finding) -> bool {
-        let Some(host) = self.hosts.iter().find(|host| host.candidate.name() == finding.host) else {
+        let mut candidates = self.hosts.iter().map(|host| &host.candidate);
+        let Some(candidate) = candidates.find(|candidate| candidate.name() == finding.host) else {
             return false;
         };
         match finding.check {
-            "taken" | "space" => true,
-            "docker" | "names" | "address" => host.candidate.daemon(Service::Overlayd).is_some(),
+            // `Self::conflicts` replaces this check.
+            "taken" => true,
+            // A member of the store keeps its data, but one of etcd gets a new directory.
+            "space" => candidate.daemon(Service::Store).is_some_and(|member| !member.is_foreign),
+            "docker" if finding.is_problem && candidate.installation.docker_subnet_files.is_empty() => false,
+            "docker" | "names" | "address" => candidate.daemon(Service::Overlayd).is_some(),
             _ => false,
         }
+    }
+
+    /// Reports the services and ports that would still be in the way once the daemons are switched.
+    pub(crate) fn conflicts(&self, layout: &Layout) -> Vec<Finding> {
+        let of_host = |host: &AdoptedHost| {
+            let ports =
+                layout.target(host.id).map_or_default(|target| target.machine.tunnel_ports.ports.clone());
+            obstacles::of_other_programs(&host.candidate, &ports)
+        };
+        self.hosts.iter().flat_map(of_host).collect()
     }
 
     /// Returns whether a finding only warns that a host lacks a container runtime, although the operator has

@@ -5,7 +5,7 @@ use cli_protocol::cluster::{
     adoption::{Daemon, ExistingStore},
     dockerd::{self, Setup},
     files,
-    wire::Service,
+    wire::{Port, Service},
 };
 use cli_ssh::finding::Finding;
 use weft_common::flags::parse_bool;
@@ -69,9 +69,11 @@ pub(super) fn of_store(store: &ExistingStore) -> Vec<Finding> {
         "the store has no quorum: start its members".to_owned()
     } else if let Some(member) = state.members.iter().find(|member| !member.is_serving) {
         format!(
-            "the member at {} is unhealthy, and the store may stop when another one restarts: see `cli \
-             health`",
-            quoted(&member.peer_urls.join(","))
+            "the member at {} is unhealthy, and every member must take part. Start it, or remove it with \
+             `etcdctl member remove {:x}`, which loses no acknowledged write. After the adoption, `cli \
+             cluster up --store HOST` adds a new member",
+            quoted(&member.peer_urls.join(",")),
+            member.id
         )
     } else if state.network.is_none() {
         "the store has no network config: write it as in `cli help manual-install`".to_owned()
@@ -108,6 +110,24 @@ pub(super) fn of_host(
         ));
     }
     texts
+}
+
+/// Reports the services that conflict with Weft and are not adopted, and the holders of the `tunnel` ports on
+/// a host that is about to get overlayd.
+pub(super) fn of_other_programs(candidate: &Candidate, tunnel: &[Port]) -> Vec<Finding> {
+    let facts = &candidate.machine.facts;
+    let mut texts = Vec::new();
+    for service in &facts.conflicting_services {
+        if !candidate.installation.daemons.iter().any(|daemon| daemon.unit() == service) {
+            texts.push(format!("{service} runs there, does part of Weft's job, and is not adopted: stop it"));
+        }
+    }
+    if candidate.daemon(Service::Overlayd).is_none() {
+        for (port, program) in facts.ports_in_use.iter().filter(|(port, _)| tunnel.contains(port)) {
+            texts.push(format!("{program} uses port {port}, which overlayd needs: stop that process"));
+        }
+    }
+    texts.into_iter().map(|text| Finding::problem("taken", candidate.name(), text)).collect()
 }
 
 fn is_on(daemon: &Daemon, flag: &str) -> bool {

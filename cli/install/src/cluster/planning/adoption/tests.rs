@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, net::Ipv4Addr};
 use cli_protocol::cluster::{
     adoption::{OwnUnit, RECORD, Stage, Switch, WayBack},
     store_wire::{Enforcement, Member, StoreState},
-    wire::{Address, Container, Docker, DockerOption, Facts},
+    wire::{Address, Container, Docker, DockerOption, Facts, Port},
 };
 use pki::{
     cluster::{self, ClusterSpec, EXPIRY},
@@ -277,6 +277,37 @@ fn ordinary_checks_do_not_take_the_old_units_for_problems() {
 }
 
 #[test]
+fn problems_that_would_outlast_the_switches_are_found_beforehand() {
+    type Change = fn(&mut Candidate);
+    let cases: [(Change, Option<&str>); 4] = [
+        (|_| {}, None),
+        (|host| host.machine.facts.conflicting_services.push("k3s".to_owned()), Some("k3s runs there")),
+        (
+            |host| host.machine.facts.ports_in_use.push((Port::Udp(8472), "vpn".to_owned())),
+            Some("vpn uses port"),
+        ),
+        (|host| host.machine.facts.free = 0, Some("0 MiB are free")),
+    ];
+    for (change, expected) in cases {
+        let mut site = tutorial();
+        for Candidate { machine, installation } in &mut site.candidates {
+            machine.facts.systemd = Some(252);
+            machine.facts.has_firewall_tool = true;
+            machine.facts.free = 10 << 30;
+            installation.daemons[0].is_foreign = true;
+        }
+        change(&mut site.candidates[0]);
+
+        let (adoption, layout) = site.plan().unwrap();
+        let mut problems = checks::hosts(&layout.machines());
+        problems.retain(|finding| finding.is_problem && !adoption.resolves(finding));
+        problems.extend(adoption.conflicts(&layout));
+        assert_eq!(problems.len(), usize::from(expected.is_some()), "{problems:?}");
+        assert!(problems.iter().zip(expected).all(|(found, text)| found.text.contains(text)), "{problems:?}");
+    }
+}
+
+#[test]
 fn settings_keep_their_effect_under_the_packaged_units() {
     let mut site = tutorial();
     site.flags(Service::Overlayd).insert("iface-regex".to_owned(), r"eth\d".to_owned());
@@ -356,7 +387,7 @@ fn anything_that_would_break_is_refused() {
     type Change = fn(&mut Site);
     let cases: [(Change, &str); 13] = [
         (|site| drop(site.candidates.pop()), "name its host too"),
-        (|site| site.store.state.members[2].is_serving = false, "is unhealthy"),
+        (|site| site.store.state.members[2].is_serving = false, "`etcdctl member remove 3`"),
         (|site| site.store.state.members[1].peer_urls = vec!["https://web2:2380".into()], "member update"),
         (|site| site.store.has_authentication = true, "needs the user admin"),
         (|site| _ = site.store.leases.remove(0), "has no lease of this host"),
