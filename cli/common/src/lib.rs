@@ -8,6 +8,7 @@
 //! | [`replace`], [`run`], [`store_binary`] | replace files, and run other programs |
 //! | [`connect`], [`member`], [`kube`] | connect to the store or to the Kubernetes API |
 //! | [`known_clients`], [`exposure`] | merge the members' tables of clients, and find the users of plaintext ports and shared keys |
+//! | [`process`] | read the facts about a running process |
 //! | [`json`] | read JSON whose parts may be missing |
 //! | [`hosts`] | the inventory of a cluster's hosts, and the clusters that `cli` remembers |
 //! | [`network`], [`network_config`], [`protection`] | find a network in the store, edit its config, and acknowledge downgrades |
@@ -31,6 +32,7 @@ pub mod member;
 pub mod network;
 pub mod network_config;
 pub mod output;
+pub mod process;
 pub mod protection;
 pub mod replace;
 pub mod run;

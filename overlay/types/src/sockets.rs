@@ -11,21 +11,25 @@ const DELIVERED: [&str; 2] = ["05", "06"];
 
 pub struct Socket<'a> {
     pub address: SocketAddr,
+    pub remote: SocketAddr,
     /// Whether the socket accepts new clients.
     pub is_listening: bool,
     /// Whether the socket is a connection whose peer may still expect data.
     pub is_open: bool,
+    /// The ID of the user who has created the socket.
+    pub uid: u32,
     pub inode: &'a str,
 }
 
 /// Parses a line of a table. Returns `None` for the heading.
 pub fn parse(line: &str) -> Option<Socket<'_>> {
     let columns: Vec<&str> = line.split_whitespace().collect();
-    let [_, local, remote, state, _, _, _, _, _, inode, ..] = columns[..] else { return None };
+    let [_, local, remote, state, _, _, _, uid, _, inode, ..] = columns[..] else { return None };
     let is_listening = state == LISTEN || state == UNCONNECTED && remote.ends_with(":0000");
 
     let is_open = state != LISTEN && state != UNCONNECTED && !DELIVERED.contains(&state);
-    Some(Socket { address: parse_address(local)?, is_listening, is_open, inode })
+    let (address, remote) = (parse_address(local)?, parse_address(remote)?);
+    Some(Socket { address, remote, is_listening, is_open, uid: uid.parse().ok()?, inode })
 }
 
 fn parse_address(text: &str) -> Option<SocketAddr> {

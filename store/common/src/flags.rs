@@ -180,6 +180,37 @@ pub fn parse_with_aliases(
     args: &[String],
     env: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Parsed, FlagError> {
+    parse_args(flags, aliases, env_prefix, args, env, Others::Refused)
+}
+
+/// Reads some of the flags of another program, and skips all of its other arguments.
+///
+/// # Errors
+/// Returns the first error in one of `flags`.
+pub fn parse_some(
+    flags: &[Flag],
+    env_prefix: &str,
+    args: &[String],
+    env: &dyn Fn(&str) -> Option<String>,
+) -> Result<Parsed, FlagError> {
+    parse_args(flags, &[], env_prefix, args, env, Others::Skipped)
+}
+
+/// What happens to the flags that are not defined.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Others {
+    Refused,
+    Skipped,
+}
+
+fn parse_args(
+    flags: &[Flag],
+    aliases: &[Alias],
+    env_prefix: &str,
+    args: &[String],
+    env: &dyn Fn(&str) -> Option<String>,
+    others: Others,
+) -> Result<Parsed, FlagError> {
     let mut parsed =
         Parsed { defaults: flags.iter().map(|f| (f.name, f.default)).collect(), ..Parsed::default() };
     let mut remaining = args.iter();
@@ -190,6 +221,10 @@ pub fn parse_with_aliases(
         }
         let Some(body) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')).filter(|_| arg.len() > 1)
         else {
+            // This may be the value of a flag that was skipped.
+            if others == Others::Skipped {
+                continue;
+            }
             parsed.rest.push(arg.clone());
             parsed.rest.extend(remaining.by_ref().cloned());
             break;
@@ -203,6 +238,9 @@ pub fn parse_with_aliases(
         };
         let flag_name = aliases.iter().find(|alias| alias.name == name).map_or(name, |alias| alias.flag);
         let Some(flag) = flags.iter().find(|flag| flag.name == flag_name) else {
+            if others == Others::Skipped {
+                continue;
+            }
             return Err(if matches!(name, "h" | "help") {
                 FlagError::Help
             } else {

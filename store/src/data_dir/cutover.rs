@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use serde::Serialize;
+use weft_common::cutover::{Converted, LogPosition};
 
 use super::mark::Marker;
 use super::offline::{self, OfflineData};
@@ -20,28 +20,6 @@ use crate::etcd_files::etcd_dir::write::{self, NewMember};
 use crate::etcd_files::etcd_dir::{self, RestoredMember};
 use crate::state_machine::Machine;
 use crate::storage::backup;
-
-/// The end of a member's Raft log.
-#[derive(Debug, Serialize)]
-pub struct LogPosition {
-    pub cluster: u64,
-    pub term: u64,
-    pub index: u64,
-    /// An index up to which the log is certain to be committed.
-    pub committed: u64,
-    /// The number of members that may have had a vote.
-    pub voters: usize,
-}
-
-/// The result of a conversion.
-#[derive(Debug, Serialize)]
-pub struct Converted {
-    pub cluster: u64,
-    /// For etcd, the size of its database in bytes.
-    pub bytes: u64,
-    /// For etcd, whether there are keys or users of the v2 API.
-    pub has_v2: bool,
-}
 
 fn read_store(dir: &Path) -> Result<Machine> {
     let OfflineData { machine, lost_log } = offline::read(dir, None)?;

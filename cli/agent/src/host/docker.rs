@@ -10,6 +10,7 @@ use std::{collections::BTreeMap, fs, io, net::Ipv4Addr, os::unix::fs::symlink, p
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::{
     output::last_line,
+    process::Process,
     replace::{replace, write_durably},
     run::stdout,
 };
@@ -32,7 +33,7 @@ use super::{
     dns::{self, set_settings},
     prefix,
     system::{self, remove},
-    unit::{Unit, service_of_cgroup},
+    unit::Unit,
 };
 use crate::{network, runtime_api};
 
@@ -164,7 +165,7 @@ fn options(
 /// Returns the unit of the dockerd in the host's network namespace. A rootless or containerized dockerd is
 /// ignored.
 fn running_unit() -> Option<String> {
-    service_of_cgroup(&read_or_empty(network::docker::dockerd_proc_dir()?.join("cgroup")))
+    Process(network::docker::dockerd_proc_dir()?).unit()
 }
 
 /// Returns the address and prefix length of docker0.

@@ -13,7 +13,6 @@ mod firewall;
 mod inspect;
 mod port_probe;
 mod prefix;
-mod process;
 mod projects;
 mod purge;
 mod registered;

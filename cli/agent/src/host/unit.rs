@@ -1,12 +1,6 @@
 //! Reads the properties of a systemd unit.
 
-use cli_common::run::try_stdout;
-
-/// Returns the name of the service that a process belongs to, from the text of its `/proc/PID/cgroup`.
-pub(super) fn service_of_cgroup(cgroup: &str) -> Option<String> {
-    // The innermost service counts, because a user's manager and a system container are services too.
-    cgroup.rsplit(['/', '\n']).find_map(|part| part.strip_suffix(".service")).map(str::to_owned)
-}
+use cli_common::{process::Process, run::try_stdout};
 
 /// The output of `systemctl show` for a unit.
 pub(super) struct Unit(pub(super) String);
@@ -25,6 +19,10 @@ impl Unit {
 
     pub(super) fn get(&self, name: &str) -> &str {
         self.all(name).next().unwrap_or_default()
+    }
+
+    pub(super) fn has_main(&self, process: &Process) -> bool {
+        process.0.ends_with(self.get("MainPID"))
     }
 
     /// Returns the path of each environment file, and whether the file may be missing.

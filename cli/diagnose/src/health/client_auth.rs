@@ -3,10 +3,13 @@
 
 use std::io::{self, Write};
 
-use cli_common::{exposure::Usage, section::english_list};
+use cli_common::{
+    exposure::{Usage, Users},
+    section::english_list,
+};
 use serde::Serialize;
 
-use super::{client_tables, member::MemberCheck};
+use super::member::MemberCheck;
 use crate::problem::{Code, Problems};
 
 /// This section is reported only if it has a problem.
@@ -17,8 +20,8 @@ pub(super) struct ClientAuth {
 }
 
 /// Reports the members that ignore their client CA, or returns `None` if there are none.
-pub(super) fn evaluate(checks: &[MemberCheck]) -> Option<ClientAuth> {
-    let users = match client_tables::users(checks).of_anonymous_tls() {
+pub(super) fn evaluate(checks: &[MemberCheck], users: &Users) -> Option<ClientAuth> {
+    let users = match users.of_anonymous_tls() {
         Usage::Used(users) => format!(". It is missing from {}", english_list(&users)),
         Usage::Unknown(_) | Usage::Unused => String::new(),
     };

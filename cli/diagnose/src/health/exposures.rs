@@ -4,12 +4,13 @@
 use std::io::{self, Write};
 
 use cli_common::{
+    exposure::Users,
     hosts::{Entry, Roster},
     output::to_line,
 };
 use serde::Serialize;
 
-use super::{client_tables, member::MemberCheck};
+use super::member::MemberCheck;
 use crate::problem::{Code, Problems};
 
 /// This section is reported only if it has a problem.
@@ -19,10 +20,9 @@ pub(super) struct Exposures {
     pub(super) problems: Problems,
 }
 
-pub(super) fn evaluate(checks: &[MemberCheck], roster: &Roster) -> Option<Exposures> {
+pub(super) fn evaluate(checks: &[MemberCheck], users: &Users, roster: &Roster) -> Option<Exposures> {
     // Only an administrator can read the tables, and can act on them.
     checks.iter().find_map(|check| check.clients.contents())?;
-    let users = client_tables::users(checks);
 
     let open_port = |check: &MemberCheck| {
         let urls = to_line(&check.clients.contents()?.plaintext_urls.join(" and "));
@@ -64,6 +64,7 @@ mod tests {
     };
 
     use super::*;
+    use crate::health::client_tables;
 
     fn lines(clients: Vec<ClientRecord>) -> Vec<String> {
         let plaintext_urls = vec!["http://127.0.0.1:2379".to_owned()];
@@ -75,7 +76,8 @@ mod tests {
         let mut roster = Roster::default();
         roster.hosts.push(Entry { is_adopted: true, ..Entry::founding(host) });
         roster.shared_keys.insert("ab".repeat(32).parse().unwrap());
-        evaluate(&[check], &roster).unwrap().problems.lines()
+        let checks = [check];
+        evaluate(&checks, &client_tables::users(&checks), &roster).unwrap().problems.lines()
     }
 
     #[test]

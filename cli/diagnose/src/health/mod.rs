@@ -172,8 +172,10 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
     Box::pin(client_tables::read(&args.store, store.v2(), &mut checks, stored_roster.as_ref())).await;
 
     let mut extras = evaluate(&args.store, &checks, &roster, collected);
+    let users = client_tables::users(&checks);
+    extras.client_auth = client_auth::evaluate(&checks, &users);
     if let Some(stored) = &stored_roster {
-        extras.exposures = exposures::evaluate(&checks, stored);
+        extras.exposures = exposures::evaluate(&checks, &users, stored);
         if let Some(section) = &mut extras.certificates {
             section.add_registered(stored, OffsetDateTime::now_utc());
         }
@@ -307,7 +309,6 @@ fn evaluate(
     ExtraSections {
         certificates: certificates::evaluate(&uses, &ca_file, &urls, is_managed(), OffsetDateTime::now_utc()),
         tls_files: tls_files::evaluate(checks),
-        client_auth: client_auth::evaluate(checks),
         refused_clients: refused_clients::evaluate(checks),
         clocks: clocks::evaluate(clock_offsets),
         disks: disks::evaluate(checks.iter().filter_map(disk).collect()),

@@ -9,6 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use cli_common::process::Process;
 use cli_protocol::cluster::{
     adoption::{DROP_IN_NAME, Daemon, Installation, OwnUnit, flags, units::UnitText},
     files,
@@ -19,9 +20,7 @@ use overlay_api::wire::env::{sibling_file, variables};
 
 use super::{ca_keys, cutover, process, switch, undo};
 use crate::host::{
-    aside, docker,
-    process::Process,
-    projects,
+    aside, docker, projects,
     system::{port_owner, read_trimmed},
     unit::Unit,
 };
@@ -37,15 +36,15 @@ pub(in crate::host) async fn find() -> Result<Installation> {
     };
     let peer_port_owner = port_owner(PEER, &[]);
 
-    for process in Process::on_host()? {
+    for process in process::on_host() {
         let name = process.name();
-        if process.is_fork() || process.name() != name {
+        if process::is_fork(&process) || process.name() != name {
             continue;
         }
 
         let service = if Some(&name) == peer_port_owner.as_ref() {
             Service::Store
-        } else if process.is_overlay_daemon() {
+        } else if process::is_overlay_daemon(&process) {
             Service::Overlayd
         } else {
             continue;
@@ -76,9 +75,9 @@ async fn inspect(process: &Process, service: Service) -> Result<Daemon> {
         could return: start it from a unit, as in `cli help manual-install`";
     let name = process.unit().context(NO_UNIT)?;
     let unit = Unit::loaded(&name).await.context(NO_UNIT)?;
-    ensure!(process.is_main_of(&unit) && unit.get("Transient") != "yes", NO_UNIT);
+    ensure!(unit.has_main(process) && unit.get("Transient") != "yes", NO_UNIT);
 
-    let version = process.version(service).await?;
+    let version = process::version(process, service).await?;
     let (version, is_foreign) = version.context("it is neither etcd, flanneld nor one of Weft's binaries")?;
     if is_foreign {
         flags::check_foreign_version(service, &version)?;

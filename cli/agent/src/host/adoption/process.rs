@@ -5,16 +5,15 @@ use std::{
     fs,
     net::IpAddr,
     os::unix::fs::MetadataExt as _,
-    path::Path,
 };
 
 use anyhow::{Context as _, Result};
-use cli_common::run::SUBPROCESS_TIMEOUT;
+use cli_common::{process::Process, run::SUBPROCESS_TIMEOUT};
 use cli_protocol::cluster::{adoption::flags::ca_flags, wire::Service};
 use overlay_types::sockets;
 use tokio::{process::Command, time::timeout};
 
-use crate::host::{process::Process, system::read_trimmed};
+use crate::host::system::read_trimmed;
 
 /// The flags of both daemons that name a file.
 pub(super) const FILE_FLAGS: [&str; 10] = [
@@ -33,88 +32,72 @@ pub(super) const FILE_FLAGS: [&str; 10] = [
 /// The units that run only a part of overlayd.
 const PARTIAL_OVERLAYD_UNITS: [&str; 2] = ["overlayd-names", "overlayd-filter"];
 
-impl Process {
-    /// Returns the processes in the host's network namespace.
-    pub(super) fn on_host() -> Result<Vec<Self>> {
-        let own_network = fs::read_link("/proc/self/ns/net")?;
-        let mut all = Self::all();
-        all.retain(|process| fs::read_link(process.0.join("ns/net")).is_ok_and(|net| net == own_network));
-        Ok(all)
-    }
-
-    /// Returns whether a daemon has just forked this process, in order to run another program.
-    pub(super) fn is_fork(&self) -> bool {
-        let status = self.text("status");
-        let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"));
-        parent.is_none_or(|parent| Self(Path::new("/proc").join(parent.trim())).name() == self.name())
-    }
-
-    /// Returns whether the process is overlayd or flanneld.
-    pub(super) fn is_overlay_daemon(&self) -> bool {
-        let name = self.name();
-        let is_partial = || self.unit().is_some_and(|unit| PARTIAL_OVERLAYD_UNITS.contains(&unit.as_str()));
-        (name.contains("overlayd") || name.contains("flanneld")) && !is_partial()
-    }
-
-    /// Returns the path of the binary, even if that has been replaced since the start.
-    pub(super) fn program(&self) -> Result<String> {
-        let path = fs::read_link(self.0.join("exe"))?.display().to_string();
-        Ok(path.trim_end_matches(" (deleted)").to_owned())
-    }
-
-    /// Returns the release that the process runs, and whether that is one of etcd or flanneld. Returns `None`
-    /// for any other program.
-    pub(super) async fn version(&self, service: Service) -> Result<Option<(String, bool)>> {
-        // flanneld prints its version in the same form as overlayd, but rejects `-reserve-subnet`.
-        let questions: [(&[&str], &str); 2] = match service {
-            Service::Store => [(&["--version"], "Git SHA: weft-store-"), (&["--version"], "etcd Version: ")],
-            Service::Overlayd => [(&["-reserve-subnet", "-version"], "v"), (&["-version"], "")],
-        };
-        for ((arguments, prefix), is_foreign) in questions.into_iter().zip([false, true]) {
-            let text = self.run(arguments).await?;
-            let version = text.lines().find_map(|line| line.strip_prefix(prefix)?.split([' ', '+']).next());
-            if let Some(version) = version {
-                return Ok(Some((version.trim_start_matches('v').to_owned(), is_foreign)));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Runs the process's binary. Returns its output, or nothing if it fails.
-    async fn run(&self, arguments: &[&str]) -> Result<String> {
-        // The binary's owner must not gain root, so it runs as the process's user. That user may not follow
-        // the link `exe` of a process with capabilities, but can execute a file that is already open.
-        let owner = fs::metadata(&self.0)?;
-        let mut command = Command::new("/proc/self/fd/0");
-        command.stdin(fs::File::open(self.0.join("exe"))?).uid(owner.uid()).gid(owner.gid());
-
-        // On ARM, etcd before 3.5 exits without this variable.
-        let architecture = self.environment().remove_entry("ETCD_UNSUPPORTED_ARCH");
-        command.args(arguments).env_clear().envs(architecture).kill_on_drop(true);
-        let output = timeout(SUBPROCESS_TIMEOUT, command.output()).await;
-        let output = output.context("it does not print its version")??;
-        if !output.status.success() {
-            return Ok(String::new());
-        }
-        Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
-    }
+/// Returns the processes in the host's network namespace.
+pub(super) fn on_host() -> Vec<Process> {
+    Process::all().into_iter().filter(Process::shares_network).collect()
 }
 
-pub(super) fn has_overlay_daemon() -> Result<bool> {
-    Ok(Process::on_host()?.iter().any(Process::is_overlay_daemon))
+/// Returns whether a daemon has just forked this process, in order to run another program.
+pub(super) fn is_fork(process: &Process) -> bool {
+    let status = process.text("status");
+    let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"));
+    parent.is_none_or(|parent| Process::with_id(parent.trim()).name() == process.name())
+}
+
+/// Returns whether the process is overlayd or flanneld.
+pub(super) fn is_overlay_daemon(process: &Process) -> bool {
+    let name = process.name();
+    let is_partial = || process.unit().is_some_and(|unit| PARTIAL_OVERLAYD_UNITS.contains(&unit.as_str()));
+    (name.contains("overlayd") || name.contains("flanneld")) && !is_partial()
+}
+
+/// Returns the release that the process runs, and whether that is one of etcd or flanneld. Returns `None`
+/// for any other program.
+pub(super) async fn version(process: &Process, service: Service) -> Result<Option<(String, bool)>> {
+    // flanneld prints its version in the same form as overlayd, but rejects `-reserve-subnet`.
+    let questions: [(&[&str], &str); 2] = match service {
+        Service::Store => [(&["--version"], "Git SHA: weft-store-"), (&["--version"], "etcd Version: ")],
+        Service::Overlayd => [(&["-reserve-subnet", "-version"], "v"), (&["-version"], "")],
+    };
+    for ((arguments, prefix), is_foreign) in questions.into_iter().zip([false, true]) {
+        let text = run(process, arguments).await?;
+        let version = text.lines().find_map(|line| line.strip_prefix(prefix)?.split([' ', '+']).next());
+        if let Some(version) = version {
+            return Ok(Some((version.trim_start_matches('v').to_owned(), is_foreign)));
+        }
+    }
+    Ok(None)
+}
+
+/// Runs the process's binary. Returns its output, or nothing if it fails.
+async fn run(process: &Process, arguments: &[&str]) -> Result<String> {
+    // The binary's owner must not gain root, so it runs as the process's user. That user may not follow
+    // the link `exe` of a process with capabilities, but can execute a file that is already open.
+    let owner = fs::metadata(&process.0)?;
+    let mut command = Command::new("/proc/self/fd/0");
+    command.stdin(fs::File::open(process.0.join("exe"))?).uid(owner.uid()).gid(owner.gid());
+
+    // On ARM, etcd before 3.5 exits without this variable.
+    let architecture = process.environment().remove_entry("ETCD_UNSUPPORTED_ARCH");
+    command.args(arguments).env_clear().envs(architecture).kill_on_drop(true);
+    let output = timeout(SUBPROCESS_TIMEOUT, command.output()).await;
+    let output = output.context("it does not print its version")??;
+    if !output.status.success() {
+        return Ok(String::new());
+    }
+    Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+}
+
+pub(super) fn has_overlay_daemon() -> bool {
+    on_host().iter().any(is_overlay_daemon)
 }
 
 /// Returns the addresses that are connected to a TCP port of this host.
 pub(super) fn clients_of(port: u16) -> BTreeSet<IpAddr> {
-    let client = |line: &str| {
-        sockets::parse(line).filter(|socket| socket.is_open && socket.address.port() == port)?;
-        // The column of the remote address follows that of the local one, and has the same form.
-        let mut columns: Vec<&str> = line.split_whitespace().collect();
-        columns.swap(1, 2);
-        Some(sockets::parse(&columns.join(" "))?.address.ip().to_canonical())
-    };
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(read_trimmed);
-    tables.iter().flat_map(|table| table.lines()).filter_map(client).collect()
+    let all = tables.iter().flat_map(|table| table.lines()).filter_map(sockets::parse);
+    let connections = all.filter(|socket| socket.is_open && socket.address.port() == port);
+    connections.map(|socket| socket.remote.ip().to_canonical()).collect()
 }
 
 /// Reads a daemon's CA files and its certificate. `locate` says where the file with a given path is.

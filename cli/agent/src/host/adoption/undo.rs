@@ -262,7 +262,7 @@ pub(super) async fn restore(service: Service) -> Result<PartialFailures> {
         if Path::new(&script).exists() {
             stdout(&["sh", &script], 3 * STEP_TIMEOUT).await?;
         }
-        original.way_back.was_absent = service == Service::Overlayd && !process::has_overlay_daemon()?;
+        original.way_back.was_absent = service == Service::Overlayd && !process::has_overlay_daemon();
     }
 
     sync_settings()?;

@@ -3,10 +3,11 @@
 use std::{fs, path::Path};
 
 use anyhow::{Context as _, Result};
+use cli_common::process::Process;
 use cli_protocol::cluster::clients::{API_SERVER, API_SERVER_FLAGS, ApiServer, Files, Program, Registration};
 
 use super::{mentions::is_comment, read_files, readers::read_settings, replace};
-use crate::host::{process::Process, services::systemctl, unit::Unit};
+use crate::host::{services::systemctl, unit::Unit};
 
 pub(super) async fn find() -> Vec<ApiServer> {
     let mut found = Vec::new();
@@ -49,7 +50,7 @@ async fn unit_of(process: &Process, files: &Files) -> Option<(String, Vec<String
     let settings_files: Vec<String> = paths.filter(has_paths).map(str::to_owned).collect();
 
     // A static pod may be in the unit of the container runtime.
-    let is_own = process.is_main_of(&unit) || !settings_files.is_empty();
+    let is_own = unit.has_main(process) || !settings_files.is_empty();
     is_own.then_some((name, settings_files))
 }
 

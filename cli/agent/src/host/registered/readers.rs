@@ -8,10 +8,10 @@ use std::{
     time::SystemTime,
 };
 
+use cli_common::process::Process;
 use cli_protocol::cluster::clients::{Files, Program};
 
 use super::mentions::{self, Mention, Purpose};
-use crate::host::process::Process;
 
 const UNIT_DIRS: [&str; 3] = ["/etc/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
 /// Only paths that end in this way are resolved, because any other may be on a file system that hangs.

@@ -24,6 +24,7 @@ use std::net::Ipv4Addr;
 
 use anyhow::{Result, bail, ensure};
 use serde::{Deserialize, Serialize};
+pub use weft_common::cutover::LogPosition;
 
 use super::Daemon;
 
@@ -82,18 +83,6 @@ pub enum Phase {
     Reverted,
     Decided(Engine),
     Ended(Engine),
-}
-
-/// The end of a stopped member's Raft log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogPosition {
-    pub cluster: u64,
-    pub term: u64,
-    pub index: u64,
-    /// An index up to which the log is certain to be committed.
-    pub committed: u64,
-    /// The number of members that may have had a vote.
-    pub voters: usize,
 }
 
 /// The durable state of a host's cutover.

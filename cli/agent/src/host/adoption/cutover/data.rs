@@ -24,8 +24,9 @@ use cli_protocol::cluster::{
     files,
     wire::{BACKUP_TIMEOUT, STEP_TIMEOUT},
 };
-use serde::{Deserialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
 use time::OffsetDateTime;
+use weft_common::cutover::Converted;
 
 use crate::host::{
     adoption::undo,
@@ -35,14 +36,6 @@ use crate::host::{
 
 /// The size of etcd's database above which it refuses writes, unless `--quota-backend-bytes` says otherwise.
 const ETCD_QUOTA_BYTES: u64 = 2 << 30;
-
-/// The result of `store cutover to-store` and `to-etcd`.
-#[derive(Deserialize)]
-struct Converted {
-    cluster: u64,
-    bytes: u64,
-    has_v2: bool,
-}
 
 pub(super) struct Data<'a> {
     pub(super) plan: &'a Plan,

@@ -90,15 +90,11 @@ pub(super) fn overlayds_in_containers() -> Vec<Found> {
     socket_names(Daemon::Overlayd).iter().filter_map(ask).collect()
 }
 
-/// Returns the TCP addresses on which the processes of root and of the daemons' accounts listen.
-pub(super) fn trusted_listeners() -> Vec<SocketAddr> {
-    const UID_COLUMN: usize = 7;
-    let listener = |line: &str| {
-        let socket = sockets::parse(line).filter(|socket| socket.is_listening)?;
-        let uid = line.split_whitespace().nth(UID_COLUMN)?.parse().ok()?;
-        is_trusted(Uid::from_raw(uid)).then_some(socket.address)
-    };
-    ["tcp", "tcp6"].map(socket_table).concat().lines().filter_map(listener).collect()
+/// Returns the TCP addresses on which processes listen, each with its user.
+pub(super) fn listeners() -> Vec<(SocketAddr, Uid)> {
+    let table = ["tcp", "tcp6"].map(socket_table).concat();
+    let listening = table.lines().filter_map(sockets::parse).filter(|socket| socket.is_listening);
+    listening.map(|socket| (socket.address, Uid::from_raw(socket.uid))).collect()
 }
 
 fn socket_table(name: &str) -> String {

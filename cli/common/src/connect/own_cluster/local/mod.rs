@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use nix::unistd::geteuid;
+use nix::unistd::{Uid, geteuid};
 use time::OffsetDateTime;
 use weft_common::local_settings::{Daemon, LocalSettings};
 use weft_common::url::is_tls;
@@ -30,6 +30,7 @@ use self::choose::Undecided;
 pub use self::networks::LocalNetworks;
 use super::{SETTINGS, admin::certificates};
 use crate::output::print_stderr;
+use crate::process::Process;
 
 static IS_FOR_NETWORK: AtomicBool = AtomicBool::new(false);
 
@@ -60,9 +61,7 @@ pub(super) fn settings() -> Option<Vec<String>> {
 /// Returns the binary of a member that runs on this host. Only a binary that root already runs qualifies.
 pub(crate) fn member_binary() -> Option<PathBuf> {
     let member = ask::daemons(Daemon::Store).into_iter().find(|member| member.is_root)?;
-    let binary = fs::read_link(format!("/proc/{}/exe", member.pid)).ok()?;
-    // The kernel adds this suffix once an upgrade has replaced the file.
-    Some(binary.to_str()?.trim_end_matches(" (deleted)").into())
+    Some(Process::with_id(member.pid).program().ok()?.into())
 }
 
 /// Asks the overlayd processes only once, because one that does not respond delays the command.
@@ -100,6 +99,10 @@ fn prefixes_in_containers() -> BTreeSet<String> {
     FOUND.get_or_init(find).clone()
 }
 
+fn users_of_default_endpoint() -> impl Iterator<Item = Uid> {
+    ask::listeners().into_iter().filter(|(address, _)| choose::is_default(address)).map(|(_, user)| user)
+}
+
 fn find() -> Result<Option<LocalSettings>, Undecided> {
     let of_overlayd = || Ok(choose::unanimous(overlayds())?.cloned());
     let is_for_network = IS_FOR_NETWORK.load(Ordering::Relaxed);
@@ -115,7 +118,7 @@ fn find() -> Result<Option<LocalSettings>, Undecided> {
         return Ok(Some(for_client(member)));
     }
     // etcd may run there, and scripts rely on reaching it.
-    if ask::trusted_listeners().iter().any(choose::is_default) {
+    if users_of_default_endpoint().any(ask::is_trusted) {
         return Ok(None);
     }
     match choose::unanimous(if members.is_empty() { &etcds } else { &members })? {

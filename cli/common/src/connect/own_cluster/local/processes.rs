@@ -10,13 +10,39 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
 use nix::unistd::Uid;
+use weft_common::flags::{self, Flag, Kind, Parsed};
 use weft_common::local_settings::LocalSettings;
 
 use super::ask::{self, Found};
+use crate::connect::DEFAULT_ENDPOINT;
 use crate::hosts::NETWORK_PREFIX;
+use crate::process::Process;
 
-const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:2379";
 const SETUID: u32 = 0o4000;
+
+const fn valued(name: &'static str) -> Flag {
+    Flag { name, kind: Kind::Value, default: "", help: "" }
+}
+
+const ETCD_FLAGS: &[Flag] = &[
+    valued("config-file"),
+    valued("proxy"),
+    valued("listen-client-urls"),
+    valued("advertise-client-urls"),
+    valued("trusted-ca-file"),
+    valued("ca-file"),
+    valued("peer-trusted-ca-file"),
+    valued("cert-file"),
+    valued("key-file"),
+];
+const FLANNELD_FLAGS: &[Flag] = &[
+    valued("etcd-endpoints"),
+    valued("etcd-prefix"),
+    valued("etcd-cafile"),
+    valued("etcd-certfile"),
+    valued("etcd-keyfile"),
+    Flag { kind: Kind::Bool, ..valued("kube-subnet-mgr") },
+];
 
 /// How a process was started.
 #[derive(Debug, Default)]
@@ -27,26 +53,19 @@ struct Invocation {
 }
 
 impl Invocation {
-    /// Returns the value of a flag, which is on the command line or in a variable with this prefix.
-    fn flag(&self, prefix: &str, name: &str) -> Option<&str> {
-        let value_at = |index: usize| {
-            let rest = self.args[index].strip_prefix('-')?.trim_start_matches('-').strip_prefix(name)?;
-            // A boolean flag has no value after it.
-            let next = self.args.get(index + 1).filter(|next| !next.starts_with('-'));
-            if rest.is_empty() { Some(next.map_or("true", String::as_str)) } else { rest.strip_prefix('=') }
-        };
-        let variable = format!("{prefix}_{}", name.to_uppercase().replace('-', "_"));
-        let given = (0..self.args.len()).rev().find_map(value_at);
-        given.or(self.variables.get(&variable).map(String::as_str)).filter(|value| !value.is_empty())
+    /// Reads these flags from the command line, and from the variables with this prefix.
+    fn parse(&self, wanted: &[Flag], prefix: &str) -> Option<Parsed> {
+        flags::parse_some(wanted, prefix, &self.args, &|name| self.variables.get(name).cloned()).ok()
     }
 
-    fn file(&self, prefix: &str, name: &str) -> Option<PathBuf> {
-        Some(self.working_dir.join(self.flag(prefix, name)?))
+    fn file(&self, flags: &Parsed, name: &str) -> Option<PathBuf> {
+        Some(self.working_dir.join(flags.value(name)?))
     }
 
     /// Returns the settings of a member of etcd, unless they are in a config file.
     fn etcd(&self) -> Option<LocalSettings> {
-        let flag = |name: &str| self.flag("ETCD", name);
+        let flags = self.parse(ETCD_FLAGS, "ETCD")?;
+        let flag = |name: &str| flags.value(name);
         if flag("config-file").is_some() || flag("proxy").is_some_and(|proxy| proxy != "off") {
             return None;
         }
@@ -61,9 +80,9 @@ impl Invocation {
         let authorities = ["trusted-ca-file", "ca-file", "peer-trusted-ca-file"];
         Some(LocalSettings {
             endpoints: vec![endpoint],
-            ca: authorities.into_iter().find_map(|name| self.file("ETCD", name)),
-            cert: self.file("ETCD", "cert-file"),
-            key: self.file("ETCD", "key-file"),
+            ca: authorities.into_iter().find_map(|name| self.file(&flags, name)),
+            cert: self.file(&flags, "cert-file"),
+            key: self.file(&flags, "key-file"),
             listeners: listened.into_iter().filter_map(address).collect(),
             ..LocalSettings::default()
         })
@@ -71,18 +90,17 @@ impl Invocation {
 
     /// Returns the settings of a flanneld that uses a store, unless it has only the defaults.
     fn flanneld(&self) -> Option<LocalSettings> {
-        let flag = |name: &str| self.flag("FLANNELD", name);
-        let (endpoints, prefix) = (flag("etcd-endpoints"), flag("etcd-prefix"));
-        let uses_kubernetes = flag("kube-subnet-mgr").and_then(weft_common::flags::parse_bool) == Some(true);
-        if uses_kubernetes || endpoints.or(prefix).is_none() {
+        let flags = self.parse(FLANNELD_FLAGS, "FLANNELD")?;
+        let (endpoints, prefix) = (flags.value("etcd-endpoints"), flags.value("etcd-prefix"));
+        if flags.bool("kube-subnet-mgr") || endpoints.or(prefix).is_none() {
             return None;
         }
 
         Some(LocalSettings {
             endpoints: endpoints.unwrap_or(DEFAULT_ENDPOINT).split(',').map(str::to_owned).collect(),
-            ca: self.file("FLANNELD", "etcd-cafile"),
-            cert: self.file("FLANNELD", "etcd-certfile"),
-            key: self.file("FLANNELD", "etcd-keyfile"),
+            ca: self.file(&flags, "etcd-cafile"),
+            cert: self.file(&flags, "etcd-certfile"),
+            key: self.file(&flags, "etcd-keyfile"),
             prefix: Some(prefix.unwrap_or(NETWORK_PREFIX).trim_end_matches('/').to_owned()),
             ..LocalSettings::default()
         })
@@ -106,48 +124,35 @@ pub(super) fn flannelds() -> Vec<Found> {
 }
 
 fn find(is_binary: fn(&str) -> bool, settings: fn(&Invocation) -> Option<LocalSettings>) -> Vec<Found> {
-    let found = |pid: i32| {
-        let binary = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
-        // The kernel adds this suffix once an upgrade has replaced the file.
-        if !is_binary(binary.file_name()?.to_str()?.trim_end_matches(" (deleted)")) {
-            return None;
-        }
-        // Another process may take the ID in the meantime, so it is checked before and after.
-        let was_trusted = is_trusted(pid)?;
-        let invocation = read(pid)?;
-        if !was_trusted || !is_trusted(pid)? {
-            return None;
-        }
-        Some(Found { pid, is_root: false, settings: Some(settings(&invocation)?) })
+    let found = |process: &Process| {
+        let settings = settings(&read_trusted(process, is_binary)?)?;
+        Some(Found { pid: process.id()?, is_root: false, settings: Some(settings) })
     };
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter_map(found).collect()
+    Process::all().iter().filter_map(found).collect()
 }
 
-fn read(pid: i32) -> Option<Invocation> {
-    let words = |name: &str| {
-        let bytes = fs::read(format!("/proc/{pid}/{name}")).ok()?;
-        Some(String::from_utf8_lossy(&bytes).split_terminator('\0').map(str::to_owned).collect::<Vec<_>>())
-    };
-    let variable =
-        |word: String| word.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
-    Some(Invocation {
-        args: words("cmdline")?,
-        variables: words("environ")?.into_iter().filter_map(variable).collect(),
-        working_dir: fs::read_link(format!("/proc/{pid}/cwd")).ok()?,
-    })
+/// Returns how a process was started, if it runs one of these binaries and is trusted.
+fn read_trusted(process: &Process, is_binary: fn(&str) -> bool) -> Option<Invocation> {
+    let program = process.program().ok()?;
+    if !is_binary(program.rsplit('/').next()?) {
+        return None;
+    }
+
+    // Another process may take the ID in the meantime, so it is checked before and after.
+    let was_trusted = is_trusted(process)?;
+    let (args, variables) = (process.arguments(), process.environment());
+    let invocation = Invocation { args, variables, working_dir: process.resolve("").ok()? };
+    (was_trusted && is_trusted(process)?).then_some(invocation)
 }
 
 /// Returns whether root or a daemon's account has started a process, and its endpoints mean the same here.
-fn is_trusted(pid: i32) -> Option<bool> {
-    let status = fs::read(format!("/proc/{pid}/status")).ok()?;
-    let status = String::from_utf8_lossy(&status);
+fn is_trusted(process: &Process) -> Option<bool> {
+    let status = process.text("status");
     let mut ids = status.lines().find_map(|line| line.strip_prefix("Uid:"))?.split_whitespace();
     let has_trusted_user = ids.all(|id| id.parse().is_ok_and(|id| ask::is_trusted(Uid::from_raw(id))));
 
-    let is_setuid = fs::metadata(format!("/proc/{pid}/exe")).ok()?.mode() & SETUID != 0;
-    let network = fs::read_link(format!("/proc/{pid}/ns/net")).ok()?;
-    Some(has_trusted_user && !is_setuid && network == fs::read_link("/proc/thread-self/ns/net").ok()?)
+    let is_setuid = fs::metadata(process.0.join("exe")).ok()?.mode() & SETUID != 0;
+    Some(has_trusted_user && !is_setuid && process.shares_network())
 }
 
 #[cfg(test)]
@@ -157,7 +162,7 @@ mod tests {
 
     fn invocation(args: &str, variables: &[(&str, &str)]) -> Invocation {
         Invocation {
-            args: args.split(' ').map(str::to_owned).collect(),
+            args: args.split(' ').skip(1).map(str::to_owned).collect(),
             variables: variables.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect(),
             working_dir: "/opt".into(),
         }
@@ -166,7 +171,8 @@ mod tests {
     #[test]
     fn etcd_is_reached_at_its_plaintext_port_or_else_at_its_advertised_url() {
         let variables = [("ETCD_ADVERTISE_CLIENT_URLS", "https://web1:2379"), ("ETCD_CERT_FILE", "/old.pem")];
-        let args = "etcd --cert-file=ssl/server.pem -trusted-ca-file /ca.pem --listen-client-urls";
+        let args =
+            "etcd --name a --debug --cert-file=ssl/server.pem -trusted-ca-file /ca.pem --listen-client-urls";
 
         let settings = invocation(&format!("{args} https://0.0.0.0:2379"), &variables).etcd().unwrap();
         assert_eq!(settings.endpoints, ["https://web1:2379"]);
@@ -179,6 +185,38 @@ mod tests {
         let with_file =
             invocation(&format!("{args} https://0.0.0.0:2379 --config-file etcd.yml"), &variables);
         assert_eq!(with_file.etcd(), None);
+    }
+
+    /// Reads a directory like those in /proc, whose user changes while its arguments are read.
+    fn read_while_reused(first_uid: u32, second_uid: u32) -> Option<Invocation> {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        let set_user = |uid: u32| fs::write(path("status"), format!("Uid:\t0\t{uid}\t0\t0\n")).unwrap();
+        set_user(first_uid);
+        fs::write(path("etcd"), "").unwrap();
+        fs::create_dir(path("ns")).unwrap();
+        let network = fs::read_link("/proc/thread-self/ns/net").unwrap();
+        for (target, name) in [(path("etcd"), "exe"), (path("ns"), "cwd"), (network, "ns/net")] {
+            std::os::unix::fs::symlink(target, path(name)).unwrap();
+        }
+        nix::unistd::mkfifo(&path("cmdline"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+
+        std::thread::scope(|scope| {
+            // Opening the pipe waits for its reader, who then waits until it is closed.
+            scope.spawn(|| {
+                let _pipe = fs::File::create(path("cmdline")).unwrap();
+                set_user(second_uid);
+            });
+            read_trusted(&Process(dir.path().to_owned()), |binary| binary == "etcd")
+        })
+    }
+
+    #[test]
+    fn process_must_be_trusted_before_and_after_it_is_read() {
+        const STRANGER: u32 = 54_321;
+        assert!(read_while_reused(0, 0).is_some());
+        assert!(read_while_reused(0, STRANGER).is_none());
+        assert!(read_while_reused(STRANGER, 0).is_none());
     }
 
     #[test]
