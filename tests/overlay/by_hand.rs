@@ -266,6 +266,8 @@ fn only_a_trusted_daemon_directs_cli() -> Result<()> {
 
     // Taking the default endpoint does not help another user either.
     let mut squatter = start_lone_member(&setup, &as_user("nobody"), 2379, "")?;
+    let out = endpoint()?;
+    ensure!(out.ok().is_err() && out.stderr.contains("belongs to the user 65534"), "{out}");
     let _trusted = start_lone_member(&setup, &as_user("etcd"), 3200, "")?;
     let out = endpoint()?;
     ensure!(out.ok()?.contains("127.0.0.1:3200"), "{out}");

@@ -56,7 +56,11 @@ fn default_values(has_files: bool) -> anyhow::Result<Option<Vec<String>>> {
     if Inventory::find(Scope::WorkingDir, None)?.is_some() {
         return Ok(None);
     }
-    Ok(local::settings())
+    let settings = local::settings();
+    if settings.is_none() {
+        local::check_default_endpoint()?;
+    }
+    Ok(settings)
 }
 
 /// Returns whether a variable or this host's settings name the store, which takes precedence over any

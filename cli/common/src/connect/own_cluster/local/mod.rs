@@ -32,6 +32,9 @@ use super::{SETTINGS, admin::certificates};
 use crate::output::print_stderr;
 use crate::process::Process;
 
+/// The lowest user ID that does not belong to a system account.
+const FIRST_ORDINARY_UID: u32 = 1000;
+
 static IS_FOR_NETWORK: AtomicBool = AtomicBool::new(false);
 
 /// Declares that this command works on the overlay network. Call it before the command creates a client.
@@ -56,6 +59,22 @@ pub(super) fn settings() -> Option<Vec<String>> {
     let LocalSettings { endpoints, ca, cert, key, .. } = found.as_ref()?;
     let files = [ca, cert, key].map(|file| file.as_deref().and_then(Path::to_str).unwrap_or_default());
     Some([endpoints.join(",")].into_iter().chain(files.map(str::to_owned)).collect())
+}
+
+/// Checks that root's `cli` may fall back to the default endpoint. Any user can listen there while no store
+/// does, and would then receive root's keys and passwords, and forge the responses.
+pub(super) fn check_default_endpoint() -> anyhow::Result<()> {
+    // An operator may run etcd as any system account.
+    let is_ordinary = |user: &Uid| user.as_raw() >= FIRST_ORDINARY_UID && !ask::is_trusted(*user);
+    if geteuid().is_root()
+        && let Some(user) = users_of_default_endpoint().find(is_ordinary)
+    {
+        anyhow::bail!(
+            "the process at 127.0.0.1:2379 belongs to the user {user}, who is neither root nor a system \
+             account. If you trust it, pass --endpoints, or set WEFT_ENDPOINTS"
+        );
+    }
+    Ok(())
 }
 
 /// Returns the binary of a member that runs on this host. Only a binary that root already runs qualifies.
