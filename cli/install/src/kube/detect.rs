@@ -55,6 +55,8 @@ pub(super) struct KubeNode {
     /// ready.
     pub(super) is_up: bool,
     pub(super) is_ready: bool,
+    /// Whether the kubelet reports that its runtime has no CNI configuration.
+    pub(super) lacks_network: bool,
     pub(super) is_linux: bool,
     pub(super) has_control_plane: bool,
     pub(super) pod_cidrs: Vec<String>,
@@ -79,6 +81,8 @@ impl KubeNode {
             name: name(node).to_owned(),
             is_up: ["True", "False"].contains(&text(&condition(node, "Ready")["status"])),
             is_ready: condition(node, "Ready")["status"] == "True",
+            lacks_network: condition(node, "Ready")["status"] == "False"
+                && text(&condition(node, "Ready")["message"]).contains("NetworkReady=false"),
             is_linux: labels["kubernetes.io/os"] != "windows",
             has_control_plane: labels.get("node-role.kubernetes.io/control-plane").is_some(),
             pod_cidrs: string_list(&node["spec"]["podCIDRs"]),

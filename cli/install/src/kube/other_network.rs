@@ -45,8 +45,8 @@ impl PodAddress {
         if node.had_flannel && self.is_in_pod_cidr_of(node) {
             return true;
         }
-        let has_no_network = node.is_up && !node.is_ready;
-        has_no_network && !all.iter().any(|other| self.is_in_pod_cidr_of(other))
+        // A Node may be NotReady for other reasons, while its network runs.
+        node.lacks_network && !all.iter().any(|other| self.is_in_pod_cidr_of(other))
     }
 }
 
@@ -89,13 +89,19 @@ mod tests {
 
     use super::*;
 
+    const NO_NETWORK: &str = "container runtime network not ready: NetworkReady=false";
+
     fn node(ready: &str, had_flannel: bool) -> KubeNode {
+        node_with(ready, if ready == "False" { NO_NETWORK } else { "" }, had_flannel)
+    }
+
+    fn node_with(ready: &str, message: &str, had_flannel: bool) -> KubeNode {
         let annotations =
             if had_flannel { json!({"flannel.alpha.coreos.com/backend-type": "vxlan"}) } else { json!({}) };
         KubeNode::read(&json!({
             "metadata": {"name": "a", "annotations": annotations},
             "spec": {"podCIDRs": ["10.244.0.0/24"]},
-            "status": {"conditions": [{"type": "Ready", "status": ready}]},
+            "status": {"conditions": [{"type": "Ready", "status": ready, "message": message}]},
         }))
     }
 
@@ -121,6 +127,12 @@ mod tests {
             ("subnets from the store", node("True", false), outside(), false),
             ("the same, before the first pod", node("True", false), vec![], false),
             ("the same, while the kubelet is down", node("Unknown", false), outside(), false),
+            (
+                "the same, while the runtime hangs",
+                node_with("False", "PLEG is not healthy", false),
+                outside(),
+                false,
+            ),
             ("the same, after an earlier DaemonSet", node("True", true), outside(), false),
             ("a plain bridge in the podCIDR", node("True", false), inside(), false),
             ("Windows", KubeNode { is_linux: false, ..node("True", false) }, outside(), true),
