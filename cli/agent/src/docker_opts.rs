@@ -141,7 +141,7 @@ fn missing_subnet_warning(name: &str, input: Option<&str>) -> String {
     format!(
         "{name}: {cause}, so Docker gets no --bip: docker0 keeps its address, or Docker chooses one, and \
          containers may not reach those of other hosts. overlayd writes the file once it has a subnet: see \
-         `journalctl -u overlayd`, then run this again and restart Docker"
+         `journalctl -u overlayd -u flanneld`, then run this again and restart Docker"
     )
 }
 

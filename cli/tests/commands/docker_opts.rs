@@ -42,8 +42,8 @@ fn missing_subnet_warns_about_the_effect_on_docker() {
             format!(
                 "warning: -f ./subnet.env: {cause}, so Docker gets no --bip: docker0 keeps its address, or \
                  Docker chooses one, and containers may not reach those of other hosts. overlayd writes the \
-                 file once it has a subnet: see `journalctl -u overlayd`, then run this again and restart \
-                 Docker\n"
+                 file once it has a subnet: see `journalctl -u overlayd -u flanneld`, then run this \
+                 again and restart Docker\n"
             )
         );
     }

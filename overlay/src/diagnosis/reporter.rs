@@ -264,7 +264,7 @@ fn unusable_tls_file(files: &TlsFiles) -> Option<Fault> {
 }
 
 /// Returns the systemd service that has started this process, such as `flanneld`, unless it is `overlayd`.
-fn own_unit() -> Option<String> {
+pub(super) fn own_unit() -> Option<String> {
     // A process that somebody has started by hand may be in the control group of an unrelated service.
     if std::os::unix::process::parent_id() != 1 {
         return None;

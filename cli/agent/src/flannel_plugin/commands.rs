@@ -282,8 +282,8 @@ impl Network {
     fn current_delegate(&self) -> Result<Value, Failure> {
         let path = self.config.list.as_deref().unwrap_or_else(|| self.subnet_file());
         let text = fs::read_to_string(path).map_err(|error| {
-            let fix = "overlayd writes it when it has a subnet; `systemctl status overlayd` shows what it \
-                       is waiting for";
+            let fix = "overlayd writes it when it has a subnet; `journalctl -u overlayd -u flanneld` \
+                       shows what it is waiting for";
             Failure::new(TRY_LATER, format!("{path}: {error}: {fix}"))
         })?;
         let delegate = self.config.clone().delegate(&text);

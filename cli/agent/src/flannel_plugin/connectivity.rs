@@ -100,7 +100,7 @@ pub(super) async fn fault_in_overlay(
         if !netlink.receives_at(subnet.base()).await? {
             return Ok(Some(format!(
                 "other hosts cannot reach {subnet}, because no device that is up has the overlay's address \
-                 {}. overlayd sets it up: see `systemctl status overlayd`",
+                 {}. overlayd sets it up: see `journalctl -u overlayd -u flanneld`",
                 subnet.base()
             )));
         }

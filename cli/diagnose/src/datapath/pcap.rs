@@ -142,7 +142,8 @@ async fn copy(
             None if scanner.complete => break Ok(CaptureEnd::Limit),
             None => {
                 break Ok(CaptureEnd::Failed(
-                    "overlayd ended the capture early: `journalctl -u overlayd` shows the cause".to_owned(),
+                    "overlayd ended the capture early: `journalctl -u overlayd -u flanneld` shows the cause"
+                        .to_owned(),
                 ));
             }
             Some(Err(error)) => {

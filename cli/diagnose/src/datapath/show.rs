@@ -131,7 +131,7 @@ fn state(engine: Option<&Engine>) -> String {
         Some(Engine { running: true, uptime_ms, .. }) => {
             format!("running for {}", format_duration(uptime_ms.saturating_mul(1_000_000)))
         }
-        Some(_) => "NOT RUNNING: `journalctl -u overlayd` shows the cause".to_owned(),
+        Some(_) => "NOT RUNNING: `journalctl -u overlayd -u flanneld` shows the cause".to_owned(),
     }
 }
 

@@ -192,7 +192,7 @@ fn idle_and_stopped_engines_are_reported() {
         assert!(text.contains(line), "{line}{text}");
     }
     report.engine = Some(Engine::default());
-    assert!(render(&report).contains("NOT RUNNING: `journalctl -u overlayd` shows the cause"));
+    assert!(render(&report).contains("NOT RUNNING: `journalctl -u overlayd -u flanneld` shows the cause"));
     assert!(render(&report).contains("  no packet was dropped\n"));
     report.engine = None;
     assert!(render(&report).ends_with("  2 peers\n"));

@@ -166,7 +166,7 @@ fn add_other_backends(state: &NetworkState, leases: &[&Lease], problems: &mut Pr
 }
 
 fn restart_advice(requirements: &Requirements) -> &'static str {
-    if requirements.is_kubernetes { "delete overlayd's pod" } else { "run `systemctl restart overlayd`" }
+    if requirements.is_kubernetes { "delete overlayd's pod" } else { "restart overlayd or flanneld" }
 }
 
 /// Adds a problem for each host that announces a different VNI than the network config. Kubernetes Nodes and

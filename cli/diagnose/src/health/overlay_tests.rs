@@ -93,7 +93,7 @@ fn vxlan_lease_under_wireguard_config_is_reported_as_unencrypted() {
             && text.contains("they do not encrypt"),
         "{text}"
     );
-    assert!(text.ends_with("run `systemctl restart overlayd` on 10.0.0.5 (172.17.5.0/24)\n"), "{text}");
+    assert!(text.ends_with("restart overlayd or flanneld on 10.0.0.5 (172.17.5.0/24)\n"), "{text}");
 }
 
 #[test]

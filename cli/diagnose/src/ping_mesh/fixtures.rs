@@ -43,6 +43,7 @@ pub(crate) fn report(from: u8, probes: Vec<Probe>) -> (Subnet, Result<ProbeRepor
         subnet: subnet(from),
         public_ip: ip(from),
         hostname: format!("host{from}"),
+        unit: None,
         probes,
         host: None,
         ipv6: Vec::new(),

@@ -14,7 +14,7 @@ use overlay_api::wire::{
     lease::Lease,
     mesh::{
         HostState, PathDetails, Probe, Rtt,
-        node_report::{ENDED, NodeReport},
+        node_report::{ENDED, NodeReport, unit_name},
     },
 };
 use overlay_types::{Family, Subnet};
@@ -47,6 +47,8 @@ pub(super) struct MeshHost {
     pub(super) is_named: bool,
     /// The host name from the probe report, or from the last health report if the host does not respond.
     pub(super) hostname: Option<String>,
+    /// The systemd unit that runs overlayd.
+    pub(super) unit: String,
     /// The reason why the host's report is missing, if it is.
     pub(super) no_report: Option<NoResponse>,
     /// The state that the host has reported. `None` if there is no report, or if the host has rejected the
@@ -507,6 +509,7 @@ fn mesh_host(
         name: names.get(&id).cloned().unwrap_or(name),
         is_named: names.contains_key(&id),
         hostname: report.ok().map(|report| report.hostname.clone()),
+        unit: unit_name(report.ok().and_then(|report| report.unit.as_deref())).to_owned(),
         no_report: report.err().cloned(),
         host,
     }

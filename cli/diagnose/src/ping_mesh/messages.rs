@@ -143,23 +143,33 @@ impl MeshHost {
     }
 }
 
+/// Returns the command that restarts overlayd on each of these hosts, whichever unit runs it there.
+pub(super) fn restart_command<'a>(hosts: impl IntoIterator<Item = &'a MeshHost>) -> String {
+    let mut commands: Vec<String> =
+        hosts.into_iter().map(|host| format!("systemctl restart {}", host.unit)).collect();
+    commands.sort();
+    commands.dedup();
+    commands.join(" or ")
+}
+
 /// Describes a fault on the path between two hosts. General advice is omitted if either host has found a
 /// definite cause, so the result can be empty.
 pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -> String {
     let is_explained = [from, to].iter().any(|node| node.has_definite_fault());
     let direction = |is_back| if is_back { [to, from] } else { [from, to] };
+    let restart = restart_command([from, to]);
     match fault {
         // The host has reported, so it is up, although it has not probed this path.
         PathFault::Down if to.no_report.is_none() => String::new(),
         PathFault::Down => format!("{} does not answer a ping on the underlay either", to.name),
         PathFault::PortMismatch { here, there } => format!(
             "the tunnel uses UDP port {here} at {} and {there} at {}; to apply the port from the network \
-             config, run on both: systemctl restart overlayd",
+             config, run on both: {restart}",
             from.name, to.name
         ),
         PathFault::VniMismatch { here, there } => format!(
             "the tunnel has the VNI {here} at {} and {there} at {}; to apply the VNI from the network \
-             config, run on both: systemctl restart overlayd",
+             config, run on both: {restart}",
             from.name, to.name
         ),
         PathFault::UnderlayBlocked { .. }
@@ -195,10 +205,10 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
                 sender.name, receiver.subnet
             )
         }
-        PathFault::WireGuard => "the tunnel's port is open, but WireGuard carries nothing; if a host's \
-            address has changed, that may last 3 minutes; if the network config has changed, run on both: \
-            systemctl restart overlayd"
-            .to_owned(),
+        PathFault::WireGuard => format!(
+            "the tunnel's port is open, but WireGuard carries nothing; if a host's address has changed, that \
+             may last 3 minutes; if the network config has changed, run on both: {restart}"
+        ),
         PathFault::UnderlayBlocked { encapsulation, is_back, no_ping } => {
             let [sender, receiver] = direction(is_back).map(|node| &node.name);
             let address_hint = format!(

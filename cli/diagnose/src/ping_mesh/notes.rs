@@ -111,10 +111,12 @@ impl Mesh {
 
     /// Returns a note about the hosts whose keepalive interval differs from the network config.
     fn keepalive_mismatches(&self) -> Option<String> {
-        let names = self.names(|node| node.has_keepalive_mismatch(&self.requirements))?;
+        let differs = |node: &MeshHost| node.has_keepalive_mismatch(&self.requirements);
+        let names = self.names(differs)?;
+        let restart = super::messages::restart_command(self.nodes.iter().filter(|node| differs(node)));
         Some(format!(
             "the network config has a different PersistentKeepaliveInterval than {names}; to apply it, run \
-             there: systemctl restart overlayd"
+             there: {restart}"
         ))
     }
 

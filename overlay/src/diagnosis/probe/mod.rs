@@ -357,6 +357,7 @@ async fn handle_request(server: Arc<Server>, id: u64, text: String) {
         subnet: me.subnet,
         public_ip: me.public_ip,
         hostname: me.hostname.clone(),
+        unit: super::reporter::own_unit(),
         probes,
         host,
         ipv6,

@@ -175,6 +175,9 @@ pub struct ProbeReport {
     /// The reporting host's underlay address.
     pub public_ip: IpAddr,
     pub hostname: String,
+    /// The systemd service that runs overlayd, without `.service`, if that is not `overlayd`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unit: Option<String>,
     /// One entry for each lease that the host was asked to probe, by subnet.
     pub probes: Vec<Probe>,
     /// The state of the host itself, if the request has `containers`.

@@ -130,6 +130,17 @@ pub struct IsolationStatus {
     pub enforces_policies: bool,
 }
 
+/// Returns the name of overlayd's unit from a report. It is safe in a command, although the host may be
+/// malicious.
+pub fn unit_name(reported: Option<&str>) -> &str {
+    let is_name = |unit: &&str| {
+        unit.starts_with(|first: char| first.is_ascii_alphanumeric())
+            && unit.len() <= 64
+            && unit.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte))
+    };
+    reported.filter(is_name).unwrap_or("overlayd")
+}
+
 impl NodeReport {
     /// Derives problems from the reported forwarding and bridge settings.
     pub fn faults(&self) -> Vec<Code> {
@@ -153,14 +164,9 @@ impl NodeReport {
         self.codes.iter().copied().chain(self.faults()).chain(docker).chain(paths).chain(warnings).collect()
     }
 
-    /// Returns the name of overlayd's unit. It is safe in a command, although the host may be malicious.
+    /// Returns the name of overlayd's unit.
     pub fn unit(&self) -> &str {
-        let is_name = |unit: &&str| {
-            unit.starts_with(|first: char| first.is_ascii_alphanumeric())
-                && unit.len() <= 64
-                && unit.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte))
-        };
-        self.unit.as_deref().filter(is_name).unwrap_or("overlayd")
+        unit_name(self.unit.as_deref())
     }
 
     /// Returns whether overlayd wrote this report on exit.
