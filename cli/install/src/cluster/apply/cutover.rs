@@ -78,7 +78,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, parts: &[Part<'_>])
     }
     session.screen.step(&format!("the conversion has been rehearsed on every member. Stopping {old}"));
 
-    let led = Box::pin(cutover.lead()).await;
+    let led = Box::pin(cutover.lead(*to)).await;
     let outcome = match (Box::pin(cutover.settle()).await, &led) {
         (Ok(outcome), _) => outcome,
         (Err(error), Ok(())) => return Err(error),
@@ -150,16 +150,24 @@ impl<'a, R: Remote> Cutover<'a, R> {
     }
 
     /// Stops the old members, and starts the new ones once they all have the newest data.
-    async fn lead(&self) -> Result<()> {
+    async fn lead(&self, to: Engine) -> Result<()> {
         let stop = async |index: usize| {
             self.order(self.machines[index], Order::Stop).await?.log.context("it has not read its log")
         };
         let logs = self.round(stop).await?;
         let newest = cutover::newest(&logs)?;
 
-        let after = logs.iter().map(|log| log.committed).min().unwrap_or_default();
+        // Logs that end in the same entry are equal, and reading one again would prolong the pause.
+        let are_equal = logs.iter().all(|log| (log.term, log.index) == (logs[0].term, logs[0].index));
+        let tail = if are_equal && to == Engine::Store {
+            Some(String::new())
+        } else {
+            let after = logs.iter().map(|log| log.committed).min().unwrap_or_default();
+            self.read(newest, Excerpt::Tail { after }).await?
+        };
+
         let mut cluster = None;
-        if let Some(tail) = self.read(newest, Excerpt::Tail { after }).await? {
+        if let Some(tail) = tail {
             // A host that fails here gets the backup.
             let convert = async |index: usize| {
                 let order = Order::Convert(Source::Own { tail: tail.clone() });

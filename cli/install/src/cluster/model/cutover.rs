@@ -308,7 +308,7 @@ impl Member for SimulatedHost<'_> {
         let writes = match source {
             Source::Backup => self.host().backup,
             Source::Own { tail } => {
-                let (after, last) = tail.split_once(' ').unwrap();
+                let (after, last) = if tail.is_empty() { ("0", "0") } else { tail.split_once(' ').unwrap() };
                 let own = self.old_data().writes;
                 assert!(own >= after.parse::<u64>()?, "the tail leaves a gap");
                 let writes = own.max(last.parse()?);

@@ -36,7 +36,7 @@ const WATCHDOG: &str = "weft-cutover";
 const WATCHDOG_UNIT: &str = "/etc/systemd/system/weft-cutover.service";
 /// How long a member may take to answer its last requests. etcd would wait several seconds for its watchers,
 /// and for a new leader. Both programs have every acknowledged write in their log, so they can be killed.
-const GRACE: Duration = Duration::from_millis(500);
+const GRACE: Duration = Duration::from_millis(200);
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Host {
