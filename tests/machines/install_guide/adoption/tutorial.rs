@@ -26,14 +26,15 @@ use super::{adopt, way_back};
 
 const FLANNELD: &str = "/opt/kubernetes/bin/flanneld";
 
-/// Writes keys through both APIs until the file `stop` exists, and lists the acknowledged ones in the files
-/// `v2` and `v3`. The file `times` gets the time of each v3 acknowledgement, in milliseconds.
+/// Writes keys until the file `stop` exists, and lists the acknowledged ones in the files `v3` and `v2`. It
+/// leaves out the v2 API if the file `no-v2` exists. The file `times` gets the time of each v3
+/// acknowledgement, in milliseconds.
 const WRITER: &str = "
     while [ ! -e stop ]; do
         key=/shop/$(date +%s%N)
         ! ./client kv put $key 1 || { echo $key >>v3; date +%s%3N >>times; }
-        ! ./client set $key 1 || echo $key >>v2
-        sleep 0.3
+        test -e no-v2 || ! ./client set $key 1 || echo $key >>v2
+        sleep 0.1
     done
     touch stopped";
 
@@ -88,9 +89,11 @@ impl Site<'_> {
 
     /// Checks that the store has every key that the [`WRITER`] has listed so far.
     fn has_all_acknowledged_keys(&self) -> Result<()> {
-        self.ok("cp v2 v2.written; cp v3 v3.written
-            ./client kv get --prefix --keys-only /shop/ >v3.kept; ./client ls --quorum /shop >v2.kept
-            for api in v2 v3; do test -s $api.written; ! grep -vxFf $api.kept $api.written || exit; done")
+        self.ok("check() {
+                api=$1; shift; cp $api written; ./client \"$@\" >kept
+                test -s written; ! grep -vxFf kept written || exit
+            }
+            check v3 kv get --prefix --keys-only /shop/; test -e no-v2 || check v2 ls --quorum /shop")
             .map(drop)
     }
 
@@ -161,12 +164,10 @@ fn install_with<'f>(
         "systemctl disable --now containerd; rm /usr/bin/docker /usr/bin/containerd /usr/sbin/dockerd
         ip link delete docker0",
     )?;
-    let configure = format!("./client set {prefix}/config '{NETWORK_CONFIG}'");
-    wait_for("the store", TIMEOUT, || site.ok(&configure))?;
-    if server == Server::Debian && std::env::var_os("WEFT_FLANNELD").is_some() {
-        // flannel reads a v3 key from 0.18 on.
-        site.ok(&configure.replace(" set ", " kv put "))?;
-    }
+    let put = if server == Server::Debian && etcd::has_v3_network()? { "kv put" } else { "set" };
+    wait_for("the store", TIMEOUT, || {
+        site.ok(&format!("./client {put} {prefix}/config '{NETWORK_CONFIG}'"))
+    })?;
     for index in [1, 2] {
         site.on(
             index,
@@ -227,7 +228,7 @@ fn interrupted_adoption(site: &mut Site<'_>) -> Result<()> {
     site.wait_healthy()?;
     site.expect("./client member list | cut -d' ' -f1-4", 0, &members)?;
     for index in 0..HOSTS.len() {
-        site.on(index, "cmp /opt/etcd/ssl/ca.pem /etc/weft/ssl/ca.pem")?;
+        site.on(index, "cmp /opt/etcd/ssl/ca.pem /etc/weft/ssl/ca.pem; test ! -e /opt/etcd/ssl/ca-key.pem")?;
         site.on(index, "systemctl restart etcd && exit 1; ! systemctl is-active etcd")?;
         site.on(index, "weft-cli --endpoints http://127.0.0.1:2379 get /coreos.com/network/config")?;
     }

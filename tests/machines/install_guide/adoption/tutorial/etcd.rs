@@ -1,44 +1,89 @@
 //! Replaces the tutorial's real etcd, and returns to it, under a writer of both APIs. The network has its own
 //! prefix, as in many guides.
 //!
-//! overlayd stands in for flanneld, unless `WEFT_FLANNELD` names one. `WEFT_ADOPTION_MB` adds that many
-//! megabytes of keys, to measure the pause in writes.
+//! The tests use the first etcd on the `PATH`. overlayd stands in for flanneld, unless `WEFT_FLANNELD` names
+//! one. `WEFT_ADOPTION_MB` adds that many megabytes of keys, to measure the pause in writes.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use weft_tests::cluster::Server;
+use weft_tests::command;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::manual::block;
 use weft_tests::tutorial::{FLANNELD_ENV, Installation};
 use weft_tests::wait::{LONG, TIMEOUT, wait_for};
 
-use super::{FLANNELD, Site, WRITER, adopt, install_with, replace_program, way_back};
+use super::{FLANNELD, Site, WRITER, adopt, install_with, registered, replace_program, way_back};
 
 const PREFIX: &str = "/atomic.io/network";
-/// Since 3.4, etcd refuses a setting that comes both as a flag and as a variable, and has no v2 API by
-/// default.
-const ETCD: &str = r#"#!/bin/sh
-exec env -i NOTIFY_SOCKET=$NOTIFY_SOCKET /opt/etcd/bin/real --enable-v2 --quota-backend-bytes=8000000000 "$@"
-"#;
-/// Writes a megabyte of keys below the prefix `$at`.
+/// Writes ten megabytes of keys below the prefix `$at`.
 const FILL: &str = r#"value=$(head -c 7500 /dev/urandom | base64 -w0)
-    { echo; seq 100 | sed "s|.*|put $at/& $value|"; echo; echo; } | /opt/etcd/bin/etcdctl txn >/dev/null"#;
+    for part in $(seq 10); do
+        { echo; seq 100 | sed "s|.*|put $at/$part/& $value|"; echo; echo; } |
+            /opt/etcd/bin/etcdctl txn >/dev/null
+    done"#;
+
+/// Returns the major and the minor version of etcd or flanneld.
+fn version(program: &Path) -> Result<(u32, u32)> {
+    let done = command::run(Command::new(program).arg("--version"))?;
+    let text = [done.stdout.as_str(), &done.stderr].concat();
+    let mut numbers =
+        text.split(|letter: char| !letter.is_ascii_digit()).filter_map(|word| word.parse().ok());
+    numbers.next().zip(numbers.next()).with_context(|| format!("no version in {done}"))
+}
+
+fn etcd_version() -> Result<(u32, u32)> {
+    version(&Server::Debian.program()?)
+}
+
+fn has_v2_api() -> Result<bool> {
+    Ok(etcd_version()? < (3, 6))
+}
+
+fn flanneld() -> Option<PathBuf> {
+    std::env::var_os("WEFT_FLANNELD").map(PathBuf::from)
+}
+
+/// Returns whether the network config must be a v3 key.
+pub(super) fn has_v3_network() -> Result<bool> {
+    match flanneld() {
+        Some(flanneld) => Ok(version(&flanneld)? >= (0, 18)),
+        None => Ok(!has_v2_api()?),
+    }
+}
+
+fn megabytes() -> Result<usize> {
+    Ok(std::env::var("WEFT_ADOPTION_MB").map_or(Ok(0), |text| text.parse())?)
+}
+
+/// Returns the script that starts etcd. Since 3.4, etcd refuses a setting that comes both as a flag and as a
+/// variable, and has no v2 API by default.
+fn etcd_wrapper() -> Result<String> {
+    let flags = match (has_v2_api()?, megabytes()?) {
+        (true, _) => "--enable-v2",
+        (false, 0) => "",
+        // Each entry of the filler has a megabyte, so the defaults would keep all of them in memory.
+        (false, _) => "--snapshot-count=200 --snapshot-catchup-entries=100",
+    };
+    Ok(format!(
+        "#!/bin/sh\nexec env -i NOTIFY_SOCKET=$NOTIFY_SOCKET /opt/etcd/bin/real {flags} \
+         --quota-backend-bytes=8000000000 \"$@\"\n"
+    ))
+}
 
 fn adapt(files: &Installation<'_>) -> Result<()> {
     let etcd = files.file("/opt/etcd/bin/etcd");
     fs::rename(&etcd, files.file("/opt/etcd/bin/real"))?;
-    fs::write(&etcd, ETCD)?;
+    fs::write(&etcd, etcd_wrapper()?)?;
     fs::set_permissions(&etcd, fs::Permissions::from_mode(0o755))?;
 
     let settings = FLANNELD_ENV.replace("-etcd-cafile", &format!("-etcd-prefix={PREFIX} -etcd-cafile"));
     fs::write(files.file("/opt/kubernetes/cfg/flanneld"), settings)?;
-    match std::env::var_os("WEFT_FLANNELD") {
-        Some(flanneld) => replace_program(files, FLANNELD, Path::new(&flanneld)),
-        None => Ok(()),
-    }
+    flanneld().map_or(Ok(()), |flanneld| replace_program(files, FLANNELD, &flanneld))
 }
 
 #[test]
@@ -65,15 +110,83 @@ fn replace_and_restore(site: &mut Site<'_>) -> Result<()> {
     }
     site.ok("test ! -e weft.hosts; test -z \"$(./client kv get /weft/hosts)\"")?;
 
-    with_pause(site, "the adoption", &adopt()?)?;
-    nothing_is_lost(site, "/usr/bin/store")
+    adopts_without_a_dead_member(site).context("the second adoption")
 }
 
-/// Fills etcd, and starts the writer and a TCP connection between two containers.
-fn start_load(site: &Site<'_>) -> Result<()> {
-    let megabytes: usize = std::env::var("WEFT_ADOPTION_MB").map_or(Ok(0), |text| text.parse())?;
-    for number in 0..megabytes {
+/// Follows the advice for the dead member of web3. That host becomes a worker.
+fn adopts_without_a_dead_member(site: &Site<'_>) -> Result<()> {
+    site.on(2, "systemctl disable --now etcd")?;
+    let refused = site.run(&adopt()?)?;
+    let mut quoted = refused.exits(3)?.split('`');
+    let advice = quoted.find(|text| text.starts_with("etcdctl ")).with_context(|| refused.to_string())?;
+    wait_for("the removal", TIMEOUT, || site.on(0, &format!("/opt/etcd/bin/{advice}")))?;
+
+    site.expect(&adopt()?, 0, "mesh is complete: 3 hosts")?;
+    wait_for_progress(site)?;
+    site.has_all_acknowledged_keys()?;
+    site.wait_healthy()?;
+
+    site.on(2, "test ! -e /opt/etcd/ssl/ca-key.pem; weft-cli ping-mesh")?;
+    site.on(2, "weft-cli kv get --prefix /shop/ 2>&1 | grep 'certificate may only read below'").map(drop)
+}
+
+#[test]
+fn api_server_is_served_across_the_switch_and_the_cluster_ends_up_safe() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let site = install_with(&fabric, Server::Debian, PREFIX, adapt)?;
+    let result = adopts_under_an_api_server(&site).and_then(|()| requires_certificates(&site));
+    site.with_journals(result)
+}
+
+#[expect(clippy::print_stdout, reason = "the journals show what the pause consists of")]
+fn adopts_under_an_api_server(site: &Site<'_>) -> Result<()> {
+    for number in 0..megabytes()?.div_ceil(10) {
         site.on(0, &format!("at=/filler/{number}; {FILL}"))?;
+    }
+    registered::install_api_server(site)?;
+    start_load(site)?;
+    // Without a version, the API server would need progress notifications, which etcd 3.2 lacks.
+    site.ok(r#"version=$(./kube namespaces | grep resourceVersion | head -n 1 | tr -dc 0-9)
+        setsid ./kube "namespaces?watch=1&resourceVersion=$version" -N -m 3000 >events 2>&1 &
+        echo $! >watch.pid"#)?;
+
+    with_pause(site, "the adoption", &adopt()?)?;
+    println!("{}", site.on(0, "journalctl -o short-precise -u weft-cutover -u store | head -n 30")?);
+    nothing_is_lost(site, "/usr/bin/store")?;
+    for index in 0..HOSTS.len() {
+        site.on(index, "test ! -e /opt/etcd/ssl/ca-key.pem")?;
+    }
+
+    site.ok(r#"./kube namespaces --json '{"metadata": {"name": "after-the-switch"}}'"#)?;
+    wait_for("the event", TIMEOUT, || site.ok("cat events; grep -q after-the-switch events"))?;
+    site.ok("kill $(cat watch.pid)").map(drop)
+}
+
+fn requires_certificates(site: &Site<'_>) -> Result<()> {
+    // Before 3.4, a trusted CA alone does not make etcd require certificates.
+    let was_open = etcd_version()? < (3, 4);
+    let report = site.run("cli health")?;
+    ensure!(report.stdout.contains("[client-auth]") == was_open, "{report}");
+
+    registered::age_tables(site)?;
+    site.wait_healthy()?;
+    let done = site.ok("cli cluster up --yes")?;
+    ensure!(done.stdout.contains("web1, web2, web3: close the plaintext port"), "{done}");
+    ensure!(done.stdout.contains("require a certificate, which all clients have") == was_open, "{done}");
+
+    for address in HOSTS {
+        let read = format!("curl --noproxy '*' -fsS --cacert ca.pem https://{address}:2379/version");
+        site.ok(&format!("{read} --cert server.pem --key server-key.pem; ! {read}"))?;
+    }
+    registered::write(site)?;
+    nothing_is_lost(site, "/usr/bin/store")?;
+    registered::no_read_has_failed(site)
+}
+
+/// Starts the writer and a TCP connection between two containers.
+fn start_load(site: &Site<'_>) -> Result<()> {
+    if !has_v2_api()? {
+        site.ok("touch no-v2")?;
     }
 
     let address =

@@ -37,7 +37,7 @@ const PROBE: &str = "
         fi
         sleep 1
     done
-    touch stopped";
+    touch probed";
 
 #[test]
 fn api_server_gets_its_own_files_and_serves_throughout() -> Result<()> {
@@ -48,10 +48,7 @@ fn api_server_gets_its_own_files_and_serves_throughout() -> Result<()> {
         adopts(&site)?;
         closes_what_nobody_uses(&site)?;
         replaces_the_ca(&site)?;
-
-        site.ok("touch stop")?;
-        wait_for("the probe to stop", TIMEOUT, || site.ok("test -e stopped"))?;
-        site.ok("cat failures; test -s successes; test ! -s failures").map(drop)
+        no_read_has_failed(&site)
     };
     steps().with_context(|| {
         let logs = site.on(0, "journalctl -u kube-apiserver -u store -n 15 | cut -c-300");
@@ -60,8 +57,15 @@ fn api_server_gets_its_own_files_and_serves_throughout() -> Result<()> {
     })
 }
 
+/// Stops the [`PROBE`], and checks its results.
+pub(super) fn no_read_has_failed(site: &Site<'_>) -> Result<()> {
+    site.ok("touch stop")?;
+    wait_for("the probe to stop", TIMEOUT, || site.ok("test -e probed"))?;
+    site.ok("cat failures; test -s successes; test ! -s failures").map(drop)
+}
+
 /// Starts the API server as the tutorial does, where one certificate serves all purposes.
-fn install_api_server(site: &Site<'_>) -> Result<()> {
+pub(super) fn install_api_server(site: &Site<'_>) -> Result<()> {
     let master = HOSTS[0];
     let settings = format!(
         "KUBE_APISERVER_OPTS=\"--etcd-servers={ENDPOINTS} \\
@@ -103,7 +107,7 @@ fn install_api_server(site: &Site<'_>) -> Result<()> {
     site.ok("touch failures; setsid sh probe >probe.log 2>&1 &").map(drop)
 }
 
-fn write(site: &Site<'_>) -> Result<()> {
+pub(super) fn write(site: &Site<'_>) -> Result<()> {
     site.ok(r#"./kube namespaces --json '{"metadata": {"generateName": "test-"}}'"#).map(drop)
 }
 
@@ -182,9 +186,8 @@ fn age(value: &mut Value) {
     }
 }
 
-fn closes_what_nobody_uses(site: &Site<'_>) -> Result<()> {
-    let run_script = || site.on(1, &format!("{ETCDCTL} --endpoints http://{PLAINTEXT}"));
-    run_script()?;
+/// Makes the members' tables of clients complete, as if they had been recording for more than a week.
+pub(super) fn age_tables(site: &Site<'_>) -> Result<()> {
     for index in 0..HOSTS.len() {
         let saved = site.on(index, &format!("systemctl stop store; tail -n 1 {TABLE}"))?;
         let mut table: Value = serde_json::from_str(&saved)?;
@@ -193,6 +196,13 @@ fn closes_what_nobody_uses(site: &Site<'_>) -> Result<()> {
         let file = format!("weft-clients 1 {:08x}\n{body}", crc32c(&body));
         site.on(index, &format!("cat >{TABLE} <<'END'\n{file}END\nsystemctl start store"))?;
     }
+    Ok(())
+}
+
+fn closes_what_nobody_uses(site: &Site<'_>) -> Result<()> {
+    let run_script = || site.on(1, &format!("{ETCDCTL} --endpoints http://{PLAINTEXT}"));
+    run_script()?;
+    age_tables(site)?;
 
     let line = health_line(site, "[shared-key]")?;
     ensure!(line.ends_with("Nobody uses it: `cli cluster up` revokes it"), "{line}");
