@@ -20,6 +20,7 @@ use weft_tests::wait::{LONG, TIMEOUT, wait_for};
 use super::{FLANNELD, Site, WRITER, adopt, install_with, registered, replace_program, way_back};
 
 const PREFIX: &str = "/atomic.io/network";
+const REQUIRE_CERTIFICATES: &str = "require a certificate, which all clients have";
 /// Writes ten megabytes of keys below the prefix `$at`.
 const FILL: &str = r#"value=$(head -c 7500 /dev/urandom | base64 -w0)
     for part in $(seq 10); do
@@ -42,6 +43,11 @@ fn etcd_version() -> Result<(u32, u32)> {
 
 fn has_v2_api() -> Result<bool> {
     Ok(etcd_version()? < (3, 6))
+}
+
+/// Returns whether etcd admits clients without a certificate, although it has a trusted CA.
+fn admits_everybody() -> Result<bool> {
+    Ok(etcd_version()? < (3, 4))
 }
 
 fn flanneld() -> Option<PathBuf> {
@@ -124,6 +130,11 @@ fn adopts_without_a_dead_member(site: &Site<'_>) -> Result<()> {
     site.expect(&adopt()?, 0, "mesh is complete: 3 hosts")?;
     wait_for_progress(site)?;
     site.has_all_acknowledged_keys()?;
+    if admits_everybody()? {
+        // A certificate restricts its host only once the members require one.
+        registered::age_tables(site, 2)?;
+        site.expect("cli cluster up --yes", 0, REQUIRE_CERTIFICATES)?;
+    }
     site.wait_healthy()?;
 
     site.on(2, "test ! -e /opt/etcd/ssl/ca-key.pem; weft-cli ping-mesh")?;
@@ -163,16 +174,15 @@ fn adopts_under_an_api_server(site: &Site<'_>) -> Result<()> {
 }
 
 fn requires_certificates(site: &Site<'_>) -> Result<()> {
-    // Before 3.4, a trusted CA alone does not make etcd require certificates.
-    let was_open = etcd_version()? < (3, 4);
+    let was_open = admits_everybody()?;
     let report = site.run("cli health")?;
     ensure!(report.stdout.contains("[client-auth]") == was_open, "{report}");
 
-    registered::age_tables(site)?;
+    registered::age_tables(site, HOSTS.len())?;
     site.wait_healthy()?;
     let done = site.ok("cli cluster up --yes")?;
     ensure!(done.stdout.contains("web1, web2, web3: close the plaintext port"), "{done}");
-    ensure!(done.stdout.contains("require a certificate, which all clients have") == was_open, "{done}");
+    ensure!(done.stdout.contains(REQUIRE_CERTIFICATES) == was_open, "{done}");
 
     for address in HOSTS {
         let read = format!("curl --noproxy '*' -fsS --cacert ca.pem https://{address}:2379/version");

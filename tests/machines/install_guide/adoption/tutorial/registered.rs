@@ -186,9 +186,9 @@ fn age(value: &mut Value) {
     }
 }
 
-/// Makes the members' tables of clients complete, as if they had been recording for more than a week.
-pub(super) fn age_tables(site: &Site<'_>) -> Result<()> {
-    for index in 0..HOSTS.len() {
+/// Makes the tables of clients on the first hosts complete, as if they had been recording for over a week.
+pub(super) fn age_tables(site: &Site<'_>, members: usize) -> Result<()> {
+    for index in 0..members {
         let saved = site.on(index, &format!("systemctl stop store; tail -n 1 {TABLE}"))?;
         let mut table: Value = serde_json::from_str(&saved)?;
         age(&mut table);
@@ -202,7 +202,7 @@ pub(super) fn age_tables(site: &Site<'_>) -> Result<()> {
 fn closes_what_nobody_uses(site: &Site<'_>) -> Result<()> {
     let run_script = || site.on(1, &format!("{ETCDCTL} --endpoints http://{PLAINTEXT}"));
     run_script()?;
-    age_tables(site)?;
+    age_tables(site, HOSTS.len())?;
 
     let line = health_line(site, "[shared-key]")?;
     ensure!(line.ends_with("Nobody uses it: `cli cluster up` revokes it"), "{line}");
