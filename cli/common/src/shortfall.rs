@@ -5,7 +5,8 @@
 //! | A plain string | Something that is good to know about a fulfilled request | None |
 //! | [`Shortfall`] | That the result differs from the request | The command refuses or fails without `--accept` |
 //!
-//! Only [`Shortfalls`] can turn a shortfall into text, so none is printed without its effect.
+//! Only [`Shortfalls`] can turn a shortfall into text, so none is printed without its effect. An operator who
+//! confirms a plan at a prompt has accepted the shortfalls that it has shown.
 
 use std::{
     collections::BTreeSet,
@@ -20,7 +21,8 @@ use crate::output::shell_word;
 /// The option of the commands that can have shortfalls.
 #[derive(Debug, Clone, Default, Args)]
 pub struct AcceptArgs {
-    /// Succeed although the result differs from the request in the way that a note calls NAME. Repeatable
+    /// Succeed although the result differs from the request in the way that a note calls NAME. Confirming a
+    /// plan at the prompt accepts its notes too. Repeatable
     #[arg(long, value_name = "NAME")]
     pub accept: Vec<String>,
 }
@@ -47,11 +49,31 @@ pub struct Shortfalls(Arc<Mutex<Names>>);
 struct Names {
     accepted: BTreeSet<String>,
     unaccepted: BTreeSet<String>,
+    /// Whether the operator is going to be asked, so that a note need not name its flag.
+    expects_prompt: bool,
 }
 
 impl Shortfalls {
     pub fn accept(&self, args: &AcceptArgs) {
         self.names().accepted.extend(args.accept.iter().cloned());
+    }
+
+    /// Records that the next notes belong to a plan that the operator confirms at a prompt.
+    pub fn announce_prompt(&self) {
+        self.names().expects_prompt = true;
+    }
+
+    /// Returns whether there are notes that the announced prompt would accept.
+    pub fn needs_prompt(&self) -> bool {
+        let names = self.names();
+        names.expects_prompt && !names.unaccepted.is_empty()
+    }
+
+    /// Accepts all notes so far, because the operator has read them, and has answered a prompt with yes.
+    pub fn confirm(&self) {
+        let names = &mut *self.names();
+        names.accepted.append(&mut names.unaccepted);
+        names.expects_prompt = false;
     }
 
     /// Returns the text of a note. Unless the operator has accepted it, the command must end with
@@ -62,14 +84,19 @@ impl Shortfalls {
             return text;
         }
 
-        let note = format!("{text}. To accept that, add {}", flag(&name));
+        let note =
+            if names.expects_prompt { text } else { format!("{text}. To accept that, add {}", flag(&name)) };
         names.unaccepted.insert(name);
         note
     }
 
     /// Returns the texts of shortfalls with which a command must not begin, or refuses unless the operator
-    /// has accepted them all.
+    /// has accepted them all, or is going to be asked.
     pub fn require_accepted(&self, shortfalls: impl IntoIterator<Item = Shortfall>) -> Result<Vec<String>> {
+        if self.names().expects_prompt {
+            return Ok(shortfalls.into_iter().map(|shortfall| self.note(shortfall)).collect());
+        }
+
         let names = self.names();
         let (accepted, others): (Vec<_>, Vec<_>) =
             shortfalls.into_iter().partition(|shortfall| names.accepted.contains(&shortfall.name));
@@ -117,6 +144,21 @@ mod tests {
         let note = shortfalls.note(Shortfall::new("./my pages", "it stays"));
         assert_eq!(note, "it stays. To accept that, add --accept './my pages'");
         assert!(shortfalls.failure().is_some_and(|line| line.ends_with("without --accept './my pages'")));
+    }
+
+    #[test]
+    fn confirmation_accepts_the_plans_shortfalls_but_no_later_one() -> Result<()> {
+        let shortfalls = Shortfalls::default();
+        shortfalls.announce_prompt();
+        assert_eq!(shortfalls.require_accepted([Shortfall::new("planned", "it stays")])?, ["it stays"]);
+        assert!(shortfalls.needs_prompt());
+        assert!(shortfalls.failure().is_some(), "the prompt itself accepts nothing");
+
+        shortfalls.confirm();
+        assert_eq!(shortfalls.failure(), None);
+        assert!(shortfalls.require_accepted([Shortfall::new("later", "it is lost")]).is_err());
+        assert!(shortfalls.failure().is_some_and(|line| line.ends_with("without --accept later")));
+        Ok(())
     }
 
     #[test]

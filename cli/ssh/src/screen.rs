@@ -212,9 +212,14 @@ impl Screen {
         }
     }
 
-    /// Prompts for confirmation. Returns `None` if the output is JSON or standard input is not a terminal.
+    /// Returns whether the output is text, and standard input is a terminal.
+    pub fn can_prompt(&self) -> bool {
+        self.report.is_none() && io::stdin().is_terminal()
+    }
+
+    /// Prompts for confirmation, which accepts the shortfalls so far. Returns `None` if it cannot prompt.
     pub fn confirm(&self) -> io::Result<Option<bool>> {
-        if self.report.is_some() || !io::stdin().is_terminal() {
+        if !self.can_prompt() {
             return Ok(None);
         }
         let mut out = io::stdout();
@@ -222,7 +227,12 @@ impl Screen {
         out.flush()?;
         let mut line = String::new();
         io::stdin().read_line(&mut line)?;
-        Ok(Some(["y", "yes"].contains(&line.trim().to_lowercase().as_str())))
+
+        let is_confirmed = ["y", "yes"].contains(&line.trim().to_lowercase().as_str());
+        if is_confirmed {
+            self.shortfalls.confirm();
+        }
+        Ok(Some(is_confirmed))
     }
 
     /// Takes the lines that the report has gained since the last call.
