@@ -157,8 +157,8 @@ pub struct DeployArgs {
     /// Succeed even if a domain responds with errors or has lost its page, as with a maintenance page
     #[arg(long)]
     pub(crate) accept_errors: bool,
-    /// Make no backup before a job runs, or before a service gets another image
-    #[arg(long, conflicts_with = "rollback")]
+    /// Make no backup before a job, a change of an image, or a rollback
+    #[arg(long)]
     pub(crate) no_backup: bool,
     /// Read only this Compose file. Repeatable [default: the files that `docker compose` would read]
     #[arg(long, short, value_name = "FILE")]

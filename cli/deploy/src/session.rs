@@ -58,6 +58,9 @@ pub(crate) async fn with_screen(
     let screen =
         Screen::new(if args.output == TextOrJson::Json { OutputFormat::Json } else { OutputFormat::Simple });
     screen.shortfalls.accept(&args.accepted);
+    if !args.yes && screen.can_prompt() {
+        screen.shortfalls.announce_prompt();
+    }
 
     let exit = Box::pin(command(&screen)).await.unwrap_or_else(|Refusal(problems)| {
         for problem in problems {
@@ -155,32 +158,6 @@ impl<'a> Session<'a> {
     pub(crate) async fn unlock(self) -> Result<Cluster> {
         all(self.cluster.docker_hosts().map(|host| host.request(requests::Unlock))).await?;
         Ok(self.cluster)
-    }
-
-    /// Releases the locks while `work` runs. Fails if another command has changed the project meanwhile.
-    pub(crate) async fn without_locks(
-        &mut self,
-        work: impl AsyncFnOnce(&Cluster) -> Result<()>,
-    ) -> Result<()> {
-        let before = self.read_record().await?;
-        all(self.cluster.docker_hosts().map(|host| host.request(requests::Unlock))).await?;
-        work(&self.cluster).await?;
-
-        let copies = lock_all(&self.cluster, &self.project).await?;
-        let has_same_history = copies.iter().all(|copy| copy.generation <= self.history.generation);
-        ensure!(
-            has_same_history && self.read_record().await? == before,
-            "another command has changed {} meanwhile: run this one again",
-            self.project
-        );
-        Ok(())
-    }
-
-    async fn read_record(&mut self) -> Result<Option<Deployment>> {
-        self.cluster.read_store().await?;
-        let registry =
-            self.cluster.registry.as_ref().map_err(|why| anyhow!("the store cannot be read: {why}"))?;
-        Ok(registry.deployments.get(&self.project).cloned())
     }
 
     pub(crate) fn require_complete_restore(&self) -> Result<()> {

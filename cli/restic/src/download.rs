@@ -36,8 +36,23 @@ impl Restic<'_> {
         cancel: BorrowedFd<'_>,
         consume: impl FnOnce(&mut dyn Read) -> Result<T>,
     ) -> Result<T> {
+        self.dump(id, &format!("/{}", self.file_name()), cancel, consume)
+    }
+
+    /// Reads all files of a snapshot, which restic verifies.
+    pub fn verify_files(&self, id: &str, cancel: BorrowedFd<'_>) -> Result<()> {
+        self.dump(id, "/", cancel, |input| Ok(io::copy(input, &mut io::sink()).map(drop)?))
+    }
+
+    fn dump<T>(
+        &self,
+        id: &str,
+        path: &str,
+        cancel: BorrowedFd<'_>,
+        consume: impl FnOnce(&mut dyn Read) -> Result<T>,
+    ) -> Result<T> {
         let mut command = self.command(&self.program);
-        command.args(["dump", "--no-lock", "--no-cache", "--", id, &format!("/{}", self.file_name())]);
+        command.args(["dump", "--no-lock", "--no-cache", "--", id, path]);
         let mut process = Process::spawn(command.stdout(Stdio::piped()))?;
 
         let output = process.child.stdout.take().context("restic has no output")?;
@@ -45,8 +60,8 @@ impl Restic<'_> {
         let mut output = BufReader::with_capacity(BUFFER_BYTES, download);
         let consumed = consume(&mut output);
 
-        // If the output has ended early, restic knows why.
-        if consumed.is_err() && output.get_ref().has_ended {
+        // Only restic knows whether the output has ended early, and why.
+        if output.get_ref().has_ended {
             self.wait(&mut process)?;
         }
         consumed

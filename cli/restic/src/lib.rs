@@ -7,6 +7,8 @@
 //! | `messages` | Says what those messages mean | Yes |
 //! | `tags` | Describes a snapshot in its tags | Yes |
 //! | `upload`, `download` | Write and read a snapshot's archive | |
+//! | `kept` | Keeps an archive on the host, and uploads it later | |
+//! | `files`, `view` | Save and restore the files of live copies, and show restic nothing else of them | |
 //! | `upkeep` | Checks the repository, and deletes old snapshots | |
 //!
 //! restic's exit code is not enough: it may warn about a failure, and exit with 0. The tests run the oldest
@@ -16,7 +18,9 @@
 #![allow(clippy::missing_errors_doc, reason = "an internal crate, whose errors describe themselves")]
 
 mod download;
+mod files;
 mod host;
+mod kept;
 mod messages;
 mod process;
 mod tags;
@@ -24,12 +28,14 @@ mod tags;
 mod tests;
 mod upkeep;
 mod upload;
+mod view;
 
 use std::{
     env,
     ffi::OsStr,
     path::PathBuf,
     process::{Command, Stdio},
+    thread::sleep,
     time::Duration,
 };
 
@@ -38,7 +44,14 @@ use cli_common::output::to_error_line;
 use cli_protocol::projects::backups::{Listing, Repository};
 use overlay_api::containers::Name;
 
-pub use self::{host::require_installed, upkeep::DATA_PARTS, upload::Upload};
+pub use self::{
+    files::Files,
+    host::require_installed,
+    kept::{discard_incomplete, keep},
+    upkeep::DATA_PARTS,
+    upload::Upload,
+    view::Tree,
+};
 use self::{
     messages::Ended,
     process::{Process, wait_with_output},
@@ -49,6 +62,9 @@ use self::{
 const BRIEF_TIMEOUT: Duration = Duration::from_secs(50);
 /// How long a transfer may make no progress. restic has no such limit for `sftp:`.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(600);
+/// How often a backup for which an operator waits tries to get its lock, while another host is pruning.
+const LOCK_ATTEMPTS: u32 = 60;
+const LOCK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub struct Restic<'a> {
     program: PathBuf,
@@ -125,6 +141,22 @@ impl<'a> Restic<'a> {
         self.require_success(&self.run_briefly(&["unlock"])?)
     }
 
+    /// Repeats an `attempt` for a while if the repository is locked.
+    fn when_unlocked<T>(
+        &self,
+        is_cancelled: &dyn Fn() -> bool,
+        attempt: impl Fn() -> Result<T>,
+    ) -> Result<T> {
+        for _ in 1..LOCK_ATTEMPTS {
+            match attempt() {
+                Err(error) if error.is::<Locked>() && !is_cancelled() => self.remove_stale_locks()?,
+                result => return result,
+            }
+            sleep(LOCK_INTERVAL);
+        }
+        attempt()
+    }
+
     fn is_absent(&self, ended: &Ended) -> bool {
         ended.proves_absence(self.repository.uses_rclone())
     }
@@ -141,6 +173,7 @@ impl<'a> Restic<'a> {
     fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(program);
         command.env_clear().envs(env::var_os("PATH").map(|path| ("PATH", path))).env("HOME", "/root");
+        command.env("TZ", "UTC");
         command.envs(self.repository.variables()).stdin(Stdio::null()).stdout(Stdio::null());
         command
     }

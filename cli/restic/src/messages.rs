@@ -42,6 +42,19 @@ const HARMLESS_PREFIXES: [&str; 12] = [
     "Stat(<config/>)",
     "Load(<key/",
 ];
+/// The exit code of a backup that has saved its snapshot, but has reported errors about some files.
+const FILE_ERRORS: i32 = 3;
+/// The ends of the errors about files that have been deleted or replaced since restic listed them.
+const VANISHED: [&str; 3] =
+    [": no such file or directory", ": too many levels of symbolic links", ": not a directory"];
+/// The other messages of such a backup that lose no file. If the previous snapshot is damaged, restic reads
+/// the files again, and the check reports the damage.
+const HARMLESS_FOR_FILES: [&str; 4] = [
+    "at least one source file could not be read",
+    "changed type, refusing to archive",
+    "storing the file again",
+    "the repository could be damaged",
+];
 /// The messages about retries. If the last attempt fails too, another message follows.
 const RETRIES: [&str; 2] = [" returned error, retrying after ", " operation successful after "];
 
@@ -104,13 +117,28 @@ impl Ended {
         self.lines.iter().any(|line| line.starts_with("unable to remove ") && line.ends_with("repository"))
     }
 
+    fn warnings(&self) -> impl Iterator<Item = &String> {
+        self.lines.iter().filter(|line| {
+            !HARMLESS_PREFIXES.iter().any(|prefix| line.starts_with(prefix))
+                && !RETRIES.iter().any(|text| line.contains(text))
+        })
+    }
+
     /// Returns the first message that is not known to be harmless.
     pub(crate) fn warning(&self) -> Option<String> {
-        let is_harmless = |line: &&String| {
-            HARMLESS_PREFIXES.iter().any(|prefix| line.starts_with(prefix))
-                || RETRIES.iter().any(|text| line.contains(text))
-        };
-        self.lines.iter().find(|line| !is_harmless(line)).cloned()
+        self.warnings().next().cloned()
+    }
+
+    pub(crate) fn has_file_errors(&self) -> bool {
+        self.status.code() == Some(FILE_ERRORS)
+    }
+
+    /// Returns the first error about a file that still exists, and that the snapshot lacks.
+    pub(crate) fn unread_file(&self) -> Option<&String> {
+        self.warnings().find(|line| {
+            !VANISHED.iter().any(|end| line.ends_with(end))
+                && !HARMLESS_FOR_FILES.iter().any(|text| line.contains(text))
+        })
     }
 
     /// Returns restic's own first message, which may be about a retry.
@@ -182,6 +210,19 @@ mod tests {
         ] {
             assert!(!failure(why).proves_absence(false), "{why}");
         }
+    }
+
+    #[test]
+    fn only_a_vanished_file_may_be_missing_from_a_snapshot() {
+        let summary = "Warning: at least one source file could not be read";
+        let vanished = "error: lstat web1/volumes/uploads/a: no such file or directory";
+        assert_eq!(ended(FILE_ERRORS, &format!("{vanished}\n{summary}")).unread_file(), None);
+
+        let unread = "error: read web1/volumes/uploads/b: input/output error".to_owned();
+        assert_eq!(
+            ended(FILE_ERRORS, &format!("{vanished}\n{unread}\n{summary}")).unread_file(),
+            Some(&unread)
+        );
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::{
     fs::{self, File},
     io::{Read as _, Seek as _},
+    os::unix::process::CommandExt as _,
     process::{Child, Command, Stdio},
     thread,
     time::Duration,
@@ -45,9 +46,27 @@ impl Process {
         Ok(Self { child, errors })
     }
 
+    /// Starts a *guard*, which keeps `output` open, and kills this process if the calling one dies.
+    pub(crate) fn guard(&self, output: impl Into<Stdio>) -> Result<Self> {
+        // The guard's input closes when the calling process ends.
+        let mut guard = Command::new("/bin/sh");
+        guard.args(["-c", r#"trap '' HUP INT TERM; read end; kill -9 "$0""#]);
+        guard.arg(self.child.id().to_string()).process_group(0);
+        Self::spawn(guard.stdin(Stdio::piped()).stdout(output))
+    }
+
     /// Waits for the end, and fails if the process hardly reads or writes for `stall_timeout`. restic has no
     /// such limit for `sftp:`, and version 0.14 has none at all.
     pub(crate) fn wait_while_busy(&mut self, stall_timeout: Duration) -> Result<Ended> {
+        self.wait_unless(stall_timeout, &|| false)
+    }
+
+    /// Works like [`Self::wait_while_busy`], but also fails as soon as the command `is_cancelled`.
+    pub(crate) fn wait_unless(
+        &mut self,
+        stall_timeout: Duration,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<Ended> {
         let (mut transferred, mut idle) = (0, Duration::ZERO);
         while self.child.try_wait()?.is_none() {
             match self.transferred_bytes() {
@@ -55,13 +74,22 @@ impl Process {
                 bytes => (transferred, idle) = (bytes.unwrap_or_default(), Duration::ZERO),
             }
             if idle > stall_timeout {
-                kill(Pid::from_raw(self.child.id().cast_signed()), Signal::SIGINT)?;
-                thread::sleep(GRACE_PERIOD);
+                self.interrupt()?;
                 bail!("restic has made no progress for {} s", stall_timeout.as_secs());
+            }
+            if is_cancelled() {
+                self.interrupt()?;
+                bail!("the command was interrupted");
             }
             thread::sleep(POLL_INTERVAL);
         }
         self.wait()
+    }
+
+    fn interrupt(&self) -> Result<()> {
+        kill(Pid::from_raw(self.child.id().cast_signed()), Signal::SIGINT)?;
+        thread::sleep(GRACE_PERIOD);
+        Ok(())
     }
 
     /// Returns how much the process has read and written, including its sockets, if the kernel counts that.

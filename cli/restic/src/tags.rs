@@ -2,10 +2,10 @@
 //! no I/O.
 
 use anyhow::{Context as _, Result};
-use cli_protocol::projects::backups::{Contents, Order, Snapshot};
+use cli_protocol::projects::backups::{Contents, Description, Order, Snapshot};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use serde::Deserialize;
-use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+use time::{OffsetDateTime, format_description::well_known::Rfc3339, macros::format_description};
 
 const ORDER: &str = "weft-order:";
 const BYTES: &str = "weft-bytes:";
@@ -15,6 +15,8 @@ const DATA: &str = "weft-data:";
 const FOLLOWS: &str = "weft-follows:";
 /// The suffix of the host name of a snapshot with live copies. restic applies a retention to each host name.
 const LIVE: &str = ":live";
+/// The suffix for a partial backup, which precedes [`LIVE`].
+const PARTIAL: &str = ":partial";
 /// restic splits a tag at each comma, and trims its spaces.
 const RESERVED: &AsciiSet = &CONTROLS.add(b',').add(b' ').add(b'%');
 
@@ -32,20 +34,29 @@ pub(crate) fn of_order(order: Order) -> String {
     format!("{ORDER}{}.{}", order.schedule, order.ledger)
 }
 
-/// Returns the host names of a host's snapshots, and of those with only its live copies.
-pub(crate) fn host_names(host: &str) -> [String; 2] {
-    [host.to_owned(), format!("{host}{LIVE}")]
+/// Returns the host names of all kinds of a host's snapshots.
+pub(crate) fn host_names(host: &str) -> [String; 4] {
+    [host.to_owned(), format!("{host}{LIVE}"), format!("{host}{PARTIAL}"), format!("{host}{PARTIAL}{LIVE}")]
 }
 
-/// Returns the options that give a snapshot its [`Snapshot::host`] and its [`Snapshot::follows_s`].
-pub(crate) fn of_origin(host: &str, follows_s: Option<i64>) -> Vec<String> {
-    match follows_s {
-        None => vec![format!("--host={host}")],
-        Some(follows_s) => vec![format!("--host={host}{LIVE}"), format!("--tag={FOLLOWS}{follows_s}")],
-    }
+/// Returns the options that give a snapshot its fields. restic reads the time in its own zone, which is UTC.
+pub(crate) fn options(description: &Description, time_s: i64) -> Result<Vec<String>> {
+    let Description { host, order, contents, follows_s, is_partial } = description;
+    let partial = if *is_partial { PARTIAL } else { "" };
+    let live = if follows_s.is_some() { LIVE } else { "" };
+    let format = format_description!("[year]-[month]-[day] [hour]:[minute]:[second]");
+    let time = OffsetDateTime::from_unix_timestamp(time_s)?.format(format)?;
+
+    let mut tags = of_contents(contents);
+    tags.push(of_order(*order));
+    tags.extend(follows_s.map(|follows_s| format!("{FOLLOWS}{follows_s}")));
+
+    let mut options = vec![format!("--host={host}{partial}{live}"), format!("--time={time}")];
+    options.extend(tags.iter().map(|tag| format!("--tag={tag}")));
+    Ok(options)
 }
 
-pub(crate) fn of_contents(contents: &Contents) -> Vec<String> {
+fn of_contents(contents: &Contents) -> Vec<String> {
     let tag = |prefix: &str, name: &String| format!("{prefix}{}", utf8_percent_encode(name, RESERVED));
 
     let mut tags = vec![format!("{BYTES}{}", contents.bytes)];
@@ -60,7 +71,7 @@ pub(crate) fn parse_list(json: &[u8]) -> Result<Vec<Snapshot>> {
     let listed: Option<Vec<Listed>> = serde_json::from_slice(json).context("restic's list is invalid")?;
     let snapshots = listed.into_iter().flatten().map(Listed::into_snapshot);
     let mut snapshots = snapshots.collect::<Result<Vec<_>>>()?;
-    snapshots.sort_by_key(|snapshot| snapshot.time_s);
+    snapshots.sort_by_key(|snapshot| (snapshot.time_s, snapshot.follows_s));
     Ok(snapshots)
 }
 
@@ -89,7 +100,9 @@ impl Listed {
         let time = OffsetDateTime::parse(&self.time, &Rfc3339).context("a snapshot has an invalid time")?;
         let (order, contents) = (self.order().unwrap_or_default(), self.contents());
         let follows_s = self.values(FOLLOWS).find_map(|value| value.parse().ok());
-        let host = self.hostname.strip_suffix(LIVE).unwrap_or(&self.hostname).to_owned();
-        Ok(Snapshot { id: self.id, host, time_s: time.unix_timestamp(), order, contents, follows_s })
+        let name = self.hostname.strip_suffix(LIVE).unwrap_or(&self.hostname);
+        let (host, is_partial) = (name.trim_end_matches(PARTIAL).to_owned(), name.ends_with(PARTIAL));
+        let time_s = time.unix_timestamp();
+        Ok(Snapshot { id: self.id, host, time_s, order, contents, follows_s, is_partial })
     }
 }

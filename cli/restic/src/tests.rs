@@ -1,21 +1,28 @@
 //! Runs the oldest supported restic and the newest one against a real server on loopback.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     io::{self, Write as _},
     net::{SocketAddr, TcpStream},
-    os::fd::AsFd as _,
+    os::{
+        fd::AsFd as _,
+        unix::fs::{FileTypeExt as _, MetadataExt as _},
+    },
     path::Path,
 };
 
 use anyhow::Context as _;
 use cli_protocol::projects::{
-    backups::{Contents, Order, Retention, Snapshot},
+    backups::{Contents, Description, Order, Retention, Snapshot},
     section,
 };
-use nix::sys::signal::Signal;
+use nix::sys::{
+    inotify::{AddWatchFlags, InitFlags, Inotify},
+    signal::Signal,
+};
 use tempfile::TempDir;
+use time::OffsetDateTime;
 use weft_tests::{
     ports, prepared,
     process::Process as Daemon,
@@ -60,6 +67,8 @@ with_each_release!(
     append_only_repository_names_the_option,
     full_repository_gets_room_from_a_shorter_retention,
     snapshot_of_release_0_7_0_is_read_whole,
+    unchanged_files_are_not_read_again_and_are_restored_exactly,
+    kept_archive_gets_its_own_time_and_displaces_no_complete_backup,
 );
 
 /// A server with one repository, and a restic for it.
@@ -110,7 +119,7 @@ impl Site {
     /// Makes a snapshot as the product does, and returns it.
     fn back_up(&self, data: &[u8]) -> Result<Snapshot> {
         let restic = self.restic();
-        let mut upload = restic.upload("web1", ORDER, None, &Contents::default(), b"head")?;
+        let mut upload = restic.upload(&web1(), now_s(), b"head")?;
         upload.input.write_all(data)?;
         upload.commit()?;
         self.snapshots()?.pop().context("there is no snapshot")
@@ -165,6 +174,19 @@ fn settings(address: SocketAddr, login: &str, directory: &Path) -> Result<Reposi
         cache.display()
     )
     .parse()
+}
+
+fn web1() -> Description {
+    Description { host: "web1".to_owned(), order: ORDER, ..Description::default() }
+}
+
+fn now_s() -> i64 {
+    OffsetDateTime::now_utc().unix_timestamp()
+}
+
+fn shell(directory: &Path, script: &str) -> Result<()> {
+    ensure!(Command::new("sh").args(["-ec", script]).current_dir(directory).status()?.success(), "{script}");
+    Ok(())
 }
 
 fn random(bytes: usize) -> Result<Vec<u8>> {
@@ -297,7 +319,8 @@ fn upload_begins_only_with_the_lock(program: PathBuf) -> Result<()> {
         images: ["postgres:17".to_owned()].into(),
         data: ["./a, b%20 é".to_owned(), "shop_data".to_owned()].into(),
     };
-    let upload = restic.upload("web1", ORDER, None, &contents, &vec![1; 1 << 20])?;
+    let upload =
+        restic.upload(&Description { contents: contents.clone(), ..web1() }, now_s(), &vec![1; 1 << 20])?;
     ensure!(site.files("locks")?.len() == 1);
 
     // Another host's upload delays only the deletion.
@@ -313,11 +336,7 @@ fn upload_begins_only_with_the_lock(program: PathBuf) -> Result<()> {
     wait_for("the lock", TIMEOUT, || site.files("locks")?.pop_first().context("there is none"))?;
 
     expect_error(restic.prepare(), &format!("locked by PID {} on weft-", check.child.id()))?;
-    ensure!(
-        restic
-            .upload("web1", ORDER, None, &Contents::default(), b"head")
-            .is_err_and(|why| why.is::<Locked>())
-    );
+    ensure!(restic.upload(&web1(), now_s(), b"head").is_err_and(|why| why.is::<Locked>()));
     ensure!(site.snapshots()?.len() == 2);
 
     drop(check);
@@ -329,7 +348,7 @@ fn stalled_transfers_end_and_leave_no_snapshot(program: PathBuf) -> Result<()> {
     let snapshot = site.back_up(b"row")?;
     let restic = site.restic();
     let hasty = Restic { brief_timeout: SHORT, stall_timeout: SHORT, ..site.restic() };
-    let mut upload = restic.upload("web1", ORDER, None, &Contents::default(), b"head")?;
+    let mut upload = restic.upload(&web1(), now_s(), b"head")?;
 
     site.server.signal(Signal::SIGSTOP)?;
     upload.restic = &hasty;
@@ -337,7 +356,7 @@ fn stalled_transfers_end_and_leave_no_snapshot(program: PathBuf) -> Result<()> {
     expect_error(hasty.check(None), "no progress for 2 s")?;
     expect_error(hasty.list(), "no answer within 2 s")?;
     expect_error(hasty.create(), "no answer within 2 s")?;
-    expect_error(hasty.upload("web1", ORDER, None, &Contents::default(), b"head"), "has not opened")?;
+    expect_error(hasty.upload(&web1(), now_s(), b"head"), "has not opened")?;
 
     let (cancel, operator) = io::pipe()?;
     expect_error(hasty.read(&snapshot.id, cancel.as_fd(), read_all), "timed out")?;
@@ -434,5 +453,82 @@ fn snapshot_of_release_0_7_0_is_read_whole(program: PathBuf) -> Result<()> {
     site.restic().check(Some(0))?;
     site.restic().forget("web1", ONE_DAY)?;
     ensure!(site.snapshots()?.len() == 1);
+    Ok(())
+}
+
+fn unchanged_files_are_not_read_again_and_are_restored_exactly(program: PathBuf) -> Result<()> {
+    const PREFIX: &str = "web1/srv/[up]loads";
+    let site = Site::with_repository(program)?;
+    let (restic, directory) = (site.restic(), site.directory.path().canonicalize()?);
+    let root = directory.join("uploads");
+    shell(
+        &directory,
+        "mkdir -m 750 uploads uploads/.old; cd uploads; echo one >photo; echo one >draft; ln photo twin
+        ln -s /etc link; mkfifo pipe; chown 7:8 . photo; chmod 4711 photo; echo row >../table",
+    )?;
+
+    let tree = |root, prefix: &str| Tree { root, prefix: prefix.to_owned(), mounts: Vec::new() };
+    let trees = [tree(root.clone(), PREFIX), tree(directory.join("table"), "web1/table")];
+    let excluded = [".old".to_owned()];
+    let first = Files { archive: b"head", trees: &trees, excluded: &excluded, parent: None };
+    expect_error(restic.save_files(&web1(), 1000, &first, &|| true), "interrupted")?;
+    ensure!(restic.save_files(&web1(), 1001, &first, &|| false)?, "this kernel lacks nosymfollow");
+    let parent = site.snapshots()?.pop().context("there is no snapshot")?;
+
+    // The parent may be of another kind. The new contents have the same size and the same time.
+    shell(&root, "touch -r draft ../time; echo two >draft; touch -r ../time draft")?;
+    let opened = Inotify::init(InitFlags::IN_NONBLOCK)?;
+    opened.add_watch(&root, AddWatchFlags::IN_ACCESS)?;
+    let (description, second) = (
+        Description { is_partial: true, follows_s: Some(5), ..web1() },
+        Files { parent: Some(&parent.id), ..first },
+    );
+    restic.save_files(&description, 1002, &second, &|| false)?;
+
+    let read: BTreeSet<_> = opened.read_events()?.into_iter().filter_map(|event| event.name).collect();
+    ensure!(read.iter().eq(["draft"]), "restic has read {read:?}");
+
+    let snapshots = site.snapshots()?;
+    let id = &description.find(1002, &snapshots).context("the second snapshot is missing")?.id;
+    ensure!(site.download(id)? == b"head");
+    let table = restic.restore_files(id, "web1/table", &directory.join("a"), &|| false)?;
+    ensure!(fs::read(table)? == b"row\n");
+
+    let copy = restic.restore_files(id, PREFIX, &directory.join("b"), &|| false)?;
+    for name in ["", "photo", "draft"] {
+        let facts = |root: &Path| {
+            root.join(name).metadata().map(|own| (own.uid(), own.gid(), own.mode(), own.mtime()))
+        };
+        ensure!(facts(&copy)? == facts(&root)?, "{name}");
+    }
+    ensure!(fs::read(copy.join("draft"))? == b"two\n");
+    ensure!(copy.join("twin").metadata()?.ino() == copy.join("photo").metadata()?.ino());
+    ensure!(copy.join("link").read_link()? == Path::new("/etc"));
+    ensure!(copy.join("pipe").metadata()?.file_type().is_fifo());
+    ensure!(!copy.join(".old").exists());
+
+    let (cancel, _operator) = io::pipe()?;
+    restic.verify_files(id, cancel.as_fd())?;
+    expect_error(restic.restore_files(id, "web1/other", &directory.join("c"), &|| false), "lacks web1/other")
+}
+
+fn kept_archive_gets_its_own_time_and_displaces_no_complete_backup(program: PathBuf) -> Result<()> {
+    const DAY_S: i64 = 24 * 3600;
+    let site = Site::with_repository(program)?;
+    let directory = site.directory.path().join("kept");
+    let partial = Description { is_partial: true, ..web1() };
+    for (description, time_s) in [(&web1(), DAY_S), (&partial, DAY_S + 1), (&partial, 9 * DAY_S)] {
+        keep(&directory, description, time_s, |out| Ok(write!(out, "{time_s}")?))?;
+    }
+    expect_error(keep(&directory, &partial, 10 * DAY_S, |_| bail!("no such table")), "no such table")?;
+
+    site.restic().upload_kept(&directory)?;
+    ensure!(fs::read_dir(&directory)?.count() == 0);
+    site.restic().forget("web1", ONE_DAY)?;
+
+    let snapshots = site.snapshots()?;
+    let found: Vec<_> = snapshots.iter().map(|own| (&own.host[..], own.time_s, own.is_partial)).collect();
+    ensure!(found == [("web1", DAY_S, false), ("web1", 9 * DAY_S, true)], "{found:?}");
+    ensure!(site.download(&snapshots[0].id)? == b"86400");
     Ok(())
 }

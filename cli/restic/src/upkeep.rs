@@ -95,6 +95,8 @@ impl Restic<'_> {
         let Retention { daily, weekly, monthly } = retention;
         let mut policy = vec![
             self.tag(),
+            // By default, each set of paths would keep its own last snapshots for ever.
+            "--group-by=host".to_owned(),
             format!("--keep-within={KEEP_WITHIN_DAYS}d"),
             format!("--keep-daily={daily}"),
             format!("--keep-weekly={weekly}"),
@@ -114,7 +116,7 @@ impl Restic<'_> {
         ended.warning().map_or(Ok(()), |why| bail!(self.shown(&why)))
     }
 
-    fn delete(&self, arguments: &[&str]) -> Result<()> {
+    pub(crate) fn delete(&self, arguments: &[&str]) -> Result<()> {
         self.require_deletion(&self.run(arguments)?)
     }
 
@@ -142,7 +144,7 @@ fn abandoned<'a>(
     let horizon_s = own.time_s - (daily.max(7 * weekly).max(31 * monthly) + KEEP_WITHIN_DAYS) * 24 * 3600;
 
     // A host that has been replaced does not know its successor, whose snapshots have a higher order.
-    let kind = |snapshot: &'a Snapshot| (&snapshot.host, snapshot.follows_s.is_some());
+    let kind = |snapshot: &'a Snapshot| (&snapshot.host, snapshot.follows_s.is_some(), snapshot.is_partial);
     let is_needed = |snapshot: &&Snapshot| {
         let is_another_hosts = snapshot.host != host && data_hosts.contains(&snapshot.host);
         is_another_hosts || snapshot.time_s >= horizon_s || snapshot.order > own.order
@@ -181,6 +183,7 @@ mod tests {
                     order,
                     contents: None,
                     follows_s: None,
+                    is_partial: false,
                 });
             }
             overtaken_orders(&snapshots, "web1").iter().map(|order| order.ledger).collect::<Vec<_>>()

@@ -3,14 +3,14 @@
 use std::{
     fs::File,
     io::{self, Write as _},
-    os::{fd::OwnedFd, unix::process::CommandExt as _},
-    process::{Command, Stdio},
+    os::fd::OwnedFd,
+    process::Command,
     thread::sleep,
     time::Duration,
 };
 
 use anyhow::{Result, bail};
-use cli_protocol::projects::backups::{Contents, Order};
+use cli_protocol::projects::backups::Description;
 use rustix::io::ioctl_fionread;
 
 use crate::{
@@ -33,42 +33,30 @@ pub struct Upload<'a> {
 
 impl<'a> Restic<'a> {
     /// Begins a snapshot whose archive begins with `head`. When this returns, restic has its lock.
-    pub fn upload(
-        &'a self,
-        host: &str,
-        order: Order,
-        follows_s: Option<i64>,
-        contents: &Contents,
-        head: &[u8],
-    ) -> Result<Upload<'a>> {
-        let mut upload = self.start_upload(host, order, follows_s, contents)?;
+    pub fn upload(&'a self, description: &Description, time_s: i64, head: &[u8]) -> Result<Upload<'a>> {
+        let (reader, writer) = io::pipe()?;
+        let process = Process::spawn(self.archive_command(description, time_s)?.stdin(reader))?;
+        let guard = process.guard(writer.try_clone()?)?;
+
+        let mut upload = Upload { restic: self, process, guard, input: OwnedFd::from(writer).into() };
         match upload.begin(head) {
             Ok(()) => Ok(upload),
             Err(error) => Err(upload.abort(error)),
         }
     }
 
-    fn start_upload(
-        &'a self,
-        host: &str,
-        order: Order,
-        follows_s: Option<i64>,
-        contents: &Contents,
-    ) -> Result<Upload<'a>> {
-        let (reader, writer) = io::pipe()?;
+    /// Returns the command that saves a snapshot, without its source.
+    pub(crate) fn backup_command(&self, description: &Description, time_s: i64) -> Result<Command> {
         let mut command = self.command(&self.program);
-        command.args(["backup", "--quiet", "--stdin", &format!("--stdin-filename={}", self.file_name())]);
-        command.args(tags::of_origin(host, follows_s));
-        command.args([self.tag(), format!("--tag={}", tags::of_order(order))]);
-        command.args(tags::of_contents(contents).iter().map(|tag| format!("--tag={tag}")));
-        let process = Process::spawn(command.stdin(reader))?;
+        command.args(["backup", "--quiet", &self.tag()]).args(tags::options(description, time_s)?);
+        Ok(command)
+    }
 
-        // The guard's input closes when this process ends.
-        let mut guard = Command::new("/bin/sh");
-        guard.args(["-c", r#"trap '' HUP INT TERM; read end; kill -9 "$0""#]);
-        guard.arg(process.child.id().to_string()).process_group(0);
-        let guard = Process::spawn(guard.stdin(Stdio::piped()).stdout(writer.try_clone()?))?;
-        Ok(Upload { restic: self, process, guard, input: OwnedFd::from(writer).into() })
+    /// Returns the command that saves its standard input as a snapshot's archive.
+    pub(crate) fn archive_command(&self, description: &Description, time_s: i64) -> Result<Command> {
+        let mut command = self.backup_command(description, time_s)?;
+        command.args(["--stdin", &format!("--stdin-filename={}", self.file_name())]);
+        Ok(command)
     }
 }
 

@@ -17,14 +17,13 @@ use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::manual::block;
 use weft_tests::wait::{PROBE_TIMEOUT, wait_for};
 
-use super::{Site, restic};
+use super::{Site, at_prompt, restic};
 
 const SPARES: [Ipv4Addr; 2] = [Ipv4Addr::new(192, 168, 31, 70), Ipv4Addr::new(192, 168, 31, 71)];
 const COMPOSE_FILE: &str = "shop/compose.yaml";
 const CONSENT: &str = "--yes --restart-docker";
 
-/// The last line of a command that has failed for no other reason.
-const KEPT_SECRETS: &str = "so the command fails without --accept kept-secrets";
+const KEPT_SECRETS: &str = "cannot be deleted. If somebody may read its disk, replace";
 
 /// `web` has no `x-hosts`, and responds with the values that the other two services keep.
 const PROJECT: &str = r#"
@@ -107,8 +106,11 @@ impl Operator<'_> {
             if let Some(command) = step.split('`').nth(1) {
                 let command =
                     command.replace("DIR", "shop").replace("FILE", "restic.env").replace("CA", "internal");
-                let consent = if command.starts_with("cli cluster") { CONSENT } else { "--yes" };
-                self.run(&format!("{command} {consent}"), 0, &[])?;
+                if command.starts_with("cli cluster") {
+                    self.run(&format!("{command} {CONSENT}"), 0, &[])?;
+                } else {
+                    self.run(&at_prompt(&command), 0, &[])?;
+                }
             } else if step.starts_with("Install restic") {
                 restic::install(&self.site, self.successor)?;
             } else if let Some((old, new)) = word_after(" names ").zip(word_after(" write ")) {
@@ -190,7 +192,7 @@ fn database_host(operator: &mut Operator<'_>) -> Result<()> {
     let contents = "web2 had\n  services of shop: db, web\n  data of shop: shop_data. Its newest backup is";
     let output = operator.run(
         &format!("{replace} {CONSENT}"),
-        1,
+        0,
         &[contents, "Install restic on web4", KEPT_SECRETS],
     )?;
     ensure!(output.matches("follow these steps").count() == 1, "the steps are repeated");
@@ -207,11 +209,7 @@ fn database_host(operator: &mut Operator<'_>) -> Result<()> {
 
 fn entry_host(operator: &mut Operator<'_>) -> Result<()> {
     operator.site.cut_power(2)?;
-    let output = operator.run(
-        "cli cluster remove web3 --yes --accept kept-secrets",
-        0,
-        &["the role of the only entry host"],
-    )?;
+    let output = operator.run("cli cluster remove web3 --yes", 0, &["the role of the only entry host"])?;
 
     operator
         .wait_for_health("no longer has web3: correct your DNS records, and run `cli ingress up HOST --ca")?;
@@ -231,7 +229,7 @@ fn host_with_both(operator: &mut Operator<'_>) -> Result<()> {
 
     let output = operator.run(
         &format!("cli cluster replace web4 root@{} {CONSENT}", address(4)),
-        1,
+        0,
         &[KEPT_SECRETS],
     )?;
     operator.follow(&output)?;

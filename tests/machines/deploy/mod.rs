@@ -51,6 +51,17 @@ impl DerefMut for Site<'_> {
     }
 }
 
+/// Returns a command line that runs `command` on a terminal, and answers its prompts with yes.
+fn at_prompt(command: &str) -> String {
+    format!("printf 'y\\ny\\n' | script -qec \"{command}\" /dev/null")
+}
+
+/// Returns the restore command that a deployment has printed.
+fn printed_restore(output: &str) -> Result<&str> {
+    let advice = output.lines().find(|line| line.starts_with("To return to the data and the release"));
+    advice.and_then(|line| line.split('`').nth(1)).with_context(|| format!("no restore is advised: {output}"))
+}
+
 /// A part of a test that has a project of its own.
 type Scenario = (&'static str, fn(&Site<'_>) -> Result<()>);
 

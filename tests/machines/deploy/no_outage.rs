@@ -5,7 +5,7 @@ use weft_tests::compose_hosts::ComposeHosts;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::wait::{TIMEOUT, wait_for};
 
-use super::{Site, restic};
+use super::{Site, at_prompt, printed_restore, restic};
 
 const FILE: &str = "shop/compose.yaml";
 /// `app` does not declare that it needs `db`, and creates its table as soon as it starts. The health check of
@@ -145,6 +145,7 @@ fn database_and_uploads_are_saved_under_load_and_restored_together() -> Result<(
     scheduled_backup(site).context("a scheduled backup")?;
     bad_migration(site).context("a bad migration")?;
     unloadable_dump(site).context("a dump that cannot be loaded")?;
+    urgent_rollback(site).context("a rollback during a backup")?;
     damage(site).context("a damaged repository")?;
     failing_dump(site).context("a failing dump")?;
     restore_before_the_deployment(site).context("a restore before the deployment")?;
@@ -199,6 +200,11 @@ fn scheduled_backup(site: &Site<'_>) -> Result<()> {
     let schedule = "cli volume schedule shop --restic-env restic.env --yes";
     under_load(site, schedule, "its live copies must follow the backup of web1")?;
     site.on(0, &format!("journalctl -u weft-volume-backup-shop | grep -q '{TRIED}'"))?;
+    site.ok(&format!(
+        "RESTIC_PASSWORD={} restic -r repositories/weft --no-cache --no-lock ls latest >listed
+        grep -q ^/web2/volumes/shop_uploads/$(head -1 committed) listed",
+        restic::PASSWORD
+    ))?;
 
     // A trial that reached the live database would bring the rows back.
     lose_data(site)?;
@@ -217,8 +223,8 @@ fn bad_migration(site: &Site<'_>) -> Result<()> {
     let output = site.expect(BAD_MIGRATION, 1, "make a backup to rest:")?;
     expect_no_rows(site)?;
 
-    let advice = output.stdout.lines().last().filter(|line| line.starts_with("migrate may have changed"));
-    let restore = advice.and_then(|line| line.split('`').nth(1)).with_context(|| output.to_string())?;
+    ensure!(output.stdout.contains("migrate may have changed the data"), "{output}");
+    let restore = printed_restore(&output.stdout)?;
     site.expect(&format!("{restore} --yes"), 0, "run `cli volume restore shop --undo`")?;
     expect_restored(site)
 }
@@ -230,11 +236,31 @@ fn unloadable_dump(site: &Site<'_>) -> Result<()> {
     site.expect("cli volume restore shop bad.tar --yes", 3, cause)?;
     ensure!(site.containers("shop")? == running, "the restore has stopped a container");
 
+    site.ok("cli stop report.shop --yes")?;
+    site.expect("cli volume restore shop bad.tar --accept unloaded-dump --yes", 3, cause)?;
+    site.ok("cli start report.shop --yes")?;
+
     // The failed restore does not count as the last one.
     site.expect(UNDO, 0, "with its data from before the restore of")?;
     expect_no_rows(site)?;
     site.ok(": >acknowledged")?;
     site.expect(UNDO, 3, "no restore of shop can be undone").map(drop)
+}
+
+/// The timer's dump hangs, but the one before the rollback does not.
+fn urgent_rollback(site: &Site<'_>) -> Result<()> {
+    set_commands(site, &format!("if busybox mkdir $$PGDATA/begun; then sleep 999; fi; {DUMP}"), RESTORE)?;
+    site.edit(FILE, "TOKEN: sesame", "TOKEN: sesame2")?;
+    site.ok("cli deploy shop --yes --no-backup")?;
+    site.on(0, "systemctl start weft-volume-backup-shop")?;
+    wait_for("the dump", TIMEOUT, || site.on(0, "test -d /var/lib/docker/volumes/shop_data/_data/begun"))?;
+
+    let output = site.expect("cli deploy --rollback shop --yes", 0, "make a backup to rest:")?;
+    printed_restore(&output.stdout)?;
+    let journal = site.on(0, "journalctl -u weft-volume-backup-shop")?;
+    ensure!(journal.contains("has interrupted the backup, which is repeated"), "{journal}");
+    site.on(0, "systemctl is-active weft-volume-backup-shop && test -z \"$(ls -A /srv/weft/shop/backups)\"")?;
+    site.on(0, "systemctl stop weft-volume-backup-shop").map(drop)
 }
 
 fn damage(site: &Site<'_>) -> Result<()> {
@@ -261,6 +287,8 @@ fn failing_dump(site: &Site<'_>) -> Result<()> {
     ensure!(output.stdout.contains("no-such-option"), "the cause is missing: {output}");
     ensure!(site.containers("shop")? == running, "the deployment has gone on");
     ensure!(site.ok("cli volume snapshots shop")? == snapshots, "the failed dump has become a snapshot");
+
+    site.expect("cli volume schedule shop --yes", 1, "no-such-option")?;
     let report = wait_for("the report", TIMEOUT, || {
         site.expect("cli health --strict", 1, "dump command has exited with 1, and `journalctl")
     })?;
@@ -301,6 +329,7 @@ fn restore_before_the_deployment(site: &Site<'_>) -> Result<()> {
     // The restore does not start a stopped project, so it cannot load the dump.
     site.ok("cli stop shop --yes")?;
     site.expect(restore, 1, "fails without --accept unloaded-dump")?;
+    site.expect(&at_prompt("cli volume restore shop shop.tar"), 0, TRIED)?;
     site.expect("cli deploy shop --yes", 0, "shop-db-1 has loaded its dump")?;
     site.on(0, "test -z \"$(ls -A /srv/weft/shop/dumps)\"").map(drop)
 }

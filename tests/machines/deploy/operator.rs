@@ -197,7 +197,7 @@ fn a_lost_host_is_one_finding(site: &mut Site<'_>) -> Result<()> {
         serde_json::from_str(site.run("cli health --strict -o json --total-timeout 5s")?.exits(1)?)?;
     ensure!(json["findings"].as_array().is_some_and(|all| all.len() >= 4), "{json}");
 
-    site.expect("cli cluster remove web3 --yes", 1, "fails without --accept kept-secrets")?;
+    site.expect("cli cluster remove web3 --yes", 0, "The secrets on web3 cannot be deleted")?;
     let reports = site.run("cli health || true; cli containers || true; cli service list")?;
 
     // The host remains only as the cause of what the project has lost.

@@ -77,6 +77,10 @@ fn first_schedule(site: &Site<'_>) -> Result<()> {
     ensure!(!output.contains(CREDENTIAL) && snapshots(site)?.len() == 2, "{output}");
     expect_health(site, 0, "min old on web3")?;
     site.expect("cli volume list", 0, "min old")?;
+    site.on(
+        1,
+        &format!("test -e /etc/weft/backups/shop.json && ! grep -r -e {PASSWORD} -e {CREDENTIAL} /etc/weft"),
+    )?;
 
     site.ok("sed s/sesame/barley/ restic.env >wrong.env")?;
     site.expect("cli volume schedule shop --restic-env wrong.env --yes", 3, "wrong password").map(drop)

@@ -1,14 +1,14 @@
 //! Keeps a project's backup schedule on the hosts that have its data, and starts its backups.
 //!
-//! The store hosts have a copy too, so that the schedule outlives a host with data. It contains secrets, so
-//! no other host gets it, and neither does the store.
+//! The store hosts have a copy too, which outlives a host with data, and says which copy is the true one.
+//! Only the hosts with data get the repository's credentials.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
 use cli_common::output::{to_line, with_causes};
 use cli_protocol::projects::{
-    backups::{Assignment, Versioned},
+    backups::{Assignment, Repository, Schedule, Versioned},
     release::{BackupMethod, Release},
     requests,
 };
@@ -22,6 +22,9 @@ use crate::{
     planning::needs,
     session::Session,
 };
+
+/// The reason why a schedule's repository cannot be opened.
+pub(crate) const NO_CREDENTIALS: &str = "no host that responds has the repository's credentials";
 
 /// What the responding hosts know of a project's backups.
 pub(crate) struct Copies {
@@ -38,12 +41,21 @@ pub(crate) async fn read(cluster: &Cluster, project: &Name) -> Result<Copies> {
     let has_store_host = cluster.docker_hosts().any(|host| host.listed.is_store);
 
     let mut copies = Copies { newest: Versioned::default(), statuses: BTreeMap::new() };
+    let mut repositories = Vec::new();
     for (host, (assignment, status)) in cluster.docker_hosts().zip(answers) {
-        let trusted = assignment.filter(|_| host.listed.is_store || !has_store_host);
-        if let Some(newer) = trusted.filter(|own| own.versioned.version > copies.newest.version) {
-            copies.newest = newer.versioned;
-        }
         copies.statuses.extend(status.map(|status| (host.name().to_owned(), status)));
+        let Some(Assignment { versioned, .. }) = assignment else { continue };
+
+        repositories.extend(versioned.schedule.iter().map(|schedule| schedule.repository.clone()));
+        if (host.listed.is_store || !has_store_host) && versioned.version > copies.newest.version {
+            copies.newest = versioned;
+        }
+    }
+
+    if let Some(schedule) = &mut copies.newest.schedule
+        && let Some(complete) = repositories.into_iter().find(|own| own.completes(&schedule.repository))
+    {
+        schedule.repository = complete;
     }
     Ok(copies)
 }
@@ -60,33 +72,56 @@ pub(crate) async fn distribute(
     versioned: &Versioned,
     data_hosts: &BTreeSet<String>,
 ) -> Result<Vec<String>> {
-    let (holders, others): (Vec<&Host>, Vec<&Host>) = session
-        .cluster
-        .docker_hosts()
-        .partition(|host| host.listed.is_store || data_hosts.contains(host.name()));
+    let (holders, others): (Vec<&Host>, Vec<&Host>) =
+        session.cluster.docker_hosts().partition(|host| data_hosts.contains(host.name()));
+    if let Some(schedule) = &versioned.schedule {
+        // The last copy of the credentials must not be deleted.
+        if holders.is_empty() {
+            return Ok(Vec::new());
+        }
+        if !schedule.repository.has_credentials() {
+            return Ok(vec![NO_CREDENTIALS.to_owned()]);
+        }
+    }
 
     let assign = async |host: &&Host| {
         let name = host.name().to_owned();
         let has_data = data_hosts.contains(&name);
-        let assignment = Some(Assignment { versioned: versioned.clone(), host: name.clone(), has_data });
+        let versioned = if has_data { versioned.clone() } else { versioned.without_credentials() };
+        let assignment = Assignment { versioned, host: name.clone(), has_data };
+
+        let assignment = if has_data || host.listed.is_store { Some(assignment) } else { None };
         Ok(host.request(requests::Assign { assignment }).await?.map(|why| format!("{name}: {why}")))
     };
     let obstacles: Vec<String> = all(holders.iter().map(assign)).await?.into_iter().flatten().collect();
-
-    // The last copy must not be deleted.
-    if !holders.is_empty() || versioned.schedule.is_none() {
-        all(others.iter().map(|host| host.request(requests::Assign { assignment: None }))).await?;
-    }
+    all(others.iter().map(assign)).await?;
     Ok(obstacles)
 }
 
 /// Lets the schedule follow the project's data. A failure does not stop the command, but sets its exit
 /// code.
 pub(crate) async fn follow(session: &Session<'_>, upcoming: Option<&Release>) {
+    follow_with(session, upcoming, None).await;
+}
+
+/// Works like [`follow`]. The operator has `given` the settings of a repository, which the schedule takes
+/// over if it has lost the credentials for that place with its hosts.
+pub(crate) async fn follow_with(
+    session: &Session<'_>,
+    upcoming: Option<&Release>,
+    given: Option<&Repository>,
+) {
     let followed = async {
-        let Copies { newest, .. } = read(&session.cluster, &session.project).await?;
+        let Copies { mut newest, .. } = read(&session.cluster, &session.project).await?;
         if newest.version == 0 {
             return Ok(Vec::new());
+        }
+
+        if let (Some(schedule), Some(given)) = (&newest.schedule, given)
+            && !schedule.repository.has_credentials()
+            && schedule.repository.place() == given.place()
+        {
+            newest = newest.successor(Some(Schedule { repository: given.clone(), ..schedule.clone() }), 0);
         }
         distribute(session, &newest, &data_hosts(session, upcoming)).await
     };
@@ -102,29 +137,25 @@ pub(crate) async fn follow(session: &Session<'_>, upcoming: Option<&Release>) {
 }
 
 /// Makes a backup on these hosts as their timers do, and returns the failures. The project must not be
-/// locked. After a failure, the connections to the hosts are of no further use. With `leaves_trial`, a
-/// host goes on to try new dumps by itself, and `cli health` has the result.
+/// locked. After a failure, the connections to the hosts are of no further use.
 pub(crate) async fn back_up_now(
     cluster: &Cluster,
     screen: &Screen,
     project: &Name,
     hosts: &[String],
-    leaves_trial: bool,
 ) -> Vec<String> {
     screen.progress("making a backup, which goes on even if you interrupt this command");
     let has_failed = watch::Sender::new(false);
     let back_up = async |name: &String| {
         let (host, project) = (cluster.host(name)?, project.clone());
-        let mut status = host
-            .request(requests::BackUpNow { project: project.clone(), reports_wait: true, leaves_trial })
-            .await?;
+        let mut status =
+            host.request(requests::BackUpNow { project: project.clone(), reports_wait: true }).await?;
         if let Some(why) = &status.waiting {
             screen.step(&format!("{name} is waiting, because {}", to_line(why.as_str())));
 
             // A host with live copies would wait an hour for one that has failed.
             let mut failure = has_failed.subscribe();
-            let ended =
-                host.request(requests::AwaitBackup { project, attempts: status.attempts, leaves_trial });
+            let ended = host.request(requests::AwaitBackup { project, attempts: status.attempts });
             status = tokio::select! {
                 status = ended => status?,
                 _ = failure.wait_for(|has_failed| *has_failed) => return Ok(()),

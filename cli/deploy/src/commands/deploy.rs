@@ -8,7 +8,7 @@
 //! 4. The replicas are replaced. If one fails, the current release of the history is restored, as far as
 //!    that is safe for the data.
 //! 5. The history and the store record the release.
-//! 6. The entry hosts get the routes, and each URL is checked.
+//! 6. The entry hosts get the routes, and each URL is checked. The backup is uploaded.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -20,7 +20,7 @@ use overlay_api::{containers::Name, domains::INGRESS};
 
 use super::{
     release::{Settings, finish_without_steps, roll_out},
-    safeguard::Safeguard,
+    volume::safeguard::{Safeguard, Saved},
 };
 use crate::{
     apply::{
@@ -30,7 +30,7 @@ use crate::{
     args::DeployArgs,
     cluster::{Cluster, Host},
     planning,
-    planning::{Options, Plan, World, adoption, describe, records, rollback, steps, unmet},
+    planning::{Options, Plan, World, adoption, describe, records, rollback, safeguard, steps, unmet},
     project,
     project::{Compose, Project, Source},
     session::{Refusal, Session, require_whole_cluster},
@@ -48,11 +48,12 @@ pub(super) async fn run(ssh: &Ssh, screen: &Screen, args: &DeployArgs) -> Result
     let cluster = Cluster::connect(ssh, &args.change.cluster, location, &args.change.skip).await?;
     require_whole_cluster(&cluster)?;
 
+    let mut backup = None;
     if args.rollback {
         let name = rollback_project(&cluster, args).await?;
         let mut session = lock(cluster, screen, name, args).await?;
-        let exit = roll_back(&mut session, args).await?;
-        return Ok(conclude(&session, exit, args).await);
+        let result = roll_back(&mut session, args, &mut backup).await;
+        return conclude(&session, result, backup, args).await;
     }
 
     screen.progress("reading the project");
@@ -60,20 +61,59 @@ pub(super) async fn run(ssh: &Ssh, screen: &Screen, args: &DeployArgs) -> Result
         cluster.docker_hosts().filter_map(Host::docker).flat_map(|docker| docker.special_networks.clone());
     let source = Source::read(resolver(&cluster)?, args, &special_networks.collect()).await?;
     let mut session = lock(cluster, screen, source.name.clone(), args).await?;
-    let exit = deploy(&mut session, &source, args).await?;
-    Ok(conclude(&session, exit, args).await)
+    let result = deploy(&mut session, &source, args, &mut backup).await;
+    conclude(&session, result, backup, args).await
 }
 
 /// Lets the backups follow a release that runs, and prints its URLs. One that does not work makes the command
-/// fail.
-async fn conclude(session: &Session<'_>, exit: Exit, args: &DeployArgs) -> Exit {
-    if exit != Exit::Success {
-        return exit;
+/// fail. The `backup` from before the release is completed in any case.
+async fn conclude(
+    session: &Session<'_>,
+    mut result: Result<Exit, Refusal>,
+    backup: Option<Saved>,
+    args: &DeployArgs,
+) -> Result<Exit, Refusal> {
+    if matches!(result, Ok(Exit::Success)) {
+        schedules::follow(session, None).await;
+        let hosts = session.registry.entry_hosts().cloned().collect();
+        result = Ok(domains::announce(session, &hosts, &session.routes(), args.accept_errors).await);
     }
-    schedules::follow(session, None).await;
 
-    let hosts = session.registry.entry_hosts().cloned().collect();
-    domains::announce(session, &hosts, &session.routes(), args.accept_errors).await
+    if let Some(backup) = backup {
+        backup.finish(session).await;
+    }
+    result
+}
+
+/// Returns the backup that precedes a plan, and adds the data that it lacks to the `notes`.
+async fn plan_backup(
+    session: &Session<'_>,
+    plan: &Plan,
+    world: &World,
+    args: &DeployArgs,
+    notes: &mut Vec<String>,
+) -> Result<Option<Safeguard>> {
+    let is_due =
+        if args.rollback { !plan.stages.is_empty() } else { safeguard::may_convert_data(plan, world) };
+    if !is_due || args.no_backup || world.current.is_none() {
+        return Ok(None);
+    }
+    Safeguard::plan(session, world, notes).await
+}
+
+/// Copies the data for the backup that precedes a plan.
+async fn back_up(
+    session: &Session<'_>,
+    plan: &Plan,
+    world: &World,
+    args: &DeployArgs,
+) -> Result<Option<Saved>> {
+    let mut notes = Vec::new();
+    let safeguard = plan_backup(session, plan, world, args, &mut notes).await?;
+    session.print_notes(&notes);
+
+    let Some(safeguard) = safeguard else { return Ok(None) };
+    safeguard.save(session, world).await.map(Some)
 }
 
 async fn lock<'a>(
@@ -153,10 +193,12 @@ impl Planned {
     }
 }
 
+/// The caller must finish the `backup` that this may begin.
 pub(super) async fn deploy(
     session: &mut Session<'_>,
     source: &Source,
     args: &DeployArgs,
+    backup: &mut Option<Saved>,
 ) -> Result<Exit, Refusal> {
     let mut options = Options {
         hosts: args.host.iter().map(|name| session.cluster.resolve(name)).collect::<Result<_>>()?,
@@ -228,15 +270,6 @@ pub(super) async fn deploy(
         return Ok(finish_without_steps(session, plan.release, &merges, &world, &settings).await);
     }
 
-    let mut snapshot = None;
-    if !args.no_backup
-        && let Some(made) =
-            Safeguard::plan(session, &planned.plan, &planned.world).await?.run(session).await?
-    {
-        snapshot = made.snapshot;
-        planned.replan(session, project, &data, &options).await?;
-    }
-
     if session.history.current.is_none()
         && let Some(adopted) = records::adopted(&planned.world, &planned.plan.release, &project.disabled)
     {
@@ -245,7 +278,9 @@ pub(super) async fn deploy(
     }
 
     responses::record_baseline(session, args.accept_errors).await?;
-    let mut settings = Settings { snapshot, ..settings(session, args) };
+    *backup = back_up(session, &planned.plan, &planned.world, args).await?;
+    let has_backup = backup.as_ref().is_some_and(|backup| backup.has_release);
+    let mut settings = Settings { has_backup, ..settings(session, args) };
     if !planned.plan.moves.is_empty() {
         settings.moved = data::copy_moved(session, &planned.plan, &planned.world).await?;
         options.moved.clone_from(&planned.plan.moves);
@@ -330,7 +365,8 @@ async fn confirm(
     notes.extend(preview.notes);
     let mut ports = ports::preview(session, &plan.release).await?;
     ports += &domains::preview(session, &plan.release, world, &mut notes).await?;
-    if plan.stages.is_empty() && preview.lines.is_empty() && ports.is_empty() {
+    let changes_nothing = plan.stages.is_empty() && preview.lines.is_empty() && ports.is_empty();
+    if changes_nothing && !session.screen.shortfalls.needs_prompt() {
         session.print_notes(&notes);
         return Ok(true);
     }
@@ -340,13 +376,18 @@ async fn confirm(
     if project.is_none() {
         let name = session.project.as_str();
         text.insert_str(0, &rollback::describe_target(name, &plan.release, world.current.as_ref()));
-    } else if !args.no_backup {
-        text.insert_str(0, &Safeguard::plan(session, plan, world).await?.describe(&mut notes));
+    }
+    if let Some(safeguard) = plan_backup(session, plan, world, args, &mut notes).await? {
+        text.insert_str(0, &safeguard.describe());
     }
     Ok(session.confirm(&args.change, &text, &notes)?)
 }
 
-async fn roll_back(session: &mut Session<'_>, args: &DeployArgs) -> Result<Exit, Refusal> {
+async fn roll_back(
+    session: &mut Session<'_>,
+    args: &DeployArgs,
+    backup: &mut Option<Saved>,
+) -> Result<Exit, Refusal> {
     let Some(target) = session.history.rollback_target() else {
         let project = &session.project;
         return Err(
@@ -366,6 +407,7 @@ async fn roll_back(session: &mut Session<'_>, args: &DeployArgs) -> Result<Exit,
         return Ok(finish_without_steps(session, plan.release, &merges, &world, &settings).await);
     }
     responses::record_baseline(session, args.accept_errors).await?;
+    *backup = back_up(session, &plan, &world, args).await?;
     let settings = settings(session, args);
     roll_out(session, plan, &merges, &world, &settings).await
 }

@@ -12,7 +12,6 @@ mod ps;
 mod release;
 mod replicas;
 mod restore;
-mod safeguard;
 mod undeploy;
 mod volume;
 

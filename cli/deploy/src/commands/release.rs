@@ -50,8 +50,8 @@ pub(super) struct Settings {
     pub(super) moved: Users,
     /// The services that the command has stopped before it has inspected the hosts for the rollout.
     pub(super) stopped: BTreeSet<String>,
-    /// The backup from just before the deployment.
-    pub(super) snapshot: Option<String>,
+    /// Whether a backup has the data and the release from just before the deployment.
+    pub(super) has_backup: bool,
 }
 
 impl Settings {
@@ -310,8 +310,8 @@ fn advise_restore(session: &Session<'_>, earlier: Option<&Release>, failed: &Rel
         return;
     }
 
-    let snapshot = settings.snapshot.as_deref();
-    if let Some(advice) = rollback::restore_advice(session.project.as_str(), earlier, failed, snapshot) {
+    let project = session.project.as_str();
+    if let Some(advice) = rollback::restore_advice(project, earlier, failed, settings.has_backup) {
         session.screen.print(&advice);
     }
 }

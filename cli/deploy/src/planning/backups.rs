@@ -1,5 +1,5 @@
-//! Decides from `x-backup` how each piece of data is backed up, and whether a deployment begins with a
-//! backup. Data for which the release says nothing, or not enough, is copied while its writers are stopped.
+//! Decides from `x-backup` how each piece of data is backed up. Data for which the release says nothing, or
+//! not enough, is copied while its writers are stopped.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use cli_protocol::projects::{
 };
 use overlay_api::services::deployment::DataKey;
 
-use super::{Plan, Problems, World, item::Item, steps, usage, volumes};
+use super::{Plan, Problems, World, item::Item, usage, volumes};
 use crate::project::backup::word_for;
 
 /// A writable mount of a service that keeps running.
@@ -115,20 +115,21 @@ pub(crate) fn scheduled_items(excluded: &[String], world: &World) -> Vec<Item> {
 }
 
 /// Returns the items of a host's first snapshot or, with `is_second`, of its second one. A host has a second
-/// one for its live copies if other hosts have data that those must follow. These hosts are returned too.
+/// one for its live copies if the project has other data, which those must follow. The hosts of that data are
+/// returned too.
 pub(crate) fn part(
     excluded: &[String],
     world: &World,
     host: &str,
     is_second: bool,
 ) -> (Vec<Item>, BTreeSet<String>) {
-    let all = scheduled_items(excluded, world).into_iter();
-    let (mut own, others): (Vec<Item>, Vec<Item>) = all.partition(|item| item.host == host);
+    let all = scheduled_items(excluded, world);
+    let mut own: Vec<Item> = all.iter().filter(|item| item.host == host).cloned().collect();
     let is_live = |item: &Item| item.mode == CopyMode::Live;
 
     let mut leaders = BTreeSet::new();
     if own.iter().any(is_live) {
-        leaders.extend(others.into_iter().filter(|item| !is_live(item)).map(|item| item.host));
+        leaders.extend(all.into_iter().filter(|item| !is_live(item)).map(|item| item.host));
     }
     if is_second || !leaders.is_empty() {
         own.retain(|item| is_live(item) == is_second);
@@ -218,17 +219,6 @@ fn check_dump(name: &String, target: &String, release: &Release) -> Option<Strin
          or give it a volume of its own",
         other.service, other.target
     ))
-}
-
-/// Returns whether a plan runs a job, or starts an image that is new to its service. Either may convert data,
-/// because even a service without any can migrate a database.
-pub(crate) fn may_convert_data(plan: &Plan, world: &World) -> bool {
-    steps::starts(&plan.stages).into_iter().any(|(name, _)| {
-        let service = &plan.release.services[name];
-        // A new service may be an old one under another name.
-        let Some(current) = world.current_service(name) else { return true };
-        service.is_job || current.is_job || current.image.tag != service.image.tag
-    })
 }
 
 #[cfg(test)]

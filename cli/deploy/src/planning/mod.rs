@@ -60,6 +60,7 @@ pub(crate) mod restore;
 pub(crate) mod restored;
 pub(crate) mod rollback;
 mod routes;
+pub(crate) mod safeguard;
 mod shell;
 pub(crate) mod snapshots;
 pub(crate) mod stage;

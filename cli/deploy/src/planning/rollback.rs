@@ -51,13 +51,13 @@ pub(crate) fn job_note(project: &str, earlier: &Release, later: &Release) -> Opt
     ))
 }
 
-/// Names the restore that undoes what a `failed` release may have done to the data. `snapshot` is the backup
-/// that was made before it.
+/// Says what a `failed` release may have done to the data. If the command `has_backup`, it names the restore
+/// when it has uploaded that.
 pub(crate) fn restore_advice(
     project: &str,
     earlier: &Release,
     failed: &Release,
-    snapshot: Option<&str>,
+    has_backup: bool,
 ) -> Option<String> {
     let may_migrate = |(name, new): &(&String, &Service)| {
         let Some(old) = earlier.services.get(*name) else { return true };
@@ -70,17 +70,15 @@ pub(crate) fn restore_advice(
 
     let risk =
         format!("{services} may have changed the data, as a migration does, and no rollback undoes that");
-    Some(match snapshot {
-        Some(id) => format!(
-            "{risk}. To return to the data and the release from before this deployment, and give up all \
-             later writes, run `cli volume restore {project} --snapshot {id}`."
-        ),
-        // The newest backup, which is the default, may already have the damage.
-        None => format!(
-            "{risk}. To return to earlier data and its release, choose a backup from before that change, and \
-             run `cli volume restore {project}` with its file or its --snapshot."
-        ),
-    })
+    if has_backup {
+        return Some(format!("{risk}."));
+    }
+
+    // The newest backup, which is the default, may already have the damage.
+    Some(format!(
+        "{risk}. To return to earlier data and its release, choose a backup from before that change, and run \
+         `cli volume restore {project}` with its file or its --snapshot."
+    ))
 }
 
 fn deployed_at(release: &Release) -> Option<String> {
@@ -156,14 +154,14 @@ mod tests {
     fn restore_is_advised_after_a_new_image_but_not_after_a_new_setting() {
         let (earlier, mut changed) = (release("1111"), release("1111"));
         changed.services.values_mut().for_each(|service| service.revision = "other".to_owned().into());
-        assert_eq!(restore_advice("shop", &earlier, &changed, Some("4f2a")), None);
+        assert_eq!(restore_advice("shop", &earlier, &changed, true), None);
 
-        let advice = restore_advice("shop", &earlier, &release("2222"), Some("4f2a")).unwrap();
+        let advice = restore_advice("shop", &earlier, &release("2222"), true).unwrap();
         assert!(advice.starts_with("web may have changed the data"), "{advice}");
-        assert!(advice.ends_with("`cli volume restore shop --snapshot 4f2a`."), "{advice}");
 
         changed.services.get_mut("db").unwrap().is_job = true;
-        let advice = restore_advice("shop", &earlier, &changed, None).unwrap();
+        let advice = restore_advice("shop", &earlier, &changed, false).unwrap();
+        assert!(advice.contains("`cli volume restore shop`"), "{advice}");
         assert!(advice.starts_with("db may have changed the data"), "{advice}");
     }
 

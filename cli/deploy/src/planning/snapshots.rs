@@ -1,10 +1,10 @@
 //! Chooses the snapshots that make up one backup. Each host saves only its own part, and saves its live
-//! copies separately if they must follow the dumps of other hosts.
+//! copies separately if they must follow other data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, bail};
-use cli_protocol::projects::backups::{self, Snapshot};
+use cli_protocol::projects::backups::{self, Description, Snapshot};
 use overlay_api::services::deployment::DataKey;
 
 use super::item::Item;
@@ -16,9 +16,14 @@ pub(crate) const RETRY_PERIOD_S: i64 = 3600;
 /// host only waits in vain.
 const MAX_SKEW_S: i64 = 30;
 
+/// Returns whether the live copies of a scheduled backup could follow this snapshot.
+fn is_leading(snapshot: &Snapshot) -> bool {
+    snapshot.follows_s.is_none() && !snapshot.is_partial
+}
+
 /// Returns the time of the newest snapshot that live copies could follow.
 pub(crate) fn newest_leading_s<'a>(snapshots: impl IntoIterator<Item = &'a Snapshot>) -> i64 {
-    let leading = snapshots.into_iter().filter(|snapshot| snapshot.follows_s.is_none());
+    let leading = snapshots.into_iter().filter(|snapshot| is_leading(snapshot));
     leading.map(|snapshot| snapshot.time_s).max().unwrap_or_default()
 }
 
@@ -30,15 +35,23 @@ pub(crate) fn lagging<'a>(
     host: &str,
     began_s: i64,
 ) -> Vec<&'a String> {
-    let own = snapshots.iter().filter(|snapshot| snapshot.host == host);
+    let own = snapshots.iter().filter(|snapshot| snapshot.host == host && !snapshot.is_partial);
     let followed_s = own.filter_map(|snapshot| snapshot.follows_s).max().unwrap_or_default();
-    let is_new = |snapshot: &&Snapshot| {
-        snapshot.follows_s.is_none() && snapshot.time_s > followed_s.max(began_s - MAX_SKEW_S)
-    };
+    let is_new =
+        |snapshot: &&Snapshot| is_leading(snapshot) && snapshot.time_s > followed_s.max(began_s - MAX_SKEW_S);
 
     let has_saved =
         |leader: &String| snapshots.iter().filter(is_new).any(|snapshot| snapshot.host == *leader);
     leaders.iter().filter(|leader| !has_saved(leader)).collect()
+}
+
+/// Returns the snapshot with which restic compares the files of a new one: the host's last one that has the
+/// same data, or else the most of it. `all` begins with the oldest.
+pub(crate) fn parent<'a>(new: &Description, all: &'a [Snapshot]) -> Option<&'a Snapshot> {
+    let shared = |snapshot: &&Snapshot| {
+        snapshot.contents.as_ref().map_or(0, |own| own.data.intersection(&new.contents.data).count())
+    };
+    all.iter().filter(|snapshot| snapshot.host == new.host && shared(snapshot) > 0).max_by_key(shared)
 }
 
 /// Returns the snapshot whose ID begins with `id`, or else the newest one.
@@ -90,7 +103,10 @@ impl Wanted {
             let is_other = move |snapshot: &&Snapshot| {
                 snapshot.host != selected.host || is_live != selected.follows_s.is_some()
             };
-            all.iter().filter(move |snapshot| snapshot.follows_s.is_some() == is_live).filter(is_other)
+            let is_of_kind = move |snapshot: &&Snapshot| {
+                snapshot.follows_s.is_some() == is_live && snapshot.is_partial == selected.is_partial
+            };
+            all.iter().filter(is_of_kind).filter(is_other)
         };
         let mut found = closest(others(false), distance);
 
@@ -150,7 +166,7 @@ fn closest<'a>(
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use cli_protocol::projects::backups::Order;
+    use cli_protocol::projects::backups::{Contents, Order};
 
     use super::*;
     use crate::planning::volumes::items_of;
@@ -166,6 +182,7 @@ mod tests {
             order,
             contents: None,
             follows_s: None,
+            is_partial: false,
         }
     }
 
@@ -223,6 +240,33 @@ mod tests {
                 assert_eq!(parts(&all, Some(id)), expected, "{id}");
             }
         }
+    }
+
+    #[test]
+    fn partial_backup_is_restored_only_by_its_id_and_only_with_its_own_parts() {
+        let partial = |snapshot| Snapshot { is_partial: true, ..snapshot };
+        let mut all =
+            vec![snapshot("web1", 100, 5), partial(snapshot("web1", 101, 5)), partial(live(102, 101))];
+        all.extend([live(150, 101), partial(snapshot("web1", 200, 5)), partial(live(201, 200))]);
+
+        assert_eq!(parts(&all, None), ["db web1@100.", "files web2@150."]);
+        assert_eq!(parts(&all, Some("web1@101.")), ["db web1@101.", "files web2@102."]);
+        assert_eq!(newest_leading_s(&all), 100);
+    }
+
+    #[test]
+    fn files_are_compared_with_the_hosts_last_snapshot_of_the_same_data() {
+        let contents = |name: &str| Contents { data: [name.to_owned()].into(), ..Contents::default() };
+        let with = |name, snapshot| Snapshot { contents: Some(contents(name)), ..snapshot };
+        let all = [
+            with("files", live(10, 5)),
+            with("files", Snapshot { is_partial: true, ..live(20, 15) }),
+            with("db", snapshot("web2", 30, 5)),
+            with("files", snapshot("web1", 40, 5)),
+        ];
+        let new =
+            Description { host: "web2".to_owned(), contents: contents("files"), ..Description::default() };
+        assert_eq!(parent(&new, &all), Some(&all[1]));
     }
 
     #[test]

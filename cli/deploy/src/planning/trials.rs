@@ -11,6 +11,7 @@ use overlay_api::containers::Name;
 use serde_json::json;
 
 use super::{
+    World,
     backups::{Dump, dump_of},
     item::Item,
     restored::has_same_images,
@@ -54,9 +55,32 @@ pub(crate) fn plan(project: &Name, items: &[Item], release: &Release, port_timeo
         let host = hosts.min_by_key(|host| *host != origin).unwrap_or(origin).clone();
 
         let (project, revision) = (project.clone(), service.revision.clone());
-        let loader = Loader { project, service: name.clone(), revision, port_timeout, loads };
+        let loader =
+            Loader { project, service: name.clone(), revision, port_timeout, loads, keeps_dumps: false };
         let hash = hash::of_json(&json!([name, service.image.tag, service.backup]));
         trials.push(Trial { host, loader, hash });
+    }
+    trials
+}
+
+/// Returns the trials of a restore that leaves the dumps to the next deployment. That may bring another
+/// image, so the results are deleted. A host that has never run the service cannot make one.
+pub(crate) fn plan_checks(
+    project: &Name,
+    items: &[Item],
+    release: &Release,
+    port_timeout: Duration,
+    world: &World,
+) -> Vec<Trial> {
+    let mut trials = plan(project, items, release, port_timeout);
+    trials.retain(|trial| {
+        let definition = (trial.loader.service.clone(), trial.loader.revision.clone());
+        let state = world.hosts.get(&trial.host);
+        state.is_some_and(|state| state.survey.revisions.contains(&definition))
+            && items.iter().any(|item| item.host == trial.host && trial.loads(item))
+    });
+    for trial in &mut trials {
+        trial.loader.keeps_dumps = true;
     }
     trials
 }
@@ -109,7 +133,7 @@ mod tests {
         json!({"dump": "dump", "restore": restore})
     }
 
-    fn trials(release: &Release, dumps: &[(&str, &str)]) -> Vec<Trial> {
+    fn items(dumps: &[(&str, &str)]) -> Vec<Item> {
         let item = |(host, name): &(&str, &str)| {
             let item = json!({
                 "host": host, "key": name, "name": name, "bytes": 1, "labels": {}, "received": {},
@@ -117,7 +141,11 @@ mod tests {
             });
             from_value(item).unwrap()
         };
-        plan(&"shop".parse().unwrap(), &dumps.iter().map(item).collect::<Vec<Item>>(), release, PORT_TIMEOUT)
+        dumps.iter().map(item).collect()
+    }
+
+    fn trials(release: &Release, dumps: &[(&str, &str)]) -> Vec<Trial> {
+        plan(&"shop".parse().unwrap(), &items(dumps), release, PORT_TIMEOUT)
     }
 
     #[test]
@@ -132,6 +160,20 @@ mod tests {
     fn dump_that_is_loaded_in_place_has_no_trial() {
         let release = release(["db", "web"], &json!({"dump": "a", "restore": "b", "in_place": true}));
         assert!(trials(&release, &[("web2", "a")]).is_empty());
+    }
+
+    #[test]
+    fn dump_of_a_stopped_project_is_tried_only_where_its_service_is_defined_and_is_kept() {
+        let release = release(["db", "web"], &commands("restore"));
+        let mut world = World::default();
+        let definition = ("db".to_owned(), release.services["db"].revision.clone());
+        world.hosts.entry("web2".to_owned()).or_default().survey.revisions.insert(definition);
+        world.hosts.entry("web3".to_owned()).or_default();
+
+        let items = items(&[("web2", "a"), ("web3", "a"), ("web4", "a")]);
+        let found = plan_checks(&"shop".parse().unwrap(), &items, &release, PORT_TIMEOUT, &world);
+        let found: Vec<_> = found.iter().map(|trial| (&trial.host[..], trial.loader.keeps_dumps)).collect();
+        assert_eq!(found, [("web2", true)]);
     }
 
     #[test]

@@ -103,8 +103,8 @@ Example:
 
 The dead host's certificates are revoked, so it can never rejoin as a member.
 
-Exit codes: 0 done; 1 incomplete, a member may still accept those certificates, or the host keeps secrets \
-    and --accept kept-secrets is not given; 2 usage; 3 nothing was changed")]
+Exit codes: 0 done; 1 incomplete, a member may still accept those certificates, or --yes has left \
+    secrets on a running host without --accept kept-secrets; 2 usage; 3 nothing was changed")]
     Replace {
         /// The dead host's name
         #[arg(value_name = "NAME")]
@@ -132,8 +132,8 @@ Example:
 If the host is still reachable, its services are stopped, and Docker reverts to its own network. Its files \
 are moved aside, not deleted. Removing the last host tears down the cluster.
 
-Exit codes: 0 done; 1 incomplete, a member may still accept its certificates, or the host keeps secrets \
-    and --accept kept-secrets is not given; 2 usage; 3 nothing was changed")]
+Exit codes: 0 done; 1 incomplete, a member may still accept its certificates, or --yes has left \
+    secrets on a running host without --accept kept-secrets; 2 usage; 3 nothing was changed")]
     Remove {
         /// The host's name
         #[arg(value_name = "NAME")]

@@ -143,6 +143,9 @@ pub struct Loader {
     /// How long the container may take to listen on a port.
     pub port_timeout: Duration,
     pub loads: Vec<Load>,
+    /// Whether a restore keeps the dumps, because another image may run on their data.
+    #[serde(default)]
+    pub keeps_dumps: bool,
 }
 
 /// The dump of one of a service's mounts.

@@ -17,7 +17,7 @@ use overlay_api::{
 use super::{
     ClusterState, Container, Definition, Facts, Hold, KeptCopy, Launch, Loader, LogLine, Measurement, Parcel,
     Peer, Provenance, RegistryChange, Resolved, Secret,
-    backups::{self, Assignment, Repository},
+    backups::{self, Assignment, Description, Repository},
     blocks::Block,
     image::{Image, Logins},
     ingress::{self, AcmeServer, Authority},
@@ -68,17 +68,13 @@ requests! {
         /// Whether to answer as soon as the backup waits for a lock. Only such an answer has `waiting`.
         #[serde(default)]
         reports_wait: bool,
-        /// Whether a checked snapshot counts as the outcome, if the trial of its dumps is still to follow.
-        #[serde(default)]
-        leaves_trial: bool,
     } -> Status;
     /// Waits for the outcome of a backup, which follows this number of `attempts`.
-    AwaitBackup {
-        project: Name,
-        attempts: u64,
-        #[serde(default)]
-        leaves_trial: bool,
-    } -> Status;
+    AwaitBackup { project: Name, attempts: u64 } -> Status;
+    /// Turns the archives of [`KeepArchive`] into snapshots.
+    UploadKept { project: Name, repository: Repository } -> ();
+    /// Checks that a repository has every file that its snapshots need.
+    CheckRepository { project: Name, repository: Repository } -> ();
     /// Reads a whole snapshot, whose manifest has this number of `items`, and verifies its checksums.
     VerifySnapshot { project: Name, repository: Repository, snapshot: String, items: usize } -> ();
     /// Reads this host's copy of a project's history, without the project's lock.
@@ -147,6 +143,9 @@ requests! {
         caller: Peer,
     } -> History;
     Unlock -> ();
+    /// Marks the connection as that of a backup, before its [`Lock`]. When another command waits for the
+    /// lock, the agent releases it, and fails all further requests with [`backups::INTERRUPTED`].
+    Yield -> ();
     /// Inspects the project, and looks for these images, volumes and paths.
     Survey { images: BTreeSet<String>, data: BTreeSet<String> } -> super::Survey;
     SaveHistory(History) -> ();
@@ -232,6 +231,23 @@ requests! {
     ExportData(Parcel) -> ();
     /// Begins an outgoing stream with one section, which has the output of a shell command in a container.
     ExportDump { parcel: Parcel, container: String, command: Secret } -> ();
+    /// Writes an archive to this host's disk, and returns its time. The agent uploads it at [`UploadKept`],
+    /// or when the connection ends.
+    KeepArchive {
+        description: Description,
+        manifest: String,
+        dumps: Vec<ExportDump>,
+        copies: Vec<Parcel>,
+    } -> i64;
+    /// Lets restic read live copies itself, so that it skips the files that the snapshot `parent` has.
+    /// Returns the time of the new snapshot, or `None` if this host must save them as an archive.
+    SaveFiles {
+        repository: Repository,
+        description: Description,
+        manifest: String,
+        copies: Vec<Parcel>,
+        parent: Option<String>,
+    } -> Option<i64>;
     /// Feeds the restored dump of some data to a shell command in a container, unless that has been done.
     LoadDump { name: String, container: String, command: Secret } -> ();
     /// Deletes the restored dump of some data.
@@ -280,6 +296,10 @@ impl Protocol for Request {
         let minutes = match self {
             Self::BackUpNow(_)
             | Self::AwaitBackup(_)
+            | Self::UploadKept(_)
+            | Self::CheckRepository(_)
+            | Self::KeepArchive(_)
+            | Self::SaveFiles(_)
             | Self::VerifySnapshot(_)
             | Self::ImportSnapshot(_)
             | Self::FetchDump(_)

@@ -10,6 +10,7 @@
 //! | `files/HASH/content` | A copy of one of the operator's files or directories |
 //! | `builds/` | The inputs of the builds of the running command |
 //! | `dumps/HASH/` | A restored dump that its service has yet to read |
+//! | `backups/` | The archives from before deployments, until they are uploaded |
 //! | `blocks/` | The encrypted blocks of the last uploads |
 //! | `images.json` | The images and the build cache that deployments have added to Docker |
 //! | `received.json` | The state in which files that containers can write to were received |

@@ -20,6 +20,7 @@
 //! | `hooks`, `one_off` | Run a service's hooks, and the container of `cli run` |
 //! | `volumes`, `suspension` | Copy and replace data, and stop its users meanwhile |
 //! | `schedules` | Keeps the timers of scheduled backups |
+//! | `yielding` | Gives the lock of a backup to another command |
 //! | `drains` | Keeps traffic away from containers |
 //! | `domains` | Updates and checks the routes of an entry host |
 //! | `probes` | Requests the front pages of domains |
@@ -61,6 +62,7 @@ mod suspension;
 mod transfers;
 mod unpack;
 mod volumes;
+mod yielding;
 
 use std::{
     cell::RefCell,
@@ -69,7 +71,12 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use cli_common::exit::Exit;
-use cli_protocol::{cluster::wire::Response, decode, projects::requests::Request, version};
+use cli_protocol::{
+    cluster::wire::Response,
+    decode,
+    projects::{backups::files::kept_archives, requests::Request},
+    version,
+};
 use overlay_api::containers::Name;
 use serde_json::Value;
 use tempfile::NamedTempFile;
@@ -84,9 +91,10 @@ use self::{
     suspension::Guard,
     transfers::Transfers,
     volumes::{
-        Spool, staging,
+        Spool, saving, staging,
         trials::{self, Samples},
     },
+    yielding::Role,
 };
 pub(super) use self::{one_off::exec_compose, schedules::remove_backup_timers};
 use super::{greet, respond, send};
@@ -111,6 +119,7 @@ struct Locked<'a> {
 /// The state of a connection, apart from its lock.
 #[derive(Default)]
 struct State {
+    role: Role,
     docker: Option<Docker<'static>>,
     compose: Option<Compose>,
     transfers: Transfers,
@@ -119,6 +128,8 @@ struct State {
     /// The log settings of the Docker daemon.
     log_settings: Option<Value>,
     spool: Spool,
+    /// The project of which this connection has kept an archive, unless it has tried to upload that.
+    unsent: Option<Name>,
     samples: Samples,
     guard: Option<Guard>,
     early_checks: EarlyChecks,
@@ -154,6 +165,12 @@ pub(super) async fn serve() -> Result<Exit> {
     if let Some(mut locked) = agent.locked() {
         locked.clean_up().await?;
     }
+
+    // The operator may have interrupted a deployment because it does damage, and then needs its backup.
+    agent.project = None;
+    if let Some(project) = &agent.state.unsent {
+        saving::upload_as_scheduled(project)?;
+    }
     served.map(|()| Exit::Success)
 }
 
@@ -170,7 +187,7 @@ impl Agent {
             let response = match decode(&line).ok().with_context(invalid_request) {
                 Ok(request) => {
                     self.state.set_waiting(matches!(request, Request::WriteChunk(_)));
-                    Box::pin(self.handle(request, &mut input)).await
+                    Box::pin(self.handle_or_yield(request, &mut input)).await
                 }
                 Err(error) => Err(error),
             };
@@ -184,6 +201,7 @@ impl Agent {
             out.write_all(&std::mem::take(&mut self.state.transfers.payload))?;
             out.flush()?;
             line.clear();
+            Box::pin(self.await_request(&mut input)).await;
         }
         Ok(())
     }
@@ -216,6 +234,7 @@ impl Locked<'_> {
     async fn clean_up(&mut self) -> Result<()> {
         // This comes first, because containers cannot start on a full disk.
         self.state.spool = Spool::default();
+        cli_restic::discard_incomplete(&kept_archives(self.directory.project()));
         trials::sweep(self.state.docker()?).await;
         let settled = staging::settle(self.state.docker()?, self.directory, &self.state.warnings).await;
         let resumed = self.replicas()?.end_suspensions().await;

@@ -83,6 +83,11 @@ fn active(assignment: Option<&Assignment>) -> Option<&Schedule> {
 pub(super) async fn assign(project: &Name, wanted: Option<&Assignment>) -> Result<Option<String>> {
     let present = files::read_assignment(project).unwrap_or_default();
     let schedule = active(wanted);
+    // Release 0.8.0 would pass the copy of a store host on, and so delete the credentials.
+    ensure!(
+        schedule.is_none_or(|schedule| schedule.repository.has_credentials()),
+        "the schedule lacks its credentials: use the `cli` that runs on the host"
+    );
 
     // A host that gets the data may lack the key for the repository, which must not wait until the night.
     let is_new = active(present.as_ref()).is_none();
@@ -190,17 +195,16 @@ pub(super) async fn back_up_now(call: &BackUpNow) -> Result<Status> {
 
     // A backup that is running has older data, and may go to the previous repository.
     systemctl(&["stop", &service]).await?;
-    system::remove(&files::trial_marker(&call.project).to_string_lossy())?;
     let attempts = require_status(&call.project)?.attempts;
     systemctl(&["start", &service]).await?;
 
-    let awaited = AwaitBackup { project: call.project.clone(), attempts, leaves_trial: call.leaves_trial };
+    let awaited = AwaitBackup { project: call.project.clone(), attempts };
     await_backup(&awaited, call.reports_wait).await
 }
 
 /// Waits until more than `attempts` have ended or, with `reports_wait`, until the backup waits for a lock.
 pub(super) async fn await_backup(call: &AwaitBackup, reports_wait: bool) -> Result<Status> {
-    let AwaitBackup { ref project, attempts, leaves_trial } = *call;
+    let AwaitBackup { ref project, attempts } = *call;
     let service = unit_name(project, "service");
     loop {
         sleep(POLL_INTERVAL).await;
@@ -208,9 +212,6 @@ pub(super) async fn await_backup(call: &AwaitBackup, reports_wait: bool) -> Resu
         // The service keeps running after a failed attempt, in order to repeat it.
         let is_running = !system::active(&[&service]).await.is_empty();
         let status = require_status(project)?;
-        if leaves_trial && files::trial_marker(project).exists() {
-            return Ok(Status { waiting: None, failure: None, ..status });
-        }
         if status.attempts != attempts {
             return Ok(Status { waiting: None, ..status });
         }

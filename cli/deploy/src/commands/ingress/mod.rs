@@ -171,7 +171,7 @@ async fn apply(
     let args = DeployArgs { pull: args.pull, timing: args.timing, ..DeployArgs::default() };
     let file = project::compose_file(&plan.hosts, &plan.relay_hosts, &plan.image, &proxy_file);
     let source = Source::generated(resolver(&session.cluster)?, &args, &file).await?;
-    Box::pin(deploy(session, &source, &args)).await
+    Box::pin(deploy(session, &source, &args, &mut None)).await
 }
 
 /// Deactivates an account that the proxies no longer use. Its server may be gone, so the command goes on

@@ -24,13 +24,16 @@ use cli_common::{
     shortfall::Shortfall,
 };
 use cli_protocol::projects::{
-    CopyMode, Secret, format_size,
+    CopyMode, Secret,
+    backups::INTERRUPTED,
+    format_size,
     release::{ALL_MOUNTS, Data, History, Release},
     requests, section,
     stream::Consumer,
     write_behind::WriteBehind,
 };
 use cli_ssh::{screen::Screen, ssh::Ssh};
+use futures_util::future::join_all;
 use overlay_api::{containers::Name, services::deployment::is_within};
 use tempfile::TempPath;
 use time::OffsetDateTime;
@@ -96,6 +99,8 @@ impl Output {
 pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &BackupArgs) -> Result<Exit, Refusal> {
     let output = Output::open(args.file.as_deref())?;
     let cluster = access::connect_for_reading(ssh, &args.change.cluster, &args.change.skip).await?;
+    // The agent of release 0.8.0 rejects this request, and lets other commands wait.
+    join_all(cluster.docker_hosts().map(|host| host.request(requests::Yield))).await;
     let needed = |_: &Session<'_>, world: &World| Ok(needs::of_data(world));
     let (session, world) =
         access::lock(ssh, cluster, screen, &args.project, &BTreeSet::new(), needed).await?;
@@ -134,6 +139,11 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &BackupArgs) -> Result
     .await;
 
     match saved.and_then(|()| output.finish()) {
+        // The hosts have started the writers themselves, and the other command may be replacing them.
+        Err(error) if is_interruption(&error) => {
+            screen.fail(&format!("{INTERRUPTED}: run this one again when that has ended"));
+            return Ok(Exit::Failure);
+        }
         Ok(()) => screen.step(&format!("the backup of {} is complete", args.project)),
         Err(error) => screen.fail(&format!("the backup has failed: {}", with_causes(&error))),
     }
@@ -142,6 +152,10 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &BackupArgs) -> Result
         screen.fail(&with_causes(&error));
     }
     Ok(Exit::Success)
+}
+
+pub(super) fn is_interruption(error: &anyhow::Error) -> bool {
+    error.root_cause().to_string() == INTERRUPTED
 }
 
 /// Returns the manifest of all of the project's data, without the details that [`inspect`] adds.
@@ -302,17 +316,19 @@ impl Archive<'_> {
 
     /// Begins the stream of an item. Returns its size, if that is known.
     async fn begin(self, agent: &Agent, item: &Item) -> Result<Option<u64>> {
-        let parcel = item.parcel();
         if item.mode != CopyMode::Dump {
-            agent.request(requests::ExportData(parcel)).await?;
+            agent.request(requests::ExportData(item.parcel())).await?;
             return Ok(Some(item.measurement.bytes));
         }
-
-        let (container, command) = backups::dumper(item, self.world).context("its service does not run")?;
-        let (container, command) = (container.id.clone(), Secret(command.clone()));
-        agent.request(requests::ExportDump { parcel, container, command }).await?;
+        agent.request(export_dump(item, self.world)?).await?;
         Ok(None)
     }
+}
+
+pub(super) fn export_dump(item: &Item, world: &World) -> Result<requests::ExportDump> {
+    let (container, command) = backups::dumper(item, world).context("its service does not run")?;
+    let (container, command) = (container.id.clone(), Secret(command.clone()));
+    Ok(requests::ExportDump { parcel: item.parcel(), container, command })
 }
 
 /// Verifies the section in a stream of chunks, and appends it to the file.

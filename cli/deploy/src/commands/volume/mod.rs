@@ -1,7 +1,8 @@
 //! `cli volume`: lists, saves, restores and deletes the data of projects.
 //!
 //! A backup is a tar archive of [sections](section): the manifest, and then one for each of its items, in
-//! their order. A scheduled backup consists of one such archive for each host, in a restic repository.
+//! their order. A scheduled backup consists of one such archive for each host, in a restic repository. Its
+//! live copies are plain files there, beside an archive that has only their manifest.
 
 pub(super) mod backup;
 pub(super) mod list;
@@ -9,6 +10,7 @@ pub(super) mod prune;
 mod remainder;
 pub(super) mod repository;
 pub(super) mod restore;
+pub(super) mod safeguard;
 pub(super) mod schedule;
 pub(super) mod scheduled;
 mod source;
@@ -20,7 +22,7 @@ use anyhow::{Context as _, Result, ensure};
 use cli_common::output::shell_word;
 use cli_protocol::projects::{
     CopyMode,
-    backups::{Contents, Repository, Retention, Schedule, Snapshot, TimeOfDay},
+    backups::{Contents, Description, Order, Repository, Retention, Schedule, Snapshot, TimeOfDay},
     project_dir,
     release::Release,
     requests, section,
@@ -33,11 +35,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-use crate::planning::{World, item::Item, volumes};
+use crate::planning::{World, item::Item, snapshots, volumes};
 
 const FORMAT: u64 = 1;
 /// The format of a backup with a dump, which release 0.7.0 would restore as if it were the data's files.
 const FORMAT_WITH_DUMPS: u64 = 2;
+/// The format of a snapshot whose data is beside its archive, where release 0.8.0 would not look for it.
+const FORMAT_WITH_FILES: u64 = 3;
 const BUFFER_BYTES: usize = 256 << 10;
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -116,21 +120,52 @@ impl Manifest {
         Ok(bytes)
     }
 
-    fn contents(&self) -> Contents {
+    /// Describes the snapshot in which a host saves these items.
+    fn description(&self, host: &str, schedule: &Schedule, follows_s: Option<i64>) -> Description {
         let services = self.release.iter().flat_map(|release| release.services.values());
-        Contents {
+        let contents = Contents {
             bytes: self.items.iter().map(|item| item.measurement.bytes).sum(),
             deployed_s: self.release.as_ref().and_then(|release| release.deployed_at),
             images: services.map(|service| service.image.name.clone()).collect(),
             data: self.items.iter().map(|item| self.shown(item)).collect(),
-        }
+        };
+        let order = Order { schedule: schedule.created_s, ledger: self.ledger.version };
+        Description { host: host.to_owned(), order, contents, follows_s, is_partial: false }
+    }
+
+    /// Returns the request with which a host writes the archive of these dumps and live copies to its disk.
+    fn keep(&self, description: &Description, world: &World) -> Result<requests::KeepArchive> {
+        let (dumps, copies): (Vec<&Item>, Vec<&Item>) =
+            self.items.iter().partition(|item| item.mode == CopyMode::Dump);
+        Ok(requests::KeepArchive {
+            description: description.clone(),
+            manifest: serde_json::to_string_pretty(self)?,
+            dumps: dumps.into_iter().map(|item| backup::export_dump(item, world)).collect::<Result<_>>()?,
+            copies: copies.into_iter().map(Item::parcel).collect(),
+        })
+    }
+
+    /// Returns the request with which a host saves these live copies in a repository with `known` snapshots.
+    fn save_files(
+        &self,
+        description: &Description,
+        repository: &Repository,
+        known: &[Snapshot],
+    ) -> Result<requests::SaveFiles> {
+        Ok(requests::SaveFiles {
+            repository: repository.clone(),
+            description: description.clone(),
+            manifest: serde_json::to_string_pretty(&Self { format: FORMAT_WITH_FILES, ..self.clone() })?,
+            copies: self.items.iter().map(Item::parcel).collect(),
+            parent: snapshots::parent(description, known).map(|snapshot| snapshot.id.clone()),
+        })
     }
 
     /// Parses the manifest of a backup of `project`.
     fn parse(text: &str, project: &Name) -> Result<Self> {
         let manifest: Value = serde_json::from_str(text).context("its manifest is invalid")?;
         ensure!(
-            manifest["format"] == FORMAT || manifest["format"] == FORMAT_WITH_DUMPS,
+            [FORMAT, FORMAT_WITH_DUMPS, FORMAT_WITH_FILES].iter().any(|known| manifest["format"] == *known),
             "it has a later format: restore it with the `cli` that has made it"
         );
 

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, io::Write as _, path::Path};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::{
     exit::Exit,
     highlight,
@@ -31,7 +31,7 @@ pub(super) struct Reader<'a> {
     pub(super) repository: Repository,
     project: &'a Name,
     pub(super) host: &'a Host,
-    /// Whether the host has the credentials already, or is a store host, which gets them with any schedule.
+    /// Whether the host has the credentials already.
     pub(super) is_entitled: bool,
 }
 
@@ -46,6 +46,17 @@ pub(super) fn read_file(path: &Path) -> Result<Repository> {
             english_list(ignored)
         ));
     }
+    Ok(repository)
+}
+
+/// Returns the repository of a schedule, unless only the operator can open it.
+pub(super) fn require_credentials(repository: Repository) -> Result<Repository> {
+    ensure!(
+        repository.has_credentials(),
+        "{}: name the settings of {} with --restic-env FILE",
+        schedules::NO_CREDENTIALS,
+        repository.shown()
+    );
     Ok(repository)
 }
 
@@ -69,7 +80,7 @@ impl<'a> Reader<'a> {
         let copies = schedules::read(cluster, project).await?;
         let repository = match (file, copies.newest.schedule) {
             (Some(path), _) => read_file(path)?,
-            (None, Some(schedule)) => schedule.repository,
+            (None, Some(schedule)) => require_credentials(schedule.repository)?,
             (None, None) => bail!(
                 "no host that responds has a backup schedule for {project}: name the repository's settings \
                  with --restic-env FILE"
@@ -79,18 +90,17 @@ impl<'a> Reader<'a> {
         // A host that makes backups is known to reach the repository. The others need not get its password.
         let makes_backups =
             |host: &Host| copies.statuses.get(host.name()).is_some_and(|status| status.due_s.is_some());
-        let is_entitled = |host: &Host| makes_backups(host) || host.listed.is_store;
         let rank = |host: &&Host| {
             let status = copies.statuses.get(host.name());
             let has_never_worked =
                 status.is_some_and(|status| status.failure.is_some() && status.saved_s.is_none());
             let is_target = targets.contains(&host.listed.name);
-            let is_trusted = is_entitled(host) || is_target;
+            let is_trusted = makes_backups(host) || host.listed.is_store || is_target;
             (!is_trusted, require_restic(host).is_err(), has_never_worked, !makes_backups(host), !is_target)
         };
         let host = cluster.docker_hosts().min_by_key(rank).context("no host with Docker responds")?;
         require_restic(host)?;
-        Ok(Self { repository, project, host, is_entitled: is_entitled(host) })
+        Ok(Self { repository, project, host, is_entitled: makes_backups(host) })
     }
 
     /// Reads through a host that has the project's data.
@@ -147,8 +157,11 @@ pub(crate) async fn list(ssh: &Ssh, args: &SnapshotsArgs) -> Result<Exit> {
 }
 
 fn json_row(snapshot: &Snapshot) -> Value {
-    let Snapshot { id, host, time_s, contents, follows_s, .. } = snapshot;
-    json!({"id": id, "host": host, "time_s": time_s, "contents": contents, "follows_s": follows_s})
+    let Snapshot { id, host, time_s, contents, follows_s, is_partial, .. } = snapshot;
+    json!({
+        "id": id, "host": host, "time_s": time_s, "contents": contents, "follows_s": follows_s,
+        "is_partial": is_partial,
+    })
 }
 
 fn text_row(snapshot: &Snapshot) -> [String; 6] {
@@ -157,7 +170,8 @@ fn text_row(snapshot: &Snapshot) -> [String; 6] {
         None => Default::default(),
         Some(contents) => {
             let deployed = contents.deployed_s.map_or_default(|time_s| format_time(time_s) + " ");
-            [format_size(contents.bytes), joined(&contents.data), deployed + &joined(&contents.images)]
+            let data = joined(&contents.data) + if snapshot.is_partial { " (partial backup)" } else { "" };
+            [format_size(contents.bytes), data, deployed + &joined(&contents.images)]
         }
     };
 

@@ -4,9 +4,9 @@
 //! swap is interrupted, they stay stopped, because the hosts may then have data from different times.
 //! [`restored`] decides which release starts afterwards.
 //!
-//! A dump is loaded before the swap too, in a temporary container of that release. If there is no such
-//! release, or if the host cannot keep the result, the data is swapped for an empty directory, and the next
-//! rollout loads the dump.
+//! A dump is loaded before the swap too, in a temporary container of that release. If no release starts, or
+//! if the host cannot keep the result, the data is swapped for an empty directory, and the next rollout loads
+//! the dump again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -157,7 +157,7 @@ async fn carry_out(
         screen.fail(&with_causes(&error));
         Exit::Failure
     });
-    schedules::follow(&session, None).await;
+    schedules::follow_with(&session, None, restore.source.repository()).await;
 
     if let Some(advice) = session.history.last_restore.as_ref().and_then(|last| undo::advice(project, last)) {
         screen.print(&advice);
@@ -175,7 +175,10 @@ fn may_send_credentials(reader: &Reader<'_>, screen: &Screen, args: &RestoreArgs
     screen.print(&format!(
         "To make the plan, {host} needs the repository's credentials, which open all backups."
     ));
-    ask_to_continue(screen)
+    let is_confirmed = ask_to_continue(screen)?;
+    // The plan has its own prompt.
+    screen.shortfalls.announce_prompt();
+    Ok(is_confirmed)
 }
 
 fn targets(cluster: &Cluster, args: &RestoreArgs) -> Result<Targets> {
@@ -238,6 +241,11 @@ impl Restore {
         {
             check_dumps(&source.manifest, &items, release)?;
             trials = trials::plan(&session.project, &items, release, args.timing.port_timeout);
+        } else if let Some(release) =
+            trials::loading_release(&session.history, source.manifest.release.as_ref())
+            && !args.undo
+        {
+            trials = trials::plan_checks(&session.project, &items, &release, args.timing.port_timeout, world);
         }
         for trial in &trials {
             session.cluster.host(&trial.host)?.require_own_release()?;
@@ -306,7 +314,8 @@ impl Restore {
         }
 
         let running = self.users.active().services();
-        if !running.is_empty() && self.has_dump_outside(&self.trials.iter().collect::<Vec<_>>()) {
+        let complete: Vec<&Trial> = self.trials.iter().filter(|trial| !trial.loader.keeps_dumps).collect();
+        if !running.is_empty() && self.has_dump_outside(&complete) {
             writeln!(text, "  stop {} until the dump is loaded", english_list(running))?;
         } else if !running.is_empty() {
             writeln!(text, "  restart {}", english_list(running))?;

@@ -18,7 +18,7 @@ use time::OffsetDateTime;
 
 use super::{
     backup,
-    repository::{Reader, read_file, require_restic},
+    repository::{Reader, read_file, require_credentials, require_restic},
 };
 use crate::{
     apply::schedules::{self, Copies},
@@ -109,7 +109,7 @@ pub(crate) async fn run(ssh: &Ssh, screen: &Screen, args: &ScheduleArgs) -> Resu
     }
 
     // The backup takes the lock itself.
-    for why in schedules::back_up_now(&session.unlock().await?, screen, project, &names, false).await {
+    for why in schedules::back_up_now(&session.unlock().await?, screen, project, &names).await {
         screen.fail(&format!(
             "the backup has failed: {why}. When that is fixed, run `cli volume schedule {project}`"
         ));
@@ -141,7 +141,7 @@ fn only_sets_timing(args: &ScheduleArgs, old: Option<&Schedule>, new: &Schedule,
 fn choose_repository(args: &ScheduleArgs, present: &Versioned) -> Result<Repository> {
     match (&args.restic_env, &present.schedule) {
         (Some(path), _) => read_file(path),
-        (None, Some(schedule)) => Ok(schedule.repository.clone()),
+        (None, Some(schedule)) => require_credentials(schedule.repository.clone()),
         (None, None) => bail!(
             "{} has no schedule yet. Write RESTIC_REPOSITORY=... and RESTIC_PASSWORD=... to a file, and name \
              that file with --restic-env. `cli help volumes` has an example",

@@ -23,7 +23,7 @@ use overlay_api::{backups::format_age, containers::Name};
 use tokio::sync::Mutex;
 
 use super::{
-    BUFFER_BYTES, Manifest, format_time,
+    BUFFER_BYTES, FORMAT_WITH_FILES, Manifest, format_time,
     repository::{Reader, require_restic},
 };
 use crate::{
@@ -207,6 +207,7 @@ impl Source {
             }
             Contents::Snapshots(repository, parts) => {
                 let reader = reader.context("no host reads the repository")?;
+                self.check_hosts([reader.host].into_iter())?;
                 for Part { snapshot, manifest, taken } in parts {
                     let host = reader.host.name();
                     screen.progress(&format!("{host} is reading the snapshot {}", snapshot.short_id()));
@@ -242,6 +243,10 @@ impl Source {
         host.request(requests::EndStream).await
     }
 
+    pub(super) fn repository(&self) -> Option<&Repository> {
+        if let Contents::Snapshots(repository, _) = &self.contents { Some(repository) } else { None }
+    }
+
     /// Names the time at which an item was saved, and its snapshot.
     pub(super) fn origin(&self, saved: &Item) -> String {
         let Contents::Snapshots(_, parts) = &self.contents else { return self.manifest.time.clone() };
@@ -252,10 +257,15 @@ impl Source {
 
     /// Fails if one of these hosts cannot read the backup.
     pub(super) fn check_hosts<'a>(&self, mut hosts: impl Iterator<Item = &'a Host>) -> Result<()> {
-        match self.contents {
+        match &self.contents {
             Contents::Archive(_) => Ok(()),
             Contents::Replaced(_) => hosts.try_for_each(Host::require_own_release),
-            Contents::Snapshots(..) => hosts.try_for_each(require_restic),
+            Contents::Snapshots(_, parts) => hosts.try_for_each(|host| {
+                if parts.iter().any(|part| part.manifest.format == FORMAT_WITH_FILES) {
+                    host.require_own_release()?;
+                }
+                require_restic(host)
+            }),
         }
     }
 
@@ -357,7 +367,7 @@ fn spread_note(parts: &[Part]) -> Option<String> {
     let times: BTreeSet<i64> = parts.iter().filter_map(|part| part.manifest.time_s()).collect();
     let spread_s = times.last()? - times.first()?;
     let spread = if spread_s < 60 { format!("{spread_s} s") } else { format_age(spread_s) };
-    (parts.len() > 1).then(|| format!("each host has saved its own part, and the parts are {spread} apart"))
+    (parts.len() > 1).then(|| format!("the backup is in several snapshots, and the parts are {spread} apart"))
 }
 
 #[cfg(test)]

@@ -5,7 +5,12 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::{
-    planning::{Options, check_current, model::Model, plan},
+    planning::{
+        Options, check_current,
+        model::Model,
+        plan,
+        safeguard::{self, may_convert_data},
+    },
     project::resolved_project,
 };
 
@@ -97,10 +102,14 @@ fn live_copies_follow_the_dumps_of_all_hosts() {
 
     let mut changed = services();
     changed["db"]["x-hosts"] = "web2".into();
-    assert_eq!(parts(changed.clone(), "web2"), (2, String::new(), 0));
+    assert_eq!(parts(changed.clone(), "web2"), (1, "web2".to_owned(), 1));
 
     changed["queue"] = json!({"image": "app", "x-hosts": "web3", "volumes": [volume("queue")]});
-    assert_eq!(parts(changed, "web2"), (1, "web3".to_owned(), 1));
+    assert_eq!(parts(changed, "web2"), (1, "web2 web3".to_owned(), 1));
+
+    let mut only_live = services();
+    only_live["db"]["x-backup"] = json!({"/data": "live"});
+    assert_eq!(parts(only_live, "web2"), (1, String::new(), 0));
 }
 
 #[test]
@@ -156,6 +165,38 @@ fn new_image_of_a_service_without_data_may_convert_data() {
         let plan = planned(&model, with_web(name, "newer")).unwrap();
         assert!(may_convert_data(&plan, &model.world), "{name}");
     }
+}
+
+#[test]
+fn data_that_cannot_be_saved_before_a_deployment_is_named_and_cancels_nothing() {
+    let saved = |world: &World| {
+        let scope = safeguard::scope(&[], world);
+        (english_list(scope.items.iter().map(|item| &item.name)), scope.notes("shop", world).join(". "))
+    };
+    let mut world = deployed(services()).world;
+    assert_eq!(saved(&world), ("shop_data and shop_uploads".to_owned(), String::new()));
+
+    world.hosts.get_mut("web1").unwrap().survey.containers[0].state =
+        cli_protocol::projects::State::Restarting;
+    let (items, notes) = saved(&world);
+    assert_eq!(items, "shop_uploads");
+    assert!(notes.ends_with("cannot make its dump now"), "{notes}");
+
+    let mut world = deployed(services()).world;
+    world.hosts.remove("web2");
+    let (items, notes) = saved(&world);
+    assert_eq!(items, "shop_data");
+    assert!(notes.starts_with("shop_uploads is not backed up first, because it is on web2"), "{notes}");
+
+    let mut services = services();
+    services["worker"]["x-backup"] = Value::Null;
+    let (items, notes) = saved(&deployed(services).world);
+    assert_eq!(items, "shop_data");
+    assert!(
+        notes.starts_with("shop_uploads is not backed up first, because its backup stops app"),
+        "{notes}"
+    );
+    assert!(notes.contains("give /uploads of worker a dump"), "{notes}");
 }
 
 #[test]

@@ -51,7 +51,7 @@ pub(super) async fn explain_lost_store<R: Remote>(session: &Session<'_, R>, layo
     true
 }
 
-/// Prints that a departing host keeps secrets, which makes the command fail.
+/// Prints that a departing host keeps secrets, which the operator must accept.
 pub(super) fn note_secrets<R>(session: &Session<'_, R>, loss: Option<&Loss>) {
     if let Some(shortfall) = loss.and_then(Loss::kept_secrets) {
         session.screen.print(&format!("Note: {}.", session.screen.shortfalls.note(shortfall)));
@@ -79,18 +79,26 @@ async fn with_backups<R: Remote>(session: &Session<'_, R>, layout: &Layout, mut 
     }
 
     for project in loss.other_scheduled_projects() {
-        for target in
-            layout.targets.iter().filter(|target| target.host.is_store && !target.credentials.is_empty())
+        let stores =
+            layout.targets.iter().filter(|target| target.host.is_store && !target.credentials.is_empty());
+        for target in stores.filter(|target| !loss.involves(&project, &target.host.name)).collect::<Vec<_>>()
         {
             let copy =
                 target.request(session.remote, requests::ReadSchedule { project: project.clone() }).await;
-            if !copy.is_ok_and(|copy| copy.is_none_or(|copy| copy.schedule.is_none())) {
+            if !copy.is_ok_and(|copy| copy.as_ref().and_then(credentials).is_none()) {
                 loss.scheduled.insert(project);
                 break;
             }
         }
     }
     loss
+}
+
+fn credentials(copy: &Versioned) -> Option<&Repository> {
+    copy.schedule
+        .as_ref()
+        .map(|schedule| &schedule.repository)
+        .filter(|repository| repository.has_credentials())
 }
 
 struct Reader<'a, R> {
@@ -110,21 +118,23 @@ impl<R: Remote> Reader<'_, R> {
             }
         }
 
-        // The operator has not confirmed the plan yet, so no host may learn the credentials from this.
-        let has_credentials = |copy: &&(&Target, Versioned)| copy.1.schedule.is_some();
-        let holders: Vec<&Target> =
-            copies.iter().filter(has_credentials).map(|(target, _)| *target).collect();
-
-        let newest = copies.into_iter().max_by_key(|(holder, copy)| (copy.version, holder.host.is_store));
-        let Some((holder, Versioned { schedule, .. })) = newest else {
+        // A worker host must not decide which settings count.
+        let newest = copies.iter().max_by_key(|(holder, copy)| (holder.host.is_store, copy.version));
+        let Some((_, Versioned { schedule, .. })) = newest else {
             return failure.map_or(Backups::Unscheduled, Backups::Unknown);
         };
-        let Some(schedule) = schedule else { return Backups::Unscheduled };
+        let Some(mut schedule) = schedule.clone() else { return Backups::Unscheduled };
 
-        // The settings are the environment of a program that runs as root, so those of a worker host must not
-        // reach another host.
-        let others = if holder.host.is_store { &holders[..] } else { &[] };
-        let mut candidates = [holder].into_iter().chain(others.iter().copied());
+        // The operator has not confirmed the plan yet, so no host may learn the credentials from this.
+        let mut holders: Vec<(&Target, &Repository)> =
+            copies.iter().filter_map(|(target, copy)| Some((*target, credentials(copy)?))).collect();
+        holders.retain(|(_, repository)| repository.completes(&schedule.repository));
+        let Some(&(holder, repository)) = holders.first() else {
+            return Backups::Scheduled(schedule, Err("no host that responds has its credentials".to_owned()));
+        };
+        schedule.repository = repository.clone();
+
+        let mut candidates = holders.iter().map(|(target, _)| *target);
         let snapshots = if let Some(target) = candidates.find(|target| !target.machine.facts.lacks_restic) {
             self.list(target, project, &schedule.repository).await
         } else {

@@ -19,6 +19,7 @@ use overlay_api::{
 use weft_common::file::remove_if_exists;
 
 use super::Assignment;
+use crate::projects::project_dir;
 
 pub const SCHEDULES: &str = "/etc/weft/backups";
 /// The states are apart from the secrets, because `cli watch-containers` publishes them.
@@ -87,9 +88,9 @@ pub fn write_status(project: &Name, status: Option<&Status>) -> Result<()> {
     write_durably(&path, 0o600, &serde_json::to_vec(status)?).context(STATUSES)
 }
 
-/// Returns the file that a complete and checked backup creates when it goes on to try its dumps.
-pub fn trial_marker(project: &Name) -> PathBuf {
-    format!("/run/weft-volume-backup-{project}.trial").into()
+/// Returns the directory in which the archives from before deployments wait for their upload.
+pub fn kept_archives(project: &Name) -> PathBuf {
+    format!("{}/backups", project_dir(project)).into()
 }
 
 fn trials_path(project: &Name) -> PathBuf {

@@ -25,8 +25,11 @@ pub use self::{
 
 /// The subcommand of `cli volume` that a host's timer runs.
 pub const RUN_COMMAND: &str = "run-schedule";
+/// The error of each request of a backup whose agent has given the project's lock to another command.
+pub const INTERRUPTED: &str = "another command has interrupted the backup";
 
-/// One host's part of a backup. It is an ordinary archive of `cli volume backup`.
+/// One host's part of a backup. It has an ordinary archive of `cli volume backup`, or the manifest of one
+/// beside the files of live copies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
     pub id: String,
@@ -37,10 +40,24 @@ pub struct Snapshot {
     /// Release 0.7.0 has not recorded this.
     #[serde(default)]
     pub contents: Option<Contents>,
-    /// A host saves its live copies in a snapshot of their own if they must follow the dumps of other hosts.
-    /// This is then the time of the newest snapshot that was complete before they began.
+    /// A host saves its live copies in a snapshot of their own if they must follow the project's other data.
+    /// This is then the time of the newest snapshot whose data was copied before they began.
     #[serde(default)]
     pub follows_s: Option<i64>,
+    /// Whether the backup has preceded a deployment, and lacks data that the schedule saves. Such a backup
+    /// never stands in for a complete one, in a restore or in the retention.
+    #[serde(default)]
+    pub is_partial: bool,
+}
+
+/// The fields of a new [`Snapshot`], apart from its ID and its time.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Description {
+    pub host: String,
+    pub order: Order,
+    pub contents: Contents,
+    pub follows_s: Option<i64>,
+    pub is_partial: bool,
 }
 
 /// A summary of a snapshot's manifest.
@@ -95,7 +112,18 @@ impl Snapshot {
     }
 }
 
-/// Returns the snapshot with the most recent data.
+impl Description {
+    /// Returns the snapshot that was saved with this description and this time.
+    pub fn find<'a>(&self, time_s: i64, snapshots: &'a [Snapshot]) -> Option<&'a Snapshot> {
+        snapshots.iter().find(|snapshot| {
+            (&snapshot.host, snapshot.time_s, snapshot.follows_s, snapshot.is_partial)
+                == (&self.host, time_s, self.follows_s, self.is_partial)
+        })
+    }
+}
+
+/// Returns the snapshot with the most recent data, among those of complete backups.
 pub fn newest<'a>(snapshots: impl IntoIterator<Item = &'a Snapshot>) -> Option<&'a Snapshot> {
-    snapshots.into_iter().max_by_key(|snapshot| (snapshot.order, snapshot.time_s))
+    let complete = snapshots.into_iter().filter(|snapshot| !snapshot.is_partial);
+    complete.max_by_key(|snapshot| (snapshot.order, snapshot.time_s))
 }

@@ -8,12 +8,15 @@ use std::{
 
 use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use super::settings::{self, Settings};
-use crate::projects::Secret;
+use crate::projects::{Secret, hash};
 
 const LOCATION: &str = "RESTIC_REPOSITORY";
 const PASSWORD: &str = "RESTIC_PASSWORD";
+/// The entry that replaces the credentials. It has the hash of all settings.
+const FINGERPRINT: &str = "WEFT_FINGERPRINT";
 const HIDDEN: &str = "***";
 /// A shorter value, such as `1`, is an option. Hiding it would garble every message.
 const MIN_SECRET_BYTES: usize = 4;
@@ -50,6 +53,27 @@ impl Repository {
     pub fn variables(&self) -> impl Iterator<Item = (&String, &String)> {
         let passed = self.0.iter().filter(|(name, _)| settings::is_passed(name, self.location()));
         passed.map(|(name, value)| (name, &value.0))
+    }
+
+    /// Returns the copy for a host that need not open the repository. It still identifies the settings.
+    #[must_use]
+    pub fn without_credentials(&self) -> Self {
+        if !self.has_credentials() {
+            return self.clone();
+        }
+
+        let fingerprint = hash::sha256(json!(self.0).to_string().as_bytes());
+        let entries = [(LOCATION, self.place()), (FINGERPRINT, fingerprint)];
+        Self(entries.map(|(name, value)| (name.to_owned(), Secret(value))).into())
+    }
+
+    pub fn has_credentials(&self) -> bool {
+        self.0.contains_key(PASSWORD)
+    }
+
+    /// Returns whether these are exactly the settings of `other`, with the credentials that it may lack.
+    pub fn completes(&self, other: &Self) -> bool {
+        self.has_credentials() && self.without_credentials() == other.without_credentials()
     }
 
     /// Fails if the password is unfit for a new repository. An existing one may have any password.
@@ -151,6 +175,21 @@ mod tests {
         assert_eq!(repository.redact("open sesame, or t0ken, at nas"), "***, or ***, at nas");
         assert!(!format!("{repository:?}").contains("sesame"));
         assert_eq!(repository.place(), "rest:http://nas:8000");
+    }
+
+    #[test]
+    fn copy_without_credentials_has_no_secret_and_accepts_only_its_own_settings() {
+        let repository: Repository = with_password("sesame\nAWS_SECRET_ACCESS_KEY=barley").parse().unwrap();
+        let copy = repository.without_credentials();
+        for secret in ["sesame", "barley", "t0ken"] {
+            assert!(!json!(copy).to_string().contains(secret), "{secret}");
+        }
+        assert_eq!(copy.place(), repository.place());
+        assert!(repository.completes(&copy));
+        assert!(!copy.completes(&copy));
+
+        let other = with_password("sesame\nAWS_SECRET_ACCESS_KEY=barley\nHTTP_PROXY=proxy");
+        assert!(!other.parse::<Repository>().unwrap().completes(&copy));
     }
 
     #[test]

@@ -64,6 +64,16 @@ impl Versioned {
         present.chain(self.former_places.iter().cloned()).collect()
     }
 
+    /// Returns the copy for a host without the project's data.
+    #[must_use]
+    pub fn without_credentials(&self) -> Self {
+        let mut copy = self.clone();
+        if let Some(schedule) = &mut copy.schedule {
+            schedule.repository = schedule.repository.without_credentials();
+        }
+        copy
+    }
+
     /// Returns the version that replaces this one at the time `now_s`.
     #[must_use]
     pub fn successor(&self, schedule: Option<Schedule>, now_s: i64) -> Self {

@@ -43,12 +43,12 @@ macro_rules! groups {
 groups! {
     /// A request that works without a lock.
     Host(HostRequest) {
-        Connection(ConnectionRequest): Describe, Heartbeat, RemoveAtEnd, SaveScript, Lock, Unlock;
+        Connection(ConnectionRequest): Describe, Heartbeat, RemoveAtEnd, SaveScript, Lock, Unlock, Yield;
         Registry(RegistryRequest): ReadCluster, ReadSavedRegistry, ChangeRegistry;
         Inspection(InspectionRequest): Config, ConfigOf, Containers, OneOffs, Inspect, Logs, Choices,
             ProbeReplica;
         Backup(BackupRequest): ReadSchedule, ListSnapshots, CreateRepository, ReadManifest, VerifySnapshot,
-            BackUpNow, AwaitBackup;
+            BackUpNow, AwaitBackup, UploadKept, CheckRepository;
         Trial(TrialRequest): ReadHistory, ReceiveDump, FetchDump, TryDumps;
         Ingress(IngressRequest): ReadIngress, CreateAuthority, DeactivateAccount, ReadCertificate,
             ConfigureIngress, HasOutdatedProxy, SyncRoutes, CheckDomains, ProbeProxy;
@@ -66,6 +66,6 @@ groups! {
         Replica(ReplicaRequest): Start, Admit, Drain, Introduce, Stop, Remove, Halt, Suspend, Resume,
             EndDrains;
         Data(DataRequest): CheckUnused, LoadDump, DeleteDump, ImportData, ImportSnapshot, ImportReplaced,
-            LoadImportedDumps, CommitData, DiscardData, DeleteData;
+            LoadImportedDumps, CommitData, DiscardData, DeleteData, KeepArchive, SaveFiles;
     }
 }

@@ -27,7 +27,8 @@ use crate::{
             domains,
             drains::{self, Drains},
             facts, images, logs, probes, registry, schedules,
-            volumes::{self, dumps, kept, snapshots, staging},
+            volumes::{self, dumps, kept, saving, snapshots, staging},
+            yielding::{self, Role},
         },
     },
     ingress,
@@ -40,7 +41,7 @@ impl Agent {
             HostRequest::Connection(request) => self.connection_request(request).await,
             HostRequest::Registry(request) => Self::registry_request(request).await,
             HostRequest::Inspection(request) => self.inspection_request(request).await,
-            HostRequest::Backup(request) => Self::backup_request(request).await,
+            HostRequest::Backup(request) => self.backup_request(request).await,
             HostRequest::Trial(request) => self.trial_request(request).await,
             HostRequest::Ingress(request) => self.ingress_request(request).await,
             HostRequest::Stream(request) => self.stream_request(request, input).await,
@@ -71,7 +72,17 @@ impl Agent {
             }
             ConnectionRequest::Lock(call) => call.respond(self.lock(&call).await?),
             ConnectionRequest::Unlock(call) => {
+                // A backup goes on to read its spooled data.
+                if self.state.role == Role::Command
+                    && let Some(mut locked) = self.locked()
+                {
+                    locked.clean_up().await?;
+                }
                 self.project = None;
+                call.respond(())
+            }
+            ConnectionRequest::Yield(call) => {
+                self.state.role = Role::Backup;
                 call.respond(())
             }
         }
@@ -114,7 +125,7 @@ impl Agent {
     }
 
     /// Starts scheduled backups, and reads their snapshots.
-    async fn backup_request(request: BackupRequest) -> Result<Value> {
+    async fn backup_request(&mut self, request: BackupRequest) -> Result<Value> {
         match request {
             BackupRequest::ReadSchedule(call) => {
                 let assignment = backups::files::read_assignment(&call.project)?;
@@ -126,6 +137,11 @@ impl Agent {
             BackupRequest::VerifySnapshot(call) => call.respond(snapshots::verify(&call)?),
             BackupRequest::BackUpNow(call) => call.respond(schedules::back_up_now(&call).await?),
             BackupRequest::AwaitBackup(call) => call.respond(schedules::await_backup(&call, false).await?),
+            BackupRequest::UploadKept(call) => {
+                self.state.unsent = None;
+                call.respond(saving::upload(&call.project, &call.repository)?)
+            }
+            BackupRequest::CheckRepository(call) => call.respond(snapshots::check_repository(&call)?),
         }
     }
 
@@ -252,7 +268,11 @@ impl Agent {
         // On a host that swaps, a short timeout would fail both a deployment and its rollback.
         self.state.docker.iter_mut().for_each(Docker::wait_for_slow_answers);
 
+        // A backup waits for another one.
+        let demand = if self.state.role == Role::Command { yielding::demand(&call.project) } else { None };
         let directory = Directory::lock(call.project.clone(), &call.holder).await?;
+        drop(demand);
+
         let drains = Drains::load(&directory)?;
         let (directory, drains) = self.project.insert((directory, drains));
 

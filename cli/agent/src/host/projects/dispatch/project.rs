@@ -14,7 +14,7 @@ use crate::host::projects::{
     schedules, survey,
     suspension::Guard,
     unpack,
-    volumes::{self, Spool, dumps, kept, replaced, snapshots, staging, trials},
+    volumes::{self, Spool, dumps, kept, replaced, saving, snapshots, staging, trials},
 };
 
 impl Locked<'_> {
@@ -112,12 +112,22 @@ impl Locked<'_> {
         }
     }
 
-    /// Replaces and deletes data.
+    /// Saves, replaces and deletes data.
     async fn data_request(&mut self, request: DataRequest) -> Result<Value> {
         match request {
             DataRequest::CheckUnused(call) => {
                 self.replicas()?.check_suspended().await?;
                 call.respond(volumes::check_unused(self.state.docker()?, &call).await?)
+            }
+            DataRequest::KeepArchive(call) => {
+                let project = self.directory.project();
+                let time_s = saving::keep_archive(self.state.docker()?, project, &call).await?;
+                self.state.unsent = Some(project.clone());
+                call.respond(time_s)
+            }
+            DataRequest::SaveFiles(call) => {
+                let (project, role) = (self.directory.project(), self.state.role);
+                call.respond(saving::save_files(self.state.docker()?, project, role, &call).await?)
             }
             DataRequest::LoadDump(call) => call.respond(dumps::load(self.directory, &call)?),
             DataRequest::DeleteDump(call) => call.respond(dumps::delete(self.directory, &call.name)?),

@@ -33,7 +33,7 @@ use overlay_api::containers::engine::FullId;
 use serde_json::json;
 use tar::{Builder, EntryType, Header};
 
-use super::{BUFFER_BYTES, locate, pack::Node};
+use super::{BUFFER_BYTES, pack::Node, require};
 use crate::{
     host::projects::directory::{Directory, entries},
     runtime_api::docker::Docker,
@@ -98,12 +98,20 @@ struct Script {
 }
 
 pub(in crate::host::projects) async fn export(docker: &Docker<'_>, call: &ExportDump) -> Result<Chunks> {
+    Ok(Chunks::spawn(prepare(docker, call).await?))
+}
+
+/// Returns the function that makes a dump, and writes its section.
+pub(super) async fn prepare(
+    docker: &Docker<'_>,
+    call: &ExportDump,
+) -> Result<impl FnOnce(&mut dyn Write) -> Result<()> + Send + use<>> {
     let ExportDump { parcel, container, command } = call;
-    let root = locate(docker, &parcel.name).await?.with_context(|| format!("{} is gone", parcel.name))?;
+    let root = require(docker, &parcel.name).await?;
     let shell = Shell::of_container(container)?;
 
     let (prefix, command) = (PathBuf::from(&parcel.prefix), command.0.clone());
-    Ok(Chunks::spawn(move |out| shell.dump(&command, &root, &prefix, out)))
+    Ok(move |out: &mut dyn Write| shell.dump(&command, &root, &prefix, out))
 }
 
 pub(in crate::host::projects) fn load(directory: &Directory, call: &LoadDump) -> Result<()> {

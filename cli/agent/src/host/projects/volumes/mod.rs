@@ -13,6 +13,7 @@
 //! | [`kept`] | Finds and deletes replaced and unused data |
 //! | [`replaced`] | Brings back the data that the last restore has replaced |
 //! | `reserved` | Names the staging directories and the kept copies |
+//! | [`saving`] | Saves the parts of a backup that do not pass through the command |
 //! | [`snapshots`] | Reads the snapshots of scheduled backups |
 
 mod attributes;
@@ -23,6 +24,7 @@ pub(super) mod kept;
 mod pack;
 pub(super) mod replaced;
 mod reserved;
+pub(super) mod saving;
 pub(super) mod snapshots;
 mod sparse;
 pub(super) mod staging;
@@ -42,6 +44,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use cli_protocol::projects::{
     CopyMode, Measurement, Parcel, ROOT, release::Data, requests::CheckUnused, stream::Chunks,
 };
+use tokio::task::spawn_blocking;
 
 use super::{directory::transfer_file, survey::Volume};
 use crate::runtime_api::docker::Docker;
@@ -81,6 +84,11 @@ async fn locate(docker: &Docker<'_>, name: &str) -> Result<Option<PathBuf>> {
     Ok(Some(Path::new(&path).canonicalize().unwrap_or_else(|_| path.into())))
 }
 
+/// Works like [`locate`] for data that must exist.
+async fn require(docker: &Docker<'_>, name: &str) -> Result<PathBuf> {
+    locate(docker, name).await?.with_context(|| format!("{name} is gone"))
+}
+
 fn free_bytes(path: &Path) -> Result<u64> {
     let disk = rustix::fs::statvfs(path).with_context(|| path.display().to_string())?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
@@ -97,7 +105,8 @@ pub(super) async fn measure(
             find_volume(docker, name).await?.and_then(|volume| volume.labels).unwrap_or_default();
         // Another version of Compose may compute another hash, and would then offer to delete the volume.
         labels.remove("com.docker.compose.config-hash");
-        found.insert(name.clone(), Measurement { bytes: pack::disk_usage(&path), labels });
+        let bytes = spawn_blocking(move || pack::disk_usage(&path)).await?;
+        found.insert(name.clone(), Measurement { bytes, labels });
     }
     Ok(found)
 }
@@ -139,10 +148,14 @@ impl Spool {
         }
 
         for Parcel { name, prefix, .. } in parcels {
-            let root = locate(docker, name).await?.with_context(|| format!("{name} is gone"))?;
-            let mut file = BufWriter::with_capacity(BUFFER_BYTES, transfer_file()?);
-            pack::pack(&root, Path::new(prefix), CopyMode::Offline, &mut file)?;
-            self.0.insert(name.clone(), file.into_inner()?);
+            let root = require(docker, name).await?;
+            let prefix = PathBuf::from(prefix);
+            let packed = spawn_blocking(move || {
+                let mut file = BufWriter::with_capacity(BUFFER_BYTES, transfer_file()?);
+                pack::pack(&root, &prefix, CopyMode::Offline, &mut file)?;
+                anyhow::Ok(file.into_inner()?)
+            });
+            self.0.insert(name.clone(), packed.await??);
         }
         Ok(true)
     }
@@ -156,7 +169,7 @@ impl Spool {
             return Ok(Chunks::spawn(move |out| Ok(io::copy(&mut file, out).map(drop)?)));
         }
 
-        let root = locate(docker, &name).await?.with_context(|| format!("{name} is gone"))?;
+        let root = require(docker, &name).await?;
         Ok(Chunks::spawn(move |out| pack::pack(&root, Path::new(&prefix), mode, out)))
     }
 }

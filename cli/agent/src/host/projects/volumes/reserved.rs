@@ -15,6 +15,12 @@ pub(super) fn is_reserved(name: &OsStr) -> bool {
     name.to_str().is_some_and(|name| name.starts_with(STAGING_PREFIX) || is_numbered(name, KEPT_SUFFIX))
 }
 
+/// Returns the names of [`is_reserved`] as glob patterns, which cannot repeat a digit without limit.
+pub(super) fn patterns() -> Vec<String> {
+    let copies = (1..=4).map(|digits| format!("{KEPT_SUFFIX}{}", "[0-9]".repeat(digits)));
+    copies.chain([format!("{STAGING_PREFIX}*")]).collect()
+}
+
 /// Returns an unused path for a kept copy beside `live`, or inside it.
 pub(super) fn free_path(live: &Path, is_inside: bool) -> Option<PathBuf> {
     let separator = if is_inside { "/" } else { "" };

@@ -3,23 +3,38 @@
 
 use std::{
     error::Error,
-    io::{self, Read},
+    fs,
+    io::{self, BufReader, Read},
     os::fd::AsFd as _,
+    path::Path,
+    thread,
 };
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use cli_common::output::with_causes;
 use cli_protocol::projects::{
+    CopyMode,
     backups::{Listing, Repository, files},
-    requests::{CreateRepository, FetchDump, ImportSnapshot, ListSnapshots, ReadManifest, VerifySnapshot},
+    requests::{
+        CheckRepository, CreateRepository, FetchDump, ImportSnapshot, ListSnapshots, ReadManifest,
+        VerifySnapshot,
+    },
     section,
 };
 use cli_restic::Restic;
 use nix::errno::Errno;
 use overlay_api::{backups::Status, containers::Name};
 
-use super::{staging, trials::Samples};
-use crate::{host::projects::directory::Directory, runtime_api::docker::Docker};
+use super::{
+    extract::extract,
+    pack::pack,
+    staging::{self, Staged},
+    trials::Samples,
+};
+use crate::{
+    host::projects::{directory::Directory, yielding::has_operator_gone},
+    runtime_api::docker::Docker,
+};
 
 pub(in crate::host::projects) fn list(call: &ListSnapshots) -> Result<Listing> {
     let open = if call.is_for_writing { Restic::for_writing } else { Restic::new };
@@ -30,10 +45,35 @@ pub(in crate::host::projects) fn create_repository(call: &CreateRepository) -> R
     Restic::for_writing(&call.repository, &call.project)?.create()
 }
 
+pub(in crate::host::projects) fn check_repository(call: &CheckRepository) -> Result<()> {
+    Restic::new(&call.repository, &call.project)?.check(None)
+}
+
 /// The operator sends nothing while they wait for the response, so any event on the agent's input means that
 /// they have gone.
 fn read<T>(restic: &Restic<'_>, id: &str, consume: impl FnOnce(&mut dyn Read) -> Result<T>) -> Result<T> {
     restic.read(id, io::stdin().as_fd(), consume)
+}
+
+/// Lets `consume` read the sections after the manifest. Returns `false` if the archive has none, because the
+/// data is beside it.
+fn read_sections(
+    restic: &Restic<'_>,
+    id: &str,
+    consume: impl FnOnce(&mut dyn Read) -> Result<()>,
+) -> Result<bool> {
+    read(restic, id, |input| {
+        section::read_manifest(input)?;
+        let mut next = section::END;
+        input.read_exact(&mut next).context("the archive is incomplete")?;
+        if next == section::END {
+            return Ok(false);
+        }
+
+        let mut input = next.as_slice().chain(input);
+        consume(&mut input)?;
+        section::read_end(&mut input).map(|()| true)
+    })
 }
 
 pub(in crate::host::projects) fn read_manifest(call: &ReadManifest) -> Result<String> {
@@ -42,11 +82,12 @@ pub(in crate::host::projects) fn read_manifest(call: &ReadManifest) -> Result<St
 }
 
 pub(in crate::host::projects) fn verify(call: &VerifySnapshot) -> Result<()> {
-    let verified = read(&Restic::new(&call.repository, &call.project)?, &call.snapshot, |input| {
-        section::read_manifest(input)?;
-        (0..call.items).try_for_each(|_| section::skip(input))?;
-        section::read_end(input)
-    });
+    let (restic, id) = (Restic::new(&call.repository, &call.project)?, &call.snapshot);
+    let verified =
+        match read_sections(&restic, id, |input| (0..call.items).try_for_each(|_| section::skip(input))) {
+            Ok(false) => restic.verify_files(id, io::stdin().as_fd()),
+            verified => verified.map(drop),
+        };
     verified.inspect_err(|error| report(&call.project, &call.repository, error))
 }
 
@@ -76,23 +117,43 @@ pub(in crate::host::projects) async fn import(
     call: &ImportSnapshot,
 ) -> Result<()> {
     let restic = Restic::new(&call.repository, directory.project())?;
-    let mut fills = Vec::new();
+    let mut places = Vec::new();
     for parcel in &call.parcels {
-        fills.push(match parcel {
-            Some(parcel) => Some(staging::begin(docker, directory, parcel).await?),
+        places.push(match parcel {
+            Some(parcel) => Some(staging::stage(docker, directory, parcel).await?),
             None => None,
         });
     }
 
-    read(&restic, &call.snapshot, |input| {
-        section::read_manifest(input)?;
-        for fill in fills {
-            match fill {
-                Some(fill) => fill(input)?,
-                None => section::skip(input)?,
+    let has_sections = read_sections(&restic, &call.snapshot, |input| {
+        places.iter().try_for_each(|place| match place {
+            Some(Staged { prefix, swaps, dump }) => {
+                staging::fill(input, Path::new(prefix), swaps, dump.as_ref())
             }
+            None => section::skip(input),
+        })
+    })?;
+    if has_sections {
+        return Ok(());
+    }
+    places.iter().flatten().try_for_each(|place| restore_files(&restic, &call.snapshot, place))
+}
+
+fn restore_files(restic: &Restic<'_>, id: &str, place: &Staged) -> Result<()> {
+    staging::fill_with(&place.swaps, None, |root, elsewhere| {
+        let scratch = root.with_file_name("restored");
+        let restored = restic.restore_files(id, &place.prefix, &scratch, &has_operator_gone)?;
+        if elsewhere.is_empty() {
+            return Ok(fs::rename(restored, root)?);
         }
-        section::read_end(input)
+
+        // The data must be divided among several disks.
+        let ((reader, mut writer), prefix) = (io::pipe()?, Path::new(&place.prefix));
+        thread::scope(|scope| {
+            let packing = scope.spawn(move || pack(&restored, prefix, CopyMode::Offline, &mut writer));
+            let extracted = extract(&mut BufReader::new(reader), prefix, root, elsewhere);
+            extracted.and(packing.join().ok().context("cannot read the restored files")?)
+        })
     })
 }
 

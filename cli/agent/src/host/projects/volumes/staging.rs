@@ -26,7 +26,7 @@ use serde_json::json;
 use super::{
     RESERVE_BYTES, check_unused, dumps,
     extract::{Elsewhere, extract},
-    free_bytes, in_place, locate, replaced, reserved,
+    free_bytes, in_place, locate, replaced, require, reserved,
 };
 use crate::{
     host::projects::{directory::Directory, received::Received},
@@ -115,6 +115,18 @@ pub(in crate::host::projects) async fn begin(
     directory: &Directory,
     parcel: &Parcel,
 ) -> Result<impl FnOnce(&mut dyn Read) -> Result<()> + use<>> {
+    let Staged { prefix, swaps, dump } = stage(docker, directory, parcel).await?;
+    Ok(move |input: &mut dyn Read| fill(input, Path::new(&prefix), &swaps, dump.as_ref()))
+}
+
+/// The empty staging directories of a parcel.
+pub(super) struct Staged {
+    pub(super) prefix: String,
+    pub(super) swaps: Vec<Swap>,
+    pub(super) dump: Option<Swap>,
+}
+
+pub(super) async fn stage(docker: &Docker<'_>, directory: &Directory, parcel: &Parcel) -> Result<Staged> {
     let Parcel { name, prefix, measurement, mode } = parcel.clone();
     if locate(docker, &name).await?.is_none() {
         let mut journal: Journal = directory.read(FILE)?;
@@ -125,7 +137,7 @@ pub(in crate::host::projects) async fn begin(
 
     let swaps = swaps_of(docker, directory, &name).await?;
     let dump = prepare_all(docker, directory, &name, mode, &swaps).await?;
-    Ok(move |input: &mut dyn Read| fill(input, Path::new(&prefix), &swaps, dump.as_ref()))
+    Ok(Staged { prefix, swaps, dump })
 }
 
 /// Adds the swaps of some data to the journal, and creates their staging directories. Returns the swap of the
@@ -158,7 +170,7 @@ pub(super) async fn prepare_all(
 
 /// Returns the swaps that replace some data. See [`plan_swaps`].
 pub(super) async fn swaps_of(docker: &Docker<'_>, directory: &Directory, name: &str) -> Result<Vec<Swap>> {
-    let live = locate(docker, name).await?.with_context(|| format!("{name} is gone"))?;
+    let live = require(docker, name).await?;
     let is_foreign = name.starts_with('/') && !Path::new(name).starts_with(directory.path());
     plan_swaps(&live, &hash::of_json(&json!([directory.project(), name])), is_foreign)
 }
@@ -199,6 +211,15 @@ pub(super) fn plan_swaps(live: &Path, id: &str, is_foreign: bool) -> Result<Vec<
 
 /// Unpacks a section into the staging directories of its swaps.
 pub(super) fn fill(input: &mut dyn Read, prefix: &Path, swaps: &[Swap], dump: Option<&Swap>) -> Result<()> {
+    fill_with(swaps, dump, |root, elsewhere| extract(input, prefix, root, elsewhere))
+}
+
+/// Works like [`fill`] with a function that creates the new data, as [`extract`] does.
+pub(super) fn fill_with(
+    swaps: &[Swap],
+    dump: Option<&Swap>,
+    create: impl FnOnce(&Path, &Elsewhere) -> Result<()>,
+) -> Result<()> {
     let (outer, inner) = swaps.split_first().context("the data has no place")?;
     let mut elsewhere = Elsewhere::new();
     for swap in inner {
@@ -209,7 +230,7 @@ pub(super) fn fill(input: &mut dyn Read, prefix: &Path, swaps: &[Swap], dump: Op
 
     // A write error is reported only to those who had the disk open at the time.
     let disks = swaps.iter().map(|swap| File::open(&swap.staging)).collect::<Result<Vec<_>, _>>()?;
-    extract(input, prefix, &outer.staging.join(NEW), &elsewhere)?;
+    create(&outer.staging.join(NEW), &elsewhere)?;
     if let Some(dump) = dump {
         dumps::parts(&dump.staging.join(NEW))?;
     }

@@ -1,8 +1,6 @@
 //! Tries the dumps in a new snapshot, unless this host has already loaded one with the same image and
 //! commands.
 
-use std::fs::File;
-
 use anyhow::{Context as _, Result};
 use cli_protocol::projects::{
     backups::{Schedule, files, newest},
@@ -19,14 +17,12 @@ use crate::{
     planning::trials::{self, PORT_TIMEOUT},
 };
 
-/// If the backup `is_complete`, a deployment that is waiting for it goes on meanwhile.
 pub(super) async fn try_new_dumps(
     restic: &Restic<'_>,
     screen: &Screen,
     host: &str,
     schedule: &Schedule,
     manifest: &Manifest,
-    is_complete: bool,
 ) -> Result<()> {
     // The images of an unfinished deployment are not known, so a later backup makes the trial.
     let Some(release) = &manifest.release else { return Ok(()) };
@@ -35,11 +31,6 @@ pub(super) async fn try_new_dumps(
     let passed = files::read_passed_trials(project);
     if trials.iter().all(|trial| passed.contains(&trial.hash)) {
         return Ok(());
-    }
-
-    if is_complete {
-        // Without the file, the deployment only waits longer.
-        let _ = File::create(files::trial_marker(project));
     }
 
     let snapshots = readable_snapshots(restic)?;

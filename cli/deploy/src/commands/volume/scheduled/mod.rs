@@ -15,7 +15,7 @@ use cli_common::{
     output::{OutputFormat, with_causes},
     section::english_list,
 };
-use cli_protocol::projects::backups::{Assignment, Listing, Schedule, Snapshot, files};
+use cli_protocol::projects::backups::{Assignment, INTERRUPTED, Listing, Schedule, Snapshot, files};
 use cli_restic::{DATA_PARTS, Locked, Restic};
 use cli_ssh::screen::Screen;
 use overlay_api::{backups::Status, containers::Name};
@@ -23,7 +23,7 @@ use time::OffsetDateTime;
 use tokio::time::sleep;
 
 use self::phases::{Action, Outcome, Phase, Report, Times};
-use super::Manifest;
+use super::{Manifest, backup::is_interruption};
 use crate::{args::RunScheduleArgs, planning::snapshots};
 
 /// Hosts that have begun in the same instant wait for different times.
@@ -54,6 +54,9 @@ struct Setback {
 
 impl From<anyhow::Error> for Setback {
     fn from(error: anyhow::Error) -> Self {
+        if is_interruption(&error) {
+            return Self { outcome: Outcome::Interrupted, why: format!("{INTERRUPTED}, which is repeated") };
+        }
         let outcome = if error.is::<Locked>() { Outcome::Locked } else { Outcome::Failed };
         Self { outcome, why: with_causes(&error) }
     }
@@ -115,7 +118,7 @@ pub(crate) async fn run(args: &RunScheduleArgs) -> Result<Exit> {
     let mut phase = if prunes_first { Phase::MakingRoom } else { Phase::Saving };
 
     let screen = &Screen::new(OutputFormat::Simple);
-    let began_s = now_s();
+    let mut began_s = now_s();
     let mut run = Run {
         project,
         screen,
@@ -130,6 +133,11 @@ pub(crate) async fn run(args: &RunScheduleArgs) -> Result<Exit> {
         let setback = Box::pin(run.attempt(phase, &host, &schedule)).await.err();
         let outcome = setback.as_ref().map_or(Outcome::Done, |setback| setback.outcome);
         let why = setback.map(|setback| setback.why).inspect(|why| screen.print(why));
+        if outcome == Outcome::Interrupted {
+            // The snapshots that the other hosts have saved since `run.began_s` still count.
+            began_s = now_s();
+            (run.saved_s, run.manifest, run.fault) = (None, None, None);
+        }
 
         let times = Times { began_s, now_s: now_s(), next_backup_s: schedule.next_after(began_s) };
         let (report, action) = phases::next(phase, outcome, times);
@@ -173,7 +181,8 @@ impl Run<'_> {
         let restic = Restic::for_writing(&schedule.repository, self.project)?;
         match (phase, schedule.retention) {
             (Phase::Saving, _) => return self.save(&restic, host, schedule, None).await,
-            (Phase::Following | Phase::SavingLive, _) if self.leaders.is_empty() => return Ok(()),
+            (Phase::Following, _) if self.leaders.iter().all(|leader| leader == host) => return Ok(()),
+            (Phase::SavingLive, _) if self.leaders.is_empty() => return Ok(()),
             (Phase::Following, _) => return self.follow(&restic, host),
             (Phase::SavingLive, _) => {
                 let follows_s = snapshots::newest_leading_s(&readable_snapshots(&restic)?);
@@ -182,9 +191,7 @@ impl Run<'_> {
             (Phase::Checking, _) => return Ok(self.check(&restic, schedule)?),
             (Phase::Loading, _) => {
                 let Some(manifest) = &self.manifest else { return Ok(()) };
-                let is_complete = self.fault.is_none();
-                let tried =
-                    load::try_new_dumps(&restic, self.screen, host, schedule, manifest, is_complete).await;
+                let tried = load::try_new_dumps(&restic, self.screen, host, schedule, manifest).await;
                 return Ok(tried.context("the snapshot is saved, but a restore may fail")?);
             }
             (_, None) => {}
@@ -230,6 +237,7 @@ impl Run<'_> {
                 self.manifest = self.manifest.take().or(attempt.manifest);
                 Ok(())
             }
+            Err(error) if is_interruption(&error) => Err(error.into()),
             Err(error) => {
                 // The upload has left files behind, and may have failed for lack of room. The services must
                 // not stop a second time even if this cannot be recorded.

@@ -10,6 +10,8 @@
 //! | `Loading` | `Forgetting` | Ends | Needs no lock |
 //! | `Forgetting` | Ends | Ends | `ForgettingLater`, and the backup counts as complete |
 //! | `ForgettingLater` | Ends | Ends | Waits for 12 hours, or until the next backup |
+//!
+//! A backup that another command has interrupted begins again, and so do these periods.
 
 use crate::planning::snapshots::RETRY_PERIOD_S;
 
@@ -26,7 +28,7 @@ pub(super) enum Phase {
     /// Old snapshots are deleted first, because the repository may be full.
     MakingRoom,
     Saving,
-    /// A host with live copies waits for the snapshots of the other hosts.
+    /// A host with live copies waits for the snapshots of the project's other data.
     Following,
     SavingLive,
     Checking,
@@ -45,6 +47,8 @@ pub(super) enum Outcome {
     Locked,
     Failed,
     FailedAfterOutage,
+    /// An operator's command has taken the project's lock, which is no failure either.
+    Interrupted,
 }
 
 /// The times of a run, in seconds since 1970.
@@ -77,7 +81,7 @@ pub(super) enum Action {
 pub(super) fn next(phase: Phase, outcome: Outcome, times: Times) -> (Report, Action) {
     use self::{
         Action::{End, Enter, Retry},
-        Outcome::{Done, Failed, FailedAfterOutage, Locked},
+        Outcome::{Done, Failed, FailedAfterOutage, Interrupted, Locked},
         Phase::{Checking, Following, Forgetting, ForgettingLater, Loading, MakingRoom, Saving, SavingLive},
         Report::{Failure, Nothing, Success, Waiting},
     };
@@ -89,6 +93,9 @@ pub(super) fn next(phase: Phase, outcome: Outcome, times: Times) -> (Report, Act
     let backoff_s = (elapsed_s / 4).clamp(MIN_LOCK_DELAY_S, MAX_LOCK_DELAY_S);
 
     match (phase, outcome) {
+        // The command may change the release, which must be the same in all of a host's snapshots.
+        (_, Interrupted) => (Waiting, Retry(Saving, RETRY_DELAY_S)),
+
         (MakingRoom, Locked) if elapsed_s < MAX_ROOM_WAIT_S => (Waiting, Retry(MakingRoom, MIN_LOCK_DELAY_S)),
         (MakingRoom, _) => (Nothing, Enter(Saving)),
 
@@ -169,6 +176,20 @@ mod tests {
 
             let has_ended_well = steps.last().is_some_and(|step| step.2 == Outcome::Done);
             assert_eq!(last_report, Some(if has_ended_well { Report::Success } else { Report::Failure }));
+        }
+    }
+
+    #[test]
+    fn interrupted_backup_is_repeated_from_its_dumps_and_is_no_failure() {
+        for interrupted in [Phase::Saving, Phase::SavingLive] {
+            let mut pending = Some(Outcome::Interrupted);
+            let steps = play(Phase::Saving, |phase| {
+                if phase == interrupted { pending.take().unwrap_or(Outcome::Done) } else { Outcome::Done }
+            });
+
+            assert_eq!(steps.iter().filter(|step| step.1 == Phase::Saving).count(), 2, "{steps:?}");
+            assert!(steps.iter().all(|step| step.3 != Report::Failure), "{steps:?}");
+            assert_eq!(steps.last().map(|step| step.3), Some(Report::Success));
         }
     }
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs::File, iter, os::unix::fs::OpenOptionsExt as
 use anyhow::{Context as _, Result, bail};
 use cli_protocol::projects::{
     CopyMode,
-    backups::{Order, Schedule},
+    backups::{Schedule, files},
     release::History,
     requests,
 };
@@ -14,6 +14,7 @@ use cli_ssh::screen::Screen;
 use nix::fcntl::{Flock, FlockArg};
 use overlay_api::{containers::Name, services::Registry};
 
+use super::{now_s, readable_snapshots};
 use crate::{
     apply::{
         data,
@@ -42,7 +43,7 @@ pub(super) struct Attempt {
     pub(super) aftermath: Result<()>,
     /// The hosts that have any of the project's data.
     pub(super) data_hosts: BTreeSet<String>,
-    /// The other hosts whose snapshots the live copies must follow. If there are any, this one lacks those.
+    /// The hosts whose snapshots the live copies must follow. If there are any, this one lacks those.
     pub(super) leaders: BTreeSet<String>,
 }
 
@@ -74,6 +75,8 @@ pub(super) async fn save(
 ) -> Result<Attempt> {
     // No other command has to wait for a repository that is locked or does not respond.
     restic.prepare()?;
+    // A deployment may have failed to upload its backup.
+    restic.upload_kept(&files::kept_archives(project))?;
 
     let turn = File::options().append(true).create(true).mode(0o600).open(TURN_LOCK).context(TURN_LOCK)?;
     let turn = Flock::lock(turn, FlockArg::LockExclusive).map_err(|(_, why)| why).context(TURN_LOCK)?;
@@ -101,10 +104,27 @@ pub(super) async fn save(
     backup::inspect(here, &mut manifest, &world).await?;
     let writers = backup::find_writers(here, &manifest, &world).await?;
     let turn = (!writers.services().is_empty()).then_some(turn);
+    let description = manifest.description(host, schedule, follows_s);
+
+    if manifest.items.iter().all(|item| item.mode == CopyMode::Live) {
+        let request =
+            manifest.save_files(&description, &schedule.repository, &readable_snapshots(restic)?)?;
+        // Without a time, the host cannot let restic read the files, and the archive gets them.
+        if let Some(saved) = here.agent.request(request).await.transpose() {
+            let (saved_s, manifest, aftermath) = (saved.map(Some), Some(manifest), complete);
+            return Ok(Attempt {
+                saved_s,
+                manifest,
+                has_stopped_services: false,
+                aftermath,
+                data_hosts,
+                leaders,
+            });
+        }
+    }
 
     // The writers stop only when restic has its lock, so that no other host can make that in vain.
-    let order = Order { schedule: schedule.created_s, ledger: world.ledger.version };
-    let upload = restic.upload(host, order, follows_s, &manifest.contents(), &manifest.to_section()?)?;
+    let upload = restic.upload(&description, now_s(), &manifest.to_section()?)?;
     let archive = Archive { manifest: &manifest, world: &world, file: &upload.input };
 
     let dumped = archive.export(here, CopyMode::Dump, STALL_TIMEOUT).await;
@@ -134,6 +154,7 @@ async fn lock_and_survey(agent: &Agent, project: &Name) -> Result<(History, Worl
     if let Some(Err(why)) = agent.request(requests::Describe).await?.docker {
         bail!("Docker does not respond: {why}");
     }
+    agent.request(requests::Yield).await?;
     let holder = format!("the backup's unit weft-volume-backup-{project} on {}", agent.host());
     let copy = agent.request(requests::Lock { holder, ..knowledge::lock_request(project) }).await?;
     let Knowledge { history, record, ledger, .. } =
@@ -179,11 +200,8 @@ async fn copy(
     if matches!(paused, Ok(true)) {
         let restarted = working.recover(here).await;
         let copied = async {
-            // The upload may take hours, and must not keep a deployment waiting. But no restore or move may
-            // replace the data of a live copy.
-            if archive.manifest.items.iter().all(|item| item.mode != CopyMode::Live) {
-                here.agent.request(requests::Unlock).await?;
-            }
+            // The upload may take hours, and no other command has to interrupt it.
+            here.agent.request(requests::Unlock).await?;
             archive.export(here, CopyMode::Offline, Duration::MAX).await
         };
         return (copied.await, restarted);

@@ -46,7 +46,7 @@ pub(crate) struct Loss {
     registry: Registry,
     /// The backups of the projects that [`Self::projects_with_data`] names.
     pub(crate) backups: BTreeMap<Name, Backups>,
-    /// Those of [`Self::other_scheduled_projects`] that have a schedule, or may have one.
+    /// Those of [`Self::other_scheduled_projects`] whose credentials the other store hosts have, or may have.
     pub(crate) scheduled: BTreeSet<Name>,
     now_s: i64,
 }

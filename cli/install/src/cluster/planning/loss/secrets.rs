@@ -9,8 +9,8 @@ use overlay_api::{containers::Name, domains::domains_of, services::deployment::D
 use super::{Backups, Kind, Loss, Share};
 
 impl Loss {
-    /// Returns the projects whose schedule the host may have, but whose backups do not matter otherwise. A
-    /// store host has all schedules.
+    /// Returns the projects whose credentials the host may have, but whose backups do not matter otherwise.
+    /// Release 0.8.0 has given all credentials to each store host.
     pub(crate) fn other_scheduled_projects(&self) -> Vec<Name> {
         if !self.was_store || self.kind != Kind::Dead {
             return Vec::new();
@@ -130,11 +130,11 @@ impl Loss {
     /// only with the container.
     pub(crate) fn kept_secrets(&self) -> Option<Shortfall> {
         let keeps_secrets = match self.kind {
-            Kind::Dead => !self.describe_secrets().is_empty(),
             Kind::Running { .. } => {
                 self.shares().iter().any(|share| !self.staying_services(share).is_empty())
             }
-            Kind::Store { .. } => false,
+            // The secrets of a lost host are a fact that the command reports, and no result of it.
+            Kind::Dead | Kind::Store { .. } => false,
         };
         if !keeps_secrets {
             return None;

@@ -9,8 +9,6 @@ use overlay_api::domains::domains_of;
 
 use super::{Backups, Data, Kind, Loss, Share};
 
-const ACCEPT_UNMOVED: &str = " --accept unmoved-services";
-
 const PLACEHOLDERS: [(&str, &str); 3] = [
     (" DIR", "DIR is the project's directory. Add the options that you usually deploy it with."),
     ("--restic-env FILE", "The FILE of --restic-env has the repository's settings."),
@@ -272,8 +270,12 @@ impl Loss {
             )
         };
 
-        // The hosts lose their schedules with their cluster.
-        let repository = if self.has_lost_store() { " --restic-env FILE" } else { "" };
+        // The hosts lose their schedules with their cluster, and only those with data have the credentials.
+        let lacks_credentials = match share.backups {
+            Backups::Scheduled(schedule, _) => !schedule.repository.has_credentials(),
+            Backups::Unscheduled | Backups::Unknown(_) => false,
+        };
+        let repository = if self.has_lost_store() || lacks_credentials { " --restic-env FILE" } else { "" };
         let has_snapshots = matches!(share.backups, Backups::Scheduled(_, Ok(all)) if !all.is_empty());
         Some(if self.expects_backup(share) {
             format!("Restore the lost data of {project}: {}", restore(repository))
@@ -322,8 +324,7 @@ impl Loss {
             others.into_iter().filter(|data| !data.is_replicated || self.successor.is_new).collect();
 
         let accepted = options("--accept-data", writers(empty.iter().copied()));
-        let unmoved = if self.successor_may_stay_unused(share) { ACCEPT_UNMOVED } else { "" };
-        let mut step = format!("Deploy {project}: `cli deploy DIR --host {successor}{accepted}{unmoved}`");
+        let mut step = format!("Deploy {project}: `cli deploy DIR --host {successor}{accepted}`");
         if !accepted.is_empty() {
             let names = english_list(empty.iter().map(|data| &data.shown));
             let _ = write!(step, ". On {successor}, this starts without the contents of {names}");
@@ -335,16 +336,6 @@ impl Loss {
         }
         steps.push(step);
         steps
-    }
-
-    /// Returns whether all of the host's services can go on with their other replicas, and the successor has
-    /// none of the project's. `cli deploy --host` then places nothing.
-    fn successor_may_stay_unused(&self, share: &Share<'_>) -> bool {
-        let services = &share.deployment.services;
-        let has_other_replica =
-            |name: &&str| services[*name].replicas.keys().any(|host| self.survivors.contains(host));
-        let is_used = services.values().any(|service| service.replicas.contains_key(&self.successor.name));
-        !is_used && share.services.iter().all(has_other_replica)
     }
 
     fn schedule_step(&self, share: &Share<'_>) -> Option<String> {
@@ -379,8 +370,7 @@ impl Loss {
                  name it in place of --restic-env"
             ),
             format!(
-                "Correct the x-hosts of each project, and deploy it: `cli deploy DIR --host \
-                 {successor}{ACCEPT_UNMOVED}`"
+                "Correct the x-hosts of each project, and deploy it: `cli deploy DIR --host {successor}`"
             ),
             "Schedule its backups again, with their former options: `cli volume schedule PROJECT \
              --restic-env FILE`"

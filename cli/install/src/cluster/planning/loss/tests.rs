@@ -53,6 +53,7 @@ fn scheduled(excluded: &[&str], snapshots: Result<&[(&str, i64)], &str>) -> Back
         order: Order::default(),
         contents: None,
         follows_s: None,
+        is_partial: false,
     };
     let snapshots = snapshots.map(|all| all.iter().map(snapshot).collect()).map_err(str::to_owned);
     Backups::Scheduled(schedule, snapshots)
@@ -118,7 +119,7 @@ fn store_host_has_the_credentials_of_all_backups_and_a_running_host_deletes_them
         assert!(!loss.describe_remaining_work().contains(secret));
     }
 
-    assert!(loss.kept_secrets().is_some());
+    assert_eq!(loss.kept_secrets(), None);
 
     loss.kind = Kind::Running { ssh: "web9".to_owned() };
     assert_eq!(loss.describe_secrets(), "");
@@ -184,10 +185,11 @@ fn age_is_never_guessed_and_no_command_discards_data_that_may_have_a_backup() {
 }
 
 #[test]
-fn advised_deployment_is_not_refused_if_the_successor_gets_no_service() {
-    let mut loss = Loss { host: "web2".to_owned(), ..loss(&json!({})) };
-    loss.survivors = ["web1", "web3"].map(str::to_owned).into();
-    assert_says(&loss, "`cli deploy DIR --host web4 --accept unmoved-services`");
+fn restore_needs_the_settings_if_the_lost_host_had_the_only_credentials() {
+    let mut loss = loss(&json!({}));
+    let Some(Backups::Scheduled(schedule, _)) = loss.backups.get_mut("shop") else { panic!("no schedule") };
+    schedule.repository = schedule.repository.without_credentials();
+    assert_says(&loss, "`cli volume restore shop --restic-env FILE --missing --host web4`");
 }
 
 #[test]

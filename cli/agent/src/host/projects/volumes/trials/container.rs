@@ -3,15 +3,13 @@
 #![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 use std::{
-    fs, io,
-    os::fd::AsFd as _,
+    fs,
     path::Path,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, anyhow};
 use cli_protocol::projects::{Container, Loader, project_dir};
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use overlay_api::containers::{Health, inspect::InspectedContainer};
 use serde_json::Value;
 use tokio::{task::spawn_blocking, time::sleep};
@@ -21,7 +19,10 @@ use super::{
     scratch::{Scratch, sweep},
 };
 use crate::{
-    host::projects::{compose::Compose, containers, directory::SavedDefinition, logs, volumes::dumps},
+    host::projects::{
+        compose::Compose, containers, directory::SavedDefinition, logs, volumes::dumps,
+        yielding::has_operator_gone,
+    },
     runtime_api::docker::{Docker, filter},
 };
 
@@ -145,14 +146,9 @@ async fn stop_cleanly(docker: &Docker<'_>, container: &Container) -> Result<bool
     Ok(inspect(docker, &container.id).await?.has_completed())
 }
 
-/// Ends when the operator has gone. They send nothing while they wait, so any event on the input means that.
+/// Ends when the operator has gone.
 async fn interruption() {
-    let input = io::stdin();
-    loop {
+    while !has_operator_gone() {
         sleep(POLL_INTERVAL).await;
-        let mut readable = [PollFd::new(input.as_fd(), PollFlags::POLLIN)];
-        if poll(&mut readable, PollTimeout::ZERO).is_ok_and(|events| events > 0) {
-            return;
-        }
     }
 }

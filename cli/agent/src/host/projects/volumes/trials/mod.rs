@@ -125,7 +125,7 @@ pub(in crate::host::projects) async fn load_imported(
     loader: &Loader,
 ) -> Result<bool> {
     let mut places = Vec::new();
-    let mut purpose = Purpose::Restore;
+    let mut purpose = if loader.keeps_dumps { Purpose::Check } else { Purpose::Restore };
     for load in &loader.loads {
         let name = &load.parcel.name;
         let swaps = staging::swaps_of(docker, directory, name).await?;
