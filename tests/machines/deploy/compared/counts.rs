@@ -10,6 +10,7 @@ pub(super) const HISTORIES: &str = "histories";
 pub(super) const CUT_SHORT: &str = "histories that a refusal has ended";
 pub(super) const DEPLOYED: &str = "deployments that have succeeded";
 pub(super) const GIVEN_UP: &str = "deployments that were given up after a refusal";
+pub(super) const RESTORED: &str = "releases whose damage the advised restore has undone";
 pub(super) const CONTAINERS: &str = "compared: containers";
 pub(super) const PARTLY: &str = "compared: containers that were left alone, only for their data";
 pub(super) const FILES: &str = "compared: files and directories";
@@ -47,6 +48,7 @@ impl Counts {
         }
 
         ensure!(count(DEPLOYED) >= 2 * count(HISTORIES), "too few deployments have succeeded");
+        ensure!(count(RESTORED) > 0, "no release has damaged data");
         ensure!(count(WRITTEN) >= count(DEPLOYED), "too little written data was compared");
         ensure!(count(COMMANDS) >= 2 * count(HISTORIES), "too few daily commands were compared");
         for (part, whole, percent) in [

@@ -5,19 +5,20 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, Result, anyhow, ensure};
 
 use super::counts::{self, Counts};
-use super::daily;
 use super::differences::{LEFT, STARTS_AS_COPY, STARTS_EMPTY, VOLUME_IS_EMPTY, named};
 use super::generate::{FILES, Generator, is_valid};
 use super::hosts::{self, CLUSTER, REFERENCE};
 use super::project::{FIRST_SERVICE, Feature, Project, Service};
 use super::relations::Relations;
-use super::sides::{FAILED, KILLED, REFUSED, Sides, UP};
+use super::sides::{FAILED, KILLED, OPTIONS, REFUSED, Sides, UP};
 use super::tree::contains;
+use super::{daily, damage};
 use crate::deploy::Site;
 
 /// A history takes no further step once it has tried this many deployments.
 const DEPLOYMENTS: usize = 3;
-const OPTIONS: &str = "--yes --drain-wait 1ms";
+/// One in this many histories has a release that damages data. Its backups take much CPU time.
+const DAMAGE_INTERVAL: u64 = 3;
 const DOWN: &str = "--profile extra down --remove-orphans";
 
 pub(super) struct History<'s> {
@@ -25,6 +26,8 @@ pub(super) struct History<'s> {
     generator: Generator,
     /// Chooses the relations and the daily commands, so that those do not affect the deployments of a seed.
     daily: Generator,
+    /// Chooses the release that damages data, if the history has one.
+    damage: Option<Generator>,
     /// The version of the project that the operator is editing.
     project: Project,
     /// The version that both sides run. A history ends if a refusal leaves it without one.
@@ -49,6 +52,7 @@ impl<'s> History<'s> {
             sides,
             generator,
             daily,
+            damage: seed.is_multiple_of(DAMAGE_INTERVAL).then_some(Generator::new(seed.rotate_left(32) ^ 2)),
             project,
             deployed: None,
             restored: None,
@@ -75,6 +79,11 @@ impl<'s> History<'s> {
                 steps.extend([Self::relocate as fn(&mut Self) -> _; 4]);
             }
             self.generator.pick(&steps)(self)?;
+        }
+        if self.deployed.is_some()
+            && let Some(mut generator) = self.damage.take()
+        {
+            self.damage_and_restore(&mut generator)?;
         }
 
         if let Some(deployed) = &self.deployed {
@@ -246,6 +255,18 @@ impl<'s> History<'s> {
         self.announce("move");
         self.change(&[0, 0, 1]);
         self.deploy(None).map(drop)
+    }
+
+    fn damage_and_restore(&mut self, generator: &mut Generator) -> Result<()> {
+        self.announce("add a service with x-backup");
+        self.project.services.insert(damage::VAULT.to_owned(), damage::vault(generator));
+        if !self.deploy(None)? {
+            return Ok(());
+        }
+
+        self.announce("damage its data, and follow the advice");
+        let command = self.command();
+        damage::play(&mut self.sides, generator, &self.project, &command)
     }
 
     /// Deploys the project with a service that exits, and then without that fault.

@@ -6,8 +6,9 @@ use anyhow::Result;
 use weft_tests::compose_hosts::ComposeHosts;
 use weft_tests::fabric::{Fabric, HOSTS};
 
+use super::damage::{IMAGES, VAULT_TARGET};
 use super::project::STATEFUL_IMAGE;
-use crate::deploy::Site;
+use crate::deploy::{Site, restic};
 
 pub(super) const CLUSTER: [usize; 2] = [0, 1];
 /// The host that has only Docker and Compose.
@@ -39,10 +40,17 @@ pub(super) fn boot(fabric: &Fabric) -> Result<Site<'_>> {
         let settings = format!(r#"-c 'CMD ["sleep", "9999"]' -c 'ENV IMAGE={image}' {options}"#);
         site.on(REFERENCE, &format!("docker import {settings} /root/busybox.tar {image}"))?;
     }
+    for (image, rest) in IMAGES {
+        let script = format!("busybox rm -rf {VAULT_TARGET}/*; echo damaged >{VAULT_TARGET}/rows; {rest}");
+        let settings = format!(r#"-c 'CMD ["sh", "-c", "{script}"]'"#);
+        site.on(REFERENCE, &format!("docker import {settings} /root/busybox.tar {image}"))?;
+    }
+    let damaging = IMAGES.map(|(image, _)| image).join(" ");
     site.ok(&format!(
-        "ssh root@web3 docker save first second {STATEFUL_IMAGE} >images.tar
+        "ssh root@web3 docker save first second {STATEFUL_IMAGE} {damaging} >images.tar
         for host in web1 web2; do ssh root@$host docker load <images.tar; done"
     ))?;
+    CLUSTER.into_iter().try_for_each(|host| restic::install(&site, host))?;
     Ok(site)
 }
 

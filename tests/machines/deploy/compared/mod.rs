@@ -7,6 +7,7 @@
 
 mod counts;
 mod daily;
+mod damage;
 mod differences;
 mod generate;
 mod history;
@@ -27,6 +28,7 @@ use weft_tests::fabric::{Fabric, HOSTS};
 
 use self::counts::Counts;
 use self::history::History;
+use super::restic;
 
 /// A history mostly waits for new replicas, so it takes this many to keep two CPUs busy.
 const CONCURRENT_HISTORIES: usize = 8;
@@ -74,6 +76,7 @@ fn parse_seeds(text: &str) -> Result<Range<u64>> {
 fn play(seeds: impl IntoIterator<Item = u64>) -> Result<()> {
     let fabric = Fabric::new(&HOSTS)?;
     let site = hosts::boot(&fabric)?;
+    let _server = restic::start_server(&site)?;
     let counts = Counts::default();
 
     let seeds: Vec<u64> = seeds.into_iter().collect();

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
+use super::damage::VAULT_TARGET;
 use super::relations::Relations;
 use super::tree::{Node, Tree};
 
@@ -69,6 +70,8 @@ pub(super) enum Feature {
     DependsOn,
     VolumesFrom,
     Crash,
+    Dump,
+    LiveCopy,
 }
 
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -249,6 +252,15 @@ fn add_relations(service: &Service, keys: &mut Value) {
     }
     if service.has(Feature::VolumesFrom) {
         keys["volumes_from"] = json!([FIRST_SERVICE]);
+    }
+    if service.has(Feature::Dump) {
+        // A temporary container would wait for a port, on which the service never listens.
+        let tar = format!("busybox tar -C {VAULT_TARGET}");
+        let (dump, restore) = (format!("{tar} -c ."), format!("{tar} -x; busybox cat"));
+        keys["x-backup"][VAULT_TARGET] = json!({"dump": dump, "restore": restore, "in_place": true});
+    }
+    if service.has(Feature::LiveCopy) {
+        keys["x-backup"][VAULT_TARGET] = json!("live");
     }
     if service.replicas != 1 {
         keys["deploy"] = json!({"replicas": service.replicas});

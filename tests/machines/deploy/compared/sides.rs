@@ -21,6 +21,8 @@ use crate::deploy::Site;
 pub(super) const FAILED: i32 = 1;
 pub(super) const REFUSED: i32 = 3;
 pub(super) const KILLED: i32 = 128 + 9;
+/// The options of the commands that replace containers.
+pub(super) const OPTIONS: &str = "--yes --drain-wait 1ms";
 
 /// Debian 12 has no buildx, and that of Debian 13 is too old for the tests' Compose.
 pub(super) const COMPOSE: &str = "DOCKER_BUILDKIT=0 docker-compose";
