@@ -21,6 +21,7 @@
 //! | `application` | An application's failed requests during deploys and power cuts: Weft versus Docker Swarm |
 //! | `ingress` | Failed requests through Traefik during a deploy, restarts of the daemons, a shutdown and a power cut |
 //! | `releases` | The bytes, time and failed requests of `cli deploy` versus `docker stack deploy` with a registry |
+//! | `live-copies` | A scheduled backup of many files, of which few have changed: Weft versus restic alone |
 //! | `volumes` | Backups, restores and moves of a volume: `cli` versus `tar` through `ssh` |
 //! | `waits` | Request latency with and without a stalled disk or large reads; also times `cli` and a restart of overlayd |
 //!
@@ -42,6 +43,7 @@ mod hosts;
 mod idle;
 mod ingress;
 mod leases;
+mod live_copies;
 mod load;
 mod load_v3;
 mod nodes;
@@ -145,6 +147,10 @@ enum Benchmark {
     ///
     /// Also needs the tools that tests/run installs, and disk space for four times the data.
     Volumes(volumes::VolumesArgs),
+    /// Time a scheduled backup of live files, of which 1% have changed, beside restic alone
+    ///
+    /// Also needs the tools that tests/run installs, and disk space for three times the data.
+    LiveCopies(live_copies::LiveCopiesArgs),
 }
 
 /// Runs the benchmark that the command line selects, and prints its report.
@@ -180,6 +186,7 @@ pub fn main() -> anyhow::Result<()> {
         Benchmark::Ingress => ingress::run()?,
         Benchmark::Releases(args) => releases::run(&args)?,
         Benchmark::Volumes(args) => volumes::run(&args)?,
+        Benchmark::LiveCopies(args) => live_copies::run(&args)?,
         Benchmark::Waits(args) => waits::run(&args)?,
     };
     report.print()?;
