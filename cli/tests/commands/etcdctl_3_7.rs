@@ -114,7 +114,8 @@ fn a_compacted_watch_prints_where_it_can_resume() {
     let canceled = fixture.run("watch a --rev=2 -w json");
     assert_eq!(canceled.code, 5, "{canceled:?}");
     let mut printed = parse_json(&canceled.stdout);
-    printed["Header"].take();
+    let header = printed["Header"].take();
+    assert_eq!(header.get("revision"), None, "a client could resume after the events that it has missed");
     let expected = json!({
         "Header": null,
         "Events": null,

@@ -167,6 +167,10 @@ impl WatchCall {
     /// Encodes the response for a notification, or its first fragment.
     async fn respond(&mut self, notice: Notification) -> Result<Bytes, GrpcStatus> {
         let Notification { id: watch_id, revision, content } = notice;
+        // A watch that has missed events reports no revision, as in etcd, so that no client resumes after it.
+        let has_missed_events =
+            matches!(content, NotificationContent::Canceled(1..) | NotificationContent::TooLarge(_));
+        let revision = if has_missed_events { 0 } else { revision };
         let mut response =
             WatchResponse { header: self.caller.header(revision), watch_id, ..WatchResponse::default() };
         match content {
