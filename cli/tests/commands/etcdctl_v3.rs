@@ -560,9 +560,12 @@ fn a_watch_prints_what_etcdctl_prints() {
     };
     let cli = watched(&link.path(), &ours);
     let etcdctl = watched("etcdctl", &theirs);
-    // etcdctl 3.4 does not have this field.
-    let [cli, etcdctl] = [normal(&placeholders.0, cli), normal(&placeholders.1, etcdctl)]
-        .map(|text| text.replace(r#","CancelReason":"""#, ""));
+    let mut printed = [normal(&placeholders.0, cli), normal(&placeholders.1, etcdctl)];
+    if etcdctl_release() < 7 {
+        // Older releases may lack this field.
+        printed = printed.map(|text| text.replace(r#","CancelReason":"""#, ""));
+    }
+    let [cli, etcdctl] = printed;
     assert_eq!(cli, etcdctl);
 }
 
