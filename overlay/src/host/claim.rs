@@ -6,6 +6,7 @@
 //! socket, so a claim is honoured only if its owner is privileged enough to create devices. The kernel
 //! reports the owner's credentials to any process that connects.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -14,7 +15,8 @@ use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener as StdListener};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use overlay_datapath::kernel::shared_files;
+use nix::sys::socket::{getsockopt, sockopt};
+use overlay_datapath::kernel::shared_files::{connect_nonblocking, is_trusted};
 use overlay_datapath::kernel::socket_holder::{self, SocketHolder};
 use overlay_types::{Subnet, Vni};
 use tokio::net::UnixListener;
@@ -28,6 +30,8 @@ use super::underlay::iface::Interface;
 const MAX_NAME_BYTES: usize = 107;
 /// The prefix of the socket name that advertises this host's subnet for a VNI.
 const SUBNET_NAME_PREFIX: &str = "weft/subnet/";
+/// The bit of `CAP_NET_ADMIN` in a set of capabilities.
+const NET_ADMIN: u64 = 1 << 12;
 
 /// The error returned when another process has claimed the VNI.
 #[derive(Debug, PartialEq, Eq)]
@@ -98,11 +102,15 @@ impl VniClaim {
             }
             Err(error) if error.kind() == ErrorKind::AddrInUse => {
                 let holder = socket_holder::of_abstract_socket(&lock);
-                if !shared_files::is_ours(&lock) {
-                    warn!("{holder} claims the VNI {vni} without being root: ignoring it");
+                if !has_privileged_holder(&lock) {
+                    warn!("{holder} claims the VNI {vni} without being privileged: ignoring it");
+                    // Under a name that nobody can guess, the claim still reaches `claimed_vnis`.
+                    if let Ok(listener) = listen(&format!("{lock}/{:x}", rand::random::<u64>())) {
+                        tasks.spawn(accept_connections(listener).boxed());
+                    }
                     return Ok(Self { vni, advertisements: Vec::from_iter(advertisement), _lock: tasks });
                 }
-                let sockets = fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
+                let sockets = list_sockets();
                 let network = network.to_owned();
                 // Skip our own entry in the table. If we could not bind that name, the entry belongs to the
                 // other process.
@@ -119,45 +127,81 @@ impl VniClaim {
 
 /// Returns whether an overlayd on this host has claimed the VNI.
 pub(crate) fn is_claimed(vni: Vni) -> bool {
-    shared_files::is_ours(&lock_name(vni))
+    has_privileged_holder(&lock_name(vni))
 }
 
-/// Returns the VNIs that a process of any user has claimed. Unlike [`is_claimed`], this also lets root see
-/// the claim of an overlayd that has its own user.
-pub(crate) fn claimed_vnis() -> Vec<Vni> {
-    let sockets = fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
-    let prefix = format!("@{}", lock_name(""));
-    let numbers = sockets.lines().filter_map(|line| line.split_once(&prefix)?.1.parse::<u64>().ok());
-    numbers.filter_map(|number| Vni::try_from(number).ok()).collect()
+/// Returns the VNIs that an overlayd on this host has claimed.
+pub(crate) fn claimed_vnis() -> BTreeSet<Vni> {
+    let sockets = list_sockets();
+    locks(&sockets).into_iter().filter(|(_, name)| has_privileged_holder(name)).map(|(vni, _)| vni).collect()
 }
 
 /// Returns whether `bridge` belongs to another overlay network, that is, one that an overlayd on this host
 /// serves with a VNI other than `own`.
 pub(crate) fn belongs_to_other_network(bridge: &str, own: Vni, interfaces: &[Interface]) -> bool {
-    let sockets = fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
-    bridge_serves_other_network(bridge, own, interfaces, &sockets)
+    let is_served = |vni| vni != own && claimed_vnis().contains(&vni);
+    networks_of_bridge(bridge, interfaces, &list_sockets()).into_iter().any(is_served)
 }
 
 /// Returns the devices of the networks other than `own` that an overlayd on this host serves.
 pub(crate) fn other_network_devices(own: Vni, interfaces: &[Interface]) -> Vec<&Interface> {
-    let sockets = fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
-    let is_served = |vni| is_claimed_by_other(vni, own, &sockets);
-    interfaces.iter().filter(|device| device.name.strip_prefix("flannel.").is_some_and(is_served)).collect()
+    let is_served = |device: &&Interface| {
+        let vni = device.name.strip_prefix("flannel.").and_then(parse_vni);
+        vni.is_some_and(|vni| vni != own && claimed_vnis().contains(&vni))
+    };
+    interfaces.iter().filter(is_served).collect()
 }
 
-fn is_claimed_by_other(vni: &str, own: Vni, sockets: &str) -> bool {
-    let lock = format!("@{}", lock_name(vni));
-    vni != own.to_string() && sockets.lines().any(|line| line.ends_with(&lock))
+fn list_sockets() -> String {
+    fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default()
 }
 
-fn bridge_serves_other_network(bridge: &str, own: Vni, interfaces: &[Interface], sockets: &str) -> bool {
-    let Some(bridge) = interfaces.iter().find(|interface| interface.name == bridge) else { return false };
+fn parse_vni(text: &str) -> Option<Vni> {
+    Vni::try_from(text.parse::<u64>().ok()?).ok()
+}
+
+/// Returns the names of the locks among the `sockets`, each with its VNI. Anybody may have bound them.
+fn locks(sockets: &str) -> BTreeSet<(Vni, &str)> {
+    let prefix = lock_name("");
+    let names = sockets.lines().filter_map(|line| Some(line.split_once(" @")?.1));
+    names
+        .filter_map(|name| Some((parse_vni(name.strip_prefix(&prefix)?.split('/').next()?)?, name)))
+        .collect()
+}
+
+/// Returns the VNIs for which the `sockets` advertise a subnet that contains an address of `bridge`.
+fn networks_of_bridge(bridge: &str, interfaces: &[Interface], sockets: &str) -> Vec<Vni> {
+    let Some(bridge) = interfaces.iter().find(|interface| interface.name == bridge) else {
+        return Vec::new();
+    };
     let has_address_in = |subnet: Subnet| bridge.addresses.iter().any(|address| subnet.contains(*address));
-    let mut advertised =
+    let advertised =
         sockets.lines().filter_map(|line| line.split_once(SUBNET_NAME_PREFIX)?.1.split_once('/'));
-    advertised.any(|(vni, subnet)| {
-        is_claimed_by_other(vni, own, sockets) && subnet.parse().is_ok_and(has_address_in)
-    })
+    let matching = advertised.filter(|(_, subnet)| subnet.parse().is_ok_and(has_address_in));
+    matching.filter_map(|(vni, _)| parse_vni(vni)).collect()
+}
+
+/// Returns whether the process that listens at this name runs as root or as our user, or was started with
+/// `CAP_NET_ADMIN`, as overlayd's unit does it.
+fn has_privileged_holder(name: &str) -> bool {
+    let Ok(stream) = connect_nonblocking(name) else { return false };
+    is_trusted(&stream)
+        || getsockopt(&stream, sockopt::PeerCredentials)
+            .is_ok_and(|holder| has_net_admin(holder.pid(), holder.uid()).unwrap_or(false))
+}
+
+fn has_net_admin(process: i32, user: u32) -> Option<bool> {
+    let read = |path: String| fs::read_to_string(path).ok();
+    let status = read(format!("/proc/{process}/status"))?;
+    let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+
+    // The socket may have outlived its creator, whose ID another user's process may have now.
+    let is_same_user = field("Uid:")?.split_whitespace().all(|id| id.parse() == Ok(user));
+    // Anybody can get effective capabilities by running a privileged program, but no ambient ones.
+    let has_capability = u64::from_str_radix(field("CapAmb:")?, 16).ok()? & NET_ADMIN != 0;
+    // Anybody has all capabilities in a new user namespace, where they do not apply to this network.
+    let is_same_namespace = read(format!("/proc/{process}/uid_map")) == read("/proc/self/uid_map".to_owned());
+    Some(is_same_user && has_capability && is_same_namespace)
 }
 
 fn listen(name: &str) -> io::Result<UnixListener> {
@@ -203,10 +247,14 @@ fn find_other_network(table: &str, vni: Vni, own: Option<&String>) -> Option<Str
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use std::io::Read as _;
+    use std::process::{Command, Stdio};
+
     use super::*;
+    use crate::host::kernel::test_namespace::in_namespace;
 
     #[test]
-    fn bridge_of_other_network_is_recognized_while_its_overlayd_runs() {
+    fn bridge_belongs_to_the_network_that_advertises_its_subnet() {
         let interface = |name: &str, address: [u8; 4]| Interface {
             index: 1,
             name: name.to_owned(),
@@ -214,28 +262,42 @@ mod tests {
             addresses: vec![address.into()],
         };
         let interfaces = [interface("docker0", [172, 17, 5, 1])];
-        let vni = |number: u64| Vni::try_from(number).unwrap();
-        let sockets = "0: 00000002 00000000 00010000 0001 01 7 @weft/vni/1\n\
-            0: 00000002 00000000 00010000 0001 01 8 @weft/vni/2\n\
+        let sockets = "0: 00000002 00000000 00000000 0002 01 8 @weft/subnet/2/172.17.6.0/24\n\
             0: 00000002 00000000 00000000 0002 01 9 @weft/subnet/1/172.17.5.0/24\n";
-        assert!(bridge_serves_other_network("docker0", vni(2), &interfaces, sockets));
-        assert!(
-            !bridge_serves_other_network("docker0", vni(1), &interfaces, sockets),
-            "our own bridge must not count as another network's"
-        );
-        assert!(
-            !bridge_serves_other_network("docker0", vni(2), &interfaces, ""),
-            "the other overlayd must be running"
-        );
-        assert!(
-            !bridge_serves_other_network("docker0", vni(2), &[], sockets),
-            "a missing bridge must not match"
-        );
-        let other_subnet = sockets.replace("172.17.5.0/24", "172.17.6.0/24");
-        assert!(
-            !bridge_serves_other_network("docker0", vni(2), &interfaces, &other_subnet),
-            "a bridge outside the advertised subnet must not match"
-        );
+        assert_eq!(networks_of_bridge("docker0", &interfaces, sockets), [Vni::DEFAULT]);
+        assert!(networks_of_bridge("docker0", &[], sockets).is_empty(), "a missing bridge must not match");
+    }
+
+    #[test]
+    #[ignore = "needs root: tests/run"]
+    fn another_user_holds_a_claim_only_with_the_capability() {
+        // The holder ends when its standard input is closed.
+        let hold = "import socket, sys; s = socket.socket(socket.AF_UNIX); s.bind('\\0weft/vni/1'); \
+                    s.listen(); print(flush=True); sys.stdin.read()";
+        let cases: [(&[&str], bool); 3] = [
+            (&[], false),
+            (&["unshare", "--map-current-user", "--keep-caps"], false),
+            (&["--inh-caps=+net_admin", "--ambient-caps=+net_admin"], true),
+        ];
+        for (privileges, is_believed) in cases {
+            in_namespace(async move {
+                let mut holder = Command::new("setpriv")
+                    .args(["--reuid=65534", "--regid=65534", "--clear-groups"])
+                    .args(privileges)
+                    .args(["/usr/bin/python3", "-c", hold])
+                    .stdin(Stdio::piped())
+                    .stdout(Stdio::piped())
+                    .spawn()
+                    .unwrap();
+                holder.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+
+                assert_eq!(claimed_vnis().contains(&Vni::DEFAULT), is_believed, "{privileges:?}");
+                let claim = VniClaim::try_take(Vni::DEFAULT, "/blue/network");
+                assert_eq!(claim.is_err(), is_believed, "{privileges:?}");
+                assert!(claimed_vnis().contains(&Vni::DEFAULT), "{privileges:?}");
+                holder.wait().unwrap();
+            });
+        }
     }
 
     /// Runs in its own process, because a child forked by another test would hold copies of the sockets until

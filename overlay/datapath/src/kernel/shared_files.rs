@@ -127,11 +127,6 @@ pub fn connect_nonblocking(name: &str) -> nix::Result<OwnedFd> {
     Ok(client)
 }
 
-/// Returns whether the abstract socket `name` accepts connections, and belongs to this user or to root.
-pub fn is_ours(name: &str) -> bool {
-    connect_nonblocking(name).is_ok_and(|stream| is_trusted(&stream))
-}
-
 /// Returns whether the process at the other end runs as this user or as root.
 pub fn is_trusted(socket: &impl std::os::fd::AsFd) -> bool {
     getsockopt(socket, sockopt::PeerCredentials)
