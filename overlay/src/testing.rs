@@ -16,6 +16,7 @@ pub mod diagnosis {
 
 pub mod filter {
     pub use crate::daemon::source_check::SourceCheckStatus;
+    pub use crate::host::kernel::nftables::owner::Nftables;
     pub use crate::netfilter::SourceCheck;
 }
 

@@ -17,7 +17,7 @@ use nix::sched::{CloneFlags, CpuSet, sched_getaffinity, unshare};
 use nix::unistd::Pid;
 use overlay::exports::host::Netlink;
 use overlay::testing::backend::{BackendContext, DataPath};
-use overlay::testing::filter::{SourceCheck, SourceCheckStatus};
+use overlay::testing::filter::{Nftables, SourceCheck, SourceCheckStatus};
 use overlay::testing::host::External;
 use overlay::testing::vxlan::{self as carrier, FdStore, HostOptions, UserspaceVxlan, Vxlan};
 use overlay_api::config::DatapathOptions;
@@ -246,9 +246,9 @@ async fn share_a_port(has_vxlan: bool) {
         let public_ip = UNDERLAY[stacks.len()][1].parse().unwrap();
         let peers: BTreeMap<Subnet, Peer> = [(other, VxlanPeer { mac, public_ip }.into())].into();
         datapath.sync(&peers).await.unwrap();
-        let check = datapath
-            .source_check()
-            .map(|(vni, port)| SourceCheck::start(family, vni, port, [VxlanPeer { mac, public_ip }].into()));
+        let check = datapath.source_check().map(|(vni, port)| {
+            SourceCheck::start(&Nftables::start(), family, vni, port, [VxlanPeer { mac, public_ip }].into())
+        });
         let status = SourceCheckStatus { source: datapath.status_source(), checks: Vec::from_iter(check) };
         stacks.push((datapath, status, own.base(), other.base(), mac, peers));
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use etherparse::UdpHeader;
-use overlay::testing::filter::SourceCheck;
+use overlay::testing::filter::{Nftables, SourceCheck};
 use overlay_datapath::status::{Engine, Report};
 use overlay_types::{Family, Vni, VxlanPeer};
 use socket2::{Domain, Socket, Type};
@@ -31,7 +31,13 @@ fn datagram(vni: u8, sender: [u8; 6], padding: usize) -> Vec<u8> {
 
 fn start(vni: u64, mac: [u8; 6], address: &str) -> SourceCheck {
     let peer = VxlanPeer { mac: mac.try_into().unwrap(), public_ip: address.parse().unwrap() };
-    SourceCheck::start(Family::of(peer.public_ip), vni.try_into().unwrap(), 8472, [peer].into())
+    SourceCheck::start(
+        &Nftables::start(),
+        Family::of(peer.public_ip),
+        vni.try_into().unwrap(),
+        8472,
+        [peer].into(),
+    )
 }
 
 /// Returns whether the datagram that `send` sends over `lo` reaches the tunnel's port. A marker with an
@@ -106,7 +112,8 @@ fn the_check_survives_a_restart_and_a_saved_ruleset_and_lapses_without_overlayd(
     in_own_namespace(|| async {
         let passing =
             || [PEER, UNKNOWN_PEER].map(|mac| passes("127.0.0.3", "127.0.0.1", &datagram(1, mac, 40)));
-        let restart = || SourceCheck::start(Family::V4, Vni::DEFAULT, 8472, BTreeSet::new());
+        let restart =
+            || SourceCheck::start(&Nftables::start(), Family::V4, Vni::DEFAULT, 8472, BTreeSet::new());
         restart();
         assert_eq!(passing(), [false, false], "a new table must admit no sender");
         drop((start(1, PEER, "127.0.0.3"), start(1, PEER, "fd99::3"), restart()));
@@ -124,7 +131,7 @@ fn the_check_survives_a_restart_and_a_saved_ruleset_and_lapses_without_overlayd(
 #[test]
 fn five_thousand_peers_are_updated_incrementally() {
     in_own_namespace(|| async {
-        let check = SourceCheck::start(Family::V4, Vni::DEFAULT, 8472, BTreeSet::new());
+        let check = SourceCheck::start(&Nftables::start(), Family::V4, Vni::DEFAULT, 8472, BTreeSet::new());
         let handle = || sh("nft -a -t list ruleset | grep ^table");
         let before = handle();
         for count in [5000, 4000, 0, 1] {

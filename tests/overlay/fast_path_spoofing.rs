@@ -161,8 +161,9 @@ fn check_unencapsulated_packets_are_blocked(backend: &str) -> Result<()> {
     );
 
     if backend == WIREGUARD {
-        let dropped = host.nft_packet_count("ip overlayd-tunnel-only")?;
-        ensure!(dropped > 0, "the packets did not reach the filter");
+        let incoming = host.run("nft", "list chain ip overlayd-tunnel-only prerouting")?;
+        let mut counters = incoming.ok()?.split("counter packets ").skip(1);
+        ensure!(counters.any(|count| !count.starts_with('0')), "no packet reached the filter: {incoming}");
         return Ok(());
     }
     host.run("iptables", &format!("-D {rule}"))?.ok()?;

@@ -6,8 +6,11 @@ use anyhow::{Context as _, Result, ensure};
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping, try_tcp_exchange};
 use weft_tests::flows::connection::Connection;
 use weft_tests::flows::{Path, Ports};
+use weft_tests::http::Request;
 use weft_tests::testbed::{A, B, HOST_GW, KERNEL, Testbed, VXLAN};
 use weft_tests::wait::{SOON, wait_for};
+
+const SUBNETS: &str = "/v2/keys/coreos.com/network/subnets";
 
 #[test]
 fn masqueraded_connections_survive_a_restart_of_the_uplink() -> Result<()> {
@@ -36,7 +39,7 @@ fn packets_for_unused_addresses_stay_on_the_host_with_host_gw() -> Result<()> {
 
 fn check_unused_addresses(backend: &str) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let testbed = Testbed::with_docker(&fabric, backend, &[KERNEL, KERNEL])?;
+    let mut testbed = Testbed::with_docker(&fabric, backend, &[KERNEL, KERNEL])?;
     let (host, container) = (&fabric.hosts[A].ns, &testbed.containers[A]);
     for (at, family) in [(A, "ip"), (A, "ip6"), (B, "ip"), (B, "ip6")] {
         wait_for("the rules", SOON, || {
@@ -52,6 +55,8 @@ fn check_unused_addresses(backend: &str) -> Result<()> {
     let unleased = Ipv4Addr::new(172, 17, 0, 9);
     fabric.outside.ip(&format!("address add {unleased} dev lo"))?;
     try_tcp_exchange(host, &fabric.outside, unleased).context("the host's own connection")?;
+    fabric.outside.ip(&format!("route add {} via {}", container.address, HOSTS[A]))?;
+    try_tcp_exchange(&container.ns, &fabric.outside, unleased).context("a container's connection")?;
     host.sh(&format!("iptables -t nat -A PREROUTING -p tcp --dport 80 -j DNAT --to {}", container.address))?;
     fabric.outside.ip(&format!("route add {} dev br0 src {unleased}", HOSTS[A]))?;
     let inbound = Path { from: &fabric.outside, to: &container.ns, address: container.address.into() };
@@ -64,14 +69,35 @@ fn check_unused_addresses(backend: &str) -> Result<()> {
         .nft("table bridge seen { chain c { type filter hook input priority 0; udp dport 9 counter; }; }")?;
     // The other host's subnet has no route without its bridge, as when each pod has a route of its own.
     fabric.hosts[B].ns.ip("link delete docker0")?;
-    let mut targets: Vec<IpAddr> = testbed.paths(A, B).map(|path| path.address).collect();
-    targets.extend([IpAddr::from(unleased), "fd00:17::9".parse()?, IpAddr::from(ROUTER)]);
-    for target in targets {
-        let local = if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-        container.ns.enter(|| UdpSocket::bind(local)?.send_to(b"payload", (target, 9)))??;
-    }
+    let targets: Vec<IpAddr> = testbed.paths(A, B).map(|path| path.address).collect();
+    let send = |targets: &[IpAddr]| {
+        for target in targets {
+            let local = if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+            container.ns.enter(|| UdpSocket::bind(local)?.send_to(b"payload", (*target, 9)))??;
+        }
+        anyhow::Ok(())
+    };
+    send(&targets)?;
+
+    // Then the other host is removed.
+    testbed.nodes[B].kill9()?;
+    let base = testbed.nodes[B].env.base;
+    let leases = testbed.overlay.store().send(&Request { target: SUBNETS, ..Request::default() })?.text();
+    let lease =
+        leases.split('"').find(|key| key.contains(&format!("/subnets/{base}-"))).context("no lease")?;
+    let target = format!("/v2/keys{}", lease.replace("\\u0026", "&").replace('&', "%26"));
+    let reply =
+        testbed.overlay.store().send(&Request { method: "DELETE", target: &target, ..Request::default() })?;
+    ensure!(reply.status == 200, "{}", reply.text());
+    wait_for("the removal of its route", SOON, || {
+        let route = host.ip(&format!("route get {}", testbed.containers[B].address))?;
+        ensure!(route.contains(&format!("via {ROUTER} ")), "{route}");
+        Ok(())
+    })?;
+    send(&targets)?;
 
     // Only the last datagram is meant for the router.
+    send(&[ROUTER.into()])?;
     wait_for("the router's echo", SOON, || ping(&container.ns, ROUTER, 56))?;
     let seen = fabric.outside.nft_packet_count("bridge seen")?;
     ensure!(seen == 1, "{seen} datagrams have reached the router");

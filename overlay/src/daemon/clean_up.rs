@@ -17,13 +17,11 @@ use super::leftovers;
 use crate::backend::fast_path::restore_conntrack;
 use crate::host::claim::claimed_vnis;
 use crate::host::kernel::netlink::Netlink;
-use crate::host::kernel::nftables::ruleset::own_tables;
-use crate::host::kernel::nftables::table::NetlinkTable;
+use crate::host::kernel::nftables::owner::Nftables;
 use crate::host::kernel::state::Change;
 use crate::host::kernel::topology::LinkInfo;
 use crate::host::kernel::traffic_control::Slot;
 use crate::host::system::file;
-use crate::isolation;
 use crate::netfilter::rules::docker_table;
 use crate::netfilter::{firewall, tunnel_filter};
 use crate::services::balancer;
@@ -63,6 +61,8 @@ async fn remove_all(subnet_file: &Path, devices: Devices) -> anyhow::Result<()> 
     let served = claimed_vnis();
     ensure!(!served.contains(&vni), "overlayd is running: stop it first, and then its fallback server");
 
+    let nftables = Nftables::start();
+
     // No packet may bypass conntrack once it has its own settings back.
     for link in &links {
         netlink.remove_filters(link, Slot::fast_path(vni)).await?;
@@ -73,9 +73,11 @@ async fn remove_all(subnet_file: &Path, devices: Devices) -> anyhow::Result<()> 
 
     for (family, lease) in Family::ALL.into_iter().zip(&leases) {
         match devices {
-            Devices::Remove => leftovers::remove(&netlink, family, &subnet_env, vni, false).await?,
+            Devices::Remove => {
+                leftovers::remove(&netlink, &nftables, family, &subnet_env, vni, false).await?;
+            }
             Devices::Keep => {
-                balancer::remove(family, vni).await;
+                balancer::remove(&nftables, family, vni).await;
                 if let Some(network) = lease.network {
                     leave_to_flanneld(&netlink.for_family(family), network, &tunnels).await?;
                 }
@@ -83,14 +85,15 @@ async fn remove_all(subnet_file: &Path, devices: Devices) -> anyhow::Result<()> 
         }
         // An encrypted network counts as VNI 1.
         if vni == Vni::DEFAULT {
-            tunnel_filter::remove(family, true).await?;
+            tunnel_filter::remove(&nftables, family, true).await?;
         }
     }
-    remove_tables(vni, devices)?;
+    remove_tables(&nftables, vni, devices)?;
 
     // All networks of a host share conntrack.
     if served.is_empty() {
-        restore_conntrack(subnet_file).map_err(|error| anyhow!("conntrack's settings: {error}"))?;
+        restore_conntrack(&nftables, subnet_file)
+            .map_err(|error| anyhow!("conntrack's settings: {error}"))?;
     }
     Ok(())
 }
@@ -117,19 +120,11 @@ async fn leave_to_flanneld(netlink: &Netlink, network: Subnet, tunnels: &[&LinkI
     Ok(firewall::leave_to_flanneld(network).await?)
 }
 
-/// Deletes the nftables tables of this network, whose names end with its VNI.
-fn remove_tables(vni: Vni, devices: Devices) -> anyhow::Result<()> {
-    isolation::remove(vni).map_err(|error| {
-        anyhow!("the tables of network isolation: {error}; stop overlayd-names.service, which may own them")
-    })?;
-
-    for table in own_tables()? {
-        // dockerd would drop the containers' packets, and flanneld has no rules against that.
-        let is_needed = devices == Devices::Keep && table.name == docker_table::name(vni);
-        if table.name.ends_with(&format!("-{vni}")) && !is_needed {
-            let removed = NetlinkTable::open_in_family(table.family, table.name.clone())?.remove();
-            removed.map_err(|error| anyhow!("the nftables table {}: {error}", table.name))?;
-        }
-    }
-    Ok(())
+fn remove_tables(nftables: &Nftables, vni: Vni, devices: Devices) -> anyhow::Result<()> {
+    // dockerd would drop the containers' packets, and flanneld has no rules against that.
+    let kept = (devices == Devices::Keep).then(|| docker_table::name(vni));
+    leftovers::remove_tables(nftables, vni, kept.as_deref()).map_err(|error| match error.kind() {
+        ErrorKind::PermissionDenied => anyhow!("{error}; stop overlayd-names.service, which may own it"),
+        _ => error.into(),
+    })
 }

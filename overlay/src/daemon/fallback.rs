@@ -20,10 +20,10 @@ use super::{DaemonError, ShutdownSignals};
 use crate::catalog::Catalog;
 use crate::dns::Role;
 use crate::host::claim::is_claimed;
-use crate::host::kernel::packet_queue::QueueState;
+use crate::host::kernel::nftables::owner::Nftables;
 use crate::host::saved_config::read_config;
 use crate::host::system::file;
-use crate::isolation::{Isolation, owner};
+use crate::isolation::Isolation;
 use crate::leases::load_snapshot;
 use crate::services::{Services, balancer};
 
@@ -40,8 +40,8 @@ pub fn run_fallback_dns(config: &Config) -> LocalBoxFuture<'_, Result<(), Daemon
         let local = LocalServices::start(config, Role::Fallback, Vec::new());
         let Some(catalog) = &local.catalog else { return Ok(()) };
         let rules = async {
-            maintain_rules_until_daemon_starts(config, catalog).await;
-            owner::release();
+            maintain_rules_until_daemon_starts(config, catalog, &local.kernel).await;
+            local.kernel.nftables.release_socket();
             pending::<()>().await;
         };
         tokio::select! {
@@ -56,7 +56,7 @@ pub fn run_fallback_dns(config: &Config) -> LocalBoxFuture<'_, Result<(), Daemon
 /// Maintains the load balancer and network isolation. The daemon's unit stops this process first, but an
 /// operator may also start the daemon by hand. The two must then not overwrite each other's rules, so this
 /// process then gives up its tables.
-async fn maintain_rules_until_daemon_starts(config: &Config, catalog: &Catalog) {
+async fn maintain_rules_until_daemon_starts(config: &Config, catalog: &Catalog, kernel: &balancer::Kernel) {
     let Some(network) = read_config(&config.persistent_file("config.json")) else { return };
     let vni = network.backend.vni();
 
@@ -66,7 +66,7 @@ async fn maintain_rules_until_daemon_starts(config: &Config, catalog: &Catalog) 
 
     // Isolation comes first, because without a handover its tables have no owner, and a flush removes them.
     let mut tasks = JoinSet::new();
-    start_isolation(config, catalog, &network, &mut tasks).await;
+    start_isolation(config, &kernel.nftables, catalog, &network, &mut tasks).await;
 
     // During a restart of the daemon, this process ends before it has rewritten the load balancer.
     sleep(POLL_INTERVAL).await;
@@ -74,9 +74,9 @@ async fn maintain_rules_until_daemon_starts(config: &Config, catalog: &Catalog) 
     // The rules in dockerd's chains do not depend on the replicas.
     let settings = balancer::Settings { docker_rules: false, ..config.into() };
     // A flush may have removed the load balancer. A host that is leaving its cluster has no snapshot either.
-    let needs_balancer = balancer::exists(vni) || load_snapshot(config).is_some();
+    let needs_balancer = balancer::exists(&kernel.nftables, vni) || load_snapshot(config).is_some();
     let _services = if needs_balancer && !is_claimed(vni) {
-        Some(Services::start(settings, Some(catalog), Some(network), QueueState::default(), &mut tasks))
+        Some(Services::start(settings, Some(catalog), Some(network), kernel.clone(), &mut tasks))
     } else {
         None
     };
@@ -89,13 +89,14 @@ async fn maintain_rules_until_daemon_starts(config: &Config, catalog: &Catalog) 
 /// Starts network isolation, unless there is no snapshot because the host is leaving its cluster.
 async fn start_isolation(
     config: &Config,
+    nftables: &Nftables,
     catalog: &Catalog,
     network: &NetworkConfig,
     tasks: &mut JoinSet<()>,
 ) {
-    let Some(snapshot) = load_snapshot(config) else { return owner::release() };
+    let Some(snapshot) = load_snapshot(config) else { return nftables.release_socket() };
 
-    let isolation = Isolation::start(config, Some(catalog), None, tasks);
+    let isolation = Isolation::start(config, nftables, Some(catalog), None, tasks);
 
     let leases: Vec<Lease> =
         snapshot.peers().flat_map(|lease| [lease.ipv6_lease(), Some(lease)]).flatten().collect();

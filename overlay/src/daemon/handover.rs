@@ -37,8 +37,8 @@ use tracing::{debug, warn};
 use crate::catalog::Catalog;
 use crate::dns::{DnsService, DnsSockets, EXIT_CHECK_INTERVAL, Role};
 use crate::host::handover::{SOCKETS_CHANGED, TIMEOUT, socket_name};
+use crate::host::kernel::nftables::owner::Nftables;
 use crate::host::saved_config::read_config;
-use crate::isolation::owner;
 use crate::leases::load_snapshot;
 
 /// The number of seconds for which the process waits. Only a unit with `KillMode=process` should set it.
@@ -67,13 +67,13 @@ fn is_netlink(file: &OwnedFd) -> bool {
 }
 
 /// Takes over the isolation tables from the handover process, if one runs, and returns its DNS sockets.
-pub(super) fn take_over(config: &Config) -> Vec<OwnedFd> {
+pub(super) fn take_over(config: &Config, nftables: &Nftables) -> Vec<OwnedFd> {
     let fetched = saved_vni(config).and_then(|vni| fetch(&socket_name(vni), TIMEOUT).ok());
     let (mut owners, sockets): (Vec<_>, _) = fetched.into_iter().flatten().partition(is_netlink);
 
     if lifetime().is_some()
         && config.dns.is_some()
-        && let Err(error) = owner::keep(owners.pop())
+        && let Err(error) = nftables.keep_socket(owners.pop())
     {
         debug!("the isolation tables cannot be handed over: {error}");
     }
@@ -88,10 +88,10 @@ pub(super) struct Standby {
 
 impl Standby {
     /// Returns `None` if the handover is disabled.
-    pub(super) fn start(dns: &DnsService) -> Option<Self> {
+    pub(super) fn start(dns: &DnsService, nftables: Nftables) -> Option<Self> {
         lifetime()?;
         let (stop, stopping) = oneshot::channel();
-        Some(Self { stop, task: tokio::spawn(keep_ready(dns.sockets(), stopping)) })
+        Some(Self { stop, task: tokio::spawn(keep_ready(dns.sockets(), nftables, stopping)) })
     }
 
     /// Wakes the process, and returns whether it now answers the DNS queries.
@@ -101,10 +101,10 @@ impl Standby {
     }
 }
 
-async fn keep_ready(sockets: DnsSockets, mut stopping: oneshot::Receiver<()>) -> bool {
+async fn keep_ready(sockets: DnsSockets, nftables: Nftables, mut stopping: oneshot::Receiver<()>) -> bool {
     let mut has_warned = false;
     loop {
-        match supply_process(&sockets, &mut stopping).await {
+        match supply_process(&sockets, &nftables, &mut stopping).await {
             // The process exits without a response if no overlayd will take the sockets.
             Ok(mut process) => return process.shutdown().await.is_ok() && process.read_u8().await.is_ok(),
             Err(error) if !has_warned => {
@@ -126,6 +126,7 @@ async fn keep_ready(sockets: DnsSockets, mut stopping: oneshot::Receiver<()>) ->
 /// Starts a handover process, and sends it the sockets after each change. Returns its connection at the stop.
 async fn supply_process(
     sockets: &DnsSockets,
+    nftables: &Nftables,
     stopping: &mut oneshot::Receiver<()>,
 ) -> io::Result<tokio::net::UnixStream> {
     let (ours, theirs) = UnixStream::pair()?;
@@ -143,7 +144,7 @@ async fn supply_process(
 
     loop {
         let mut files = sockets.copies();
-        files.extend(owner::socket().and_then(|socket| socket.as_fd().try_clone_to_owned().ok()));
+        files.extend(nftables.kept_socket());
         if let Err(error) = send_files(&ours, &files) {
             // The end of the connection would wake the process.
             child.kill().await?;

@@ -2,6 +2,7 @@
 //! when it exits, so that containers stay connected.
 
 use std::collections::BTreeSet;
+use std::io;
 
 use futures_util::future::LocalBoxFuture;
 use overlay_api::wire::env::Previous;
@@ -9,10 +10,11 @@ use overlay_types::{DeviceName, Family, Vni};
 use tracing::warn;
 
 use crate::backend::{DeviceError, remove_devices};
+use crate::host::handover;
 use crate::host::kernel::netlink::Netlink;
-use crate::netfilter::{
-    Firewall, FirewallConfig, RuleScope, direct_routes, source_check, unpublished, unused_addresses,
-};
+use crate::host::kernel::nftables::family_number;
+use crate::host::kernel::nftables::owner::Nftables;
+use crate::netfilter::{Firewall, FirewallConfig, RuleScope};
 use crate::services::balancer;
 
 /// Removes the devices, routes and firewall rules of one address family. `previous_env` is the text of the
@@ -22,17 +24,19 @@ use crate::services::balancer;
 /// Fails if a netlink request fails.
 pub(super) fn remove<'a>(
     netlink: &'a Netlink,
+    nftables: &'a Nftables,
     family: Family,
     previous_env: &'a str,
     vni: Vni,
     prefer_nft: bool,
 ) -> LocalBoxFuture<'a, Result<(), DeviceError>> {
     Box::pin(async move {
-        remove_source_check(family, vni);
-        remove_direct_routing_rules(family, vni);
-        open_unpublished_ports(family, vni);
-        remove_unused_address_rules(family, vni);
-        balancer::remove(family, vni).await;
+        balancer::remove(nftables, family, vni).await;
+        let is_leftover = |number, name: &str| number == family_number(family) && is_table_of(vni, name);
+        if let Err(error) = nftables.remove_leftovers(is_leftover) {
+            warn!("cannot remove the rules for {family}: {error}");
+        }
+
         let Previous { network, subnet } = Previous::parse_family(family, previous_env);
         let Some((network, subnet)) = network.zip(subnet) else { return Ok(()) };
         let netlink = netlink.for_family(family);
@@ -53,36 +57,24 @@ pub(super) fn remove<'a>(
             dns: false,
             is_divided: false,
         };
-        if let Some(firewall) = Firewall::find(no_rules, Some(network), prefer_nft) {
+        if let Some(firewall) = Firewall::find(nftables, no_rules, Some(network), prefer_nft) {
             firewall.remove().await;
         }
         Ok(())
     })
 }
 
-pub(super) fn remove_source_check(family: Family, vni: Vni) {
-    if let Err(error) = source_check::remove(family, vni) {
-        warn!(
-            "cannot remove the source check for {family}, which drops new hosts' packets until it expires: \
-             {error}"
-        );
-    }
+/// Removes the nftables tables of a network in all families, except for those with the name `kept`.
+///
+/// # Errors
+/// Fails if the kernel refuses to delete a table.
+pub(super) fn remove_tables(nftables: &Nftables, vni: Vni, kept: Option<&str>) -> io::Result<()> {
+    // Usually no handover process runs. If one keeps the isolation tables, their removal reports the error.
+    handover::dismiss(vni).ok();
+    nftables.remove_leftovers(|_, name| is_table_of(vni, name) && kept != Some(name))
 }
 
-pub(super) fn remove_direct_routing_rules(family: Family, vni: Vni) {
-    if let Err(error) = direct_routes::remove(family, vni) {
-        warn!("cannot remove the rules of direct routing for {family}: {error}");
-    }
-}
-
-pub(super) fn open_unpublished_ports(family: Family, vni: Vni) {
-    if let Err(error) = unpublished::remove(family, vni) {
-        warn!("cannot remove the rules of PublishedPortsOnly for {family}: {error}");
-    }
-}
-
-pub(super) fn remove_unused_address_rules(family: Family, vni: Vni) {
-    if let Err(error) = unused_addresses::remove(family, vni) {
-        warn!("cannot remove the rules for unused {family} addresses: {error}");
-    }
+/// A table's name ends with its VNI. Those that trace IPv6 add a suffix.
+fn is_table_of(vni: Vni, name: &str) -> bool {
+    name.trim_end_matches("-ipv6").ends_with(&format!("-{vni}"))
 }

@@ -8,10 +8,13 @@ use super::handover::{Standby, take_over};
 use crate::catalog::Catalog;
 use crate::discovery::DiscoveryService;
 use crate::dns::{DnsService, Role};
-use crate::host::kernel::sysctl_record;
+use crate::host::kernel::nftables::owner::Nftables;
+use crate::host::kernel::sysctl_record::SysctlRecorder;
+use crate::services::balancer::Kernel;
 
-/// Each service is `None` if the flags do not enable it.
+/// Each optional service is `None` if the flags do not enable it.
 pub(super) struct LocalServices {
+    pub(super) kernel: Kernel,
     pub(super) catalog: Option<Catalog>,
     dns: Option<DnsService>,
     standby: Option<Standby>,
@@ -21,12 +24,13 @@ pub(super) struct LocalServices {
 impl LocalServices {
     /// Starts the services. `files` are the descriptors that systemd has passed.
     pub(super) fn start(config: &Config, role: Role, mut files: Vec<(OwnedFd, String)>) -> Self {
-        sysctl_record::keep_beside(&config.subnet_file);
+        let nftables = Nftables::start();
         let catalog = Catalog::start(config);
-        let dns = DnsService::start(config, catalog.as_ref(), role, &mut files, take_over(config));
-        let standby = dns.as_ref().and_then(Standby::start);
+        let dns = DnsService::start(config, catalog.as_ref(), role, &mut files, take_over(config, &nftables));
+        let standby = dns.as_ref().and_then(|dns| Standby::start(dns, nftables.clone()));
         let discovery = DiscoveryService::start(config, catalog.as_ref());
-        Self { catalog, dns, standby, discovery }
+        let kernel = Kernel { nftables, sysctls: SysctlRecorder::beside(&config.subnet_file) };
+        Self { kernel, catalog, dns, standby, discovery }
     }
 
     /// Stops the services. DNS keeps answering until the caller's `cleanup` has finished.

@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::host::kernel::netlink::Netlink;
+use crate::host::kernel::nftables::owner::Nftables;
 use crate::host::saved_config::read_config;
 use crate::host::underlay::endpoint::{EndpointFlags, check, choose};
 use crate::host::underlay::iface::InterfaceError;
@@ -29,7 +30,12 @@ const ADVICE: &str = "Restore the address, or run `cli cluster up root@NEW` with
 
 /// Serves the subnet from before the reboot until the host has the address that its flags specify. Returns
 /// immediately if the host has that address or has joined since it booted, or if it has no valid saved lease.
-pub(super) async fn serve_saved_subnet(config: &Config, netlink: &Netlink, isolation: &Isolation) {
+pub(super) async fn serve_saved_subnet(
+    config: &Config,
+    netlink: &Netlink,
+    nftables: &Nftables,
+    isolation: &Isolation,
+) {
     let Some(saved) = saved_subnet::last(config).filter(|_| config.kube.is_none()) else { return };
     let family = Family::of(saved.public_ip);
     let flags = EndpointFlags::new(config, family);
@@ -56,7 +62,7 @@ pub(super) async fn serve_saved_subnet(config: &Config, netlink: &Netlink, isola
     }
     saved_subnet::restore(config, &saved, netlink, "this host's address is missing").await;
     let mut tasks = JoinSet::new();
-    after_reboot::maintain_rules(config, &saved, None, netlink, &mut tasks).await;
+    after_reboot::maintain_rules(config, &saved, None, netlink, nftables, &mut tasks).await;
     cni::restore(config);
     let mut problem = Problems::new(Code::HostAddress);
     while let Some(error) = mismatch(&flags, netlink).await {

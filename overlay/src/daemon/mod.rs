@@ -66,7 +66,6 @@ pub use self::fallback::run_fallback_dns;
 use self::local::LocalServices;
 use self::start::start;
 use crate::backend::vxlan::fd_store::FdStore;
-use crate::catalog::Catalog;
 use crate::diagnosis::{crash_loop, last_report};
 use crate::dns::Role;
 use crate::host::system::retry::retry_while_taken;
@@ -104,7 +103,7 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
         crash_loop::record_start(&config);
         let mut tasks = JoinSet::new();
         let outcome = tokio::select! {
-            outcome = run_with_restarts(&config, &fd_stores, local.catalog.as_ref(), &mut tasks) => outcome,
+            outcome = run_with_restarts(&config, &fd_stores, &local, &mut tasks) => outcome,
             name = stop.wait() => {
                 info!(signal = name, "shutdownHandler sent cancel signal...");
                 crash_loop::record_clean_stop(&config);
@@ -158,7 +157,7 @@ impl ShutdownSignals {
 async fn run_with_restarts(
     config: &Config,
     fd_stores: &[FdStore; 2],
-    catalog: Option<&Catalog>,
+    local: &LocalServices,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), DaemonError> {
     let mut has_moved = false;
@@ -169,7 +168,7 @@ async fn run_with_restarts(
     loop {
         problem::clear_persistent();
         let outcome =
-            Box::pin(start(config, fd_stores, catalog, has_moved, rejected_key, &mut mac, tasks)).await;
+            Box::pin(start(config, fd_stores, local, has_moved, rejected_key, &mut mac, tasks)).await;
         // Wait until the tasks have closed their sockets, because the next start needs the ports.
         tasks.shutdown().await;
         match outcome {

@@ -94,6 +94,7 @@ impl Startup<'_> {
         let (cloud_route_tx, cloud_route) = watch::channel(CloudRoute::Ready);
         let setup = StackSetup {
             config,
+            kernel: self.kernel,
             network,
             previous_env,
             cloud_route: &cloud_route_tx,
@@ -108,7 +109,9 @@ impl Startup<'_> {
         for other in
             Family::ALL.into_iter().filter(|other| network.networks().all(|subnet| subnet.family() != *other))
         {
-            leftovers::remove(netlink, other, previous_env, network.backend.vni(), network.nftables).await?;
+            let vni = network.backend.vni();
+            leftovers::remove(netlink, &self.kernel.nftables, other, previous_env, vni, network.nftables)
+                .await?;
         }
         setup.warn_of_new_subnet(netlink, name.subnet, self.previous().subnet).await;
         let primary_mtu = stack.datapath.mtu();

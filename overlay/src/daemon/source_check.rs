@@ -14,10 +14,12 @@ use tokio::task::JoinSet;
 use super::DaemonError;
 use crate::backend::DataPath;
 use crate::host::kernel::netlink::Netlink;
+use crate::host::kernel::nftables::owner::Nftables;
 use crate::netfilter::SourceCheck;
 
 /// Installs the source check if the data path requires it. Call this before a new device comes up.
 pub(super) async fn start(
+    nftables: &Nftables,
     datapath: &dyn DataPath,
     family: Family,
     interval: Duration,
@@ -28,7 +30,7 @@ pub(super) async fn start(
     // the FDB.
     let fdb = Netlink::open()?.for_family(family).observe(datapath.device()).await?.fdb;
     let known = fdb.into_iter().map(|(mac, public_ip)| VxlanPeer { mac, public_ip }).collect();
-    let check = SourceCheck::start(family, vni, port, known);
+    let check = SourceCheck::start(nftables, family, vni, port, known);
     tasks.spawn(check.clone().maintain(interval).boxed());
     Ok(Some(check))
 }

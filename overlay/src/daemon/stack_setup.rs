@@ -10,7 +10,6 @@ use overlay_api::config::network::{BackendConfig, NetworkConfig};
 use overlay_api::leases::peers::ThisHost;
 use overlay_api::runtimes::Runtime;
 use overlay_api::wire::env::Previous;
-use overlay_api::wire::mesh::ProbeTarget;
 use overlay_api::wire::problem::Code;
 use overlay_datapath::status::Source;
 use overlay_types::{DeviceName, Routing, Subnet};
@@ -19,9 +18,9 @@ use tokio::task::JoinSet;
 use tracing::info;
 
 use super::stack::Stack;
-use super::{DaemonError, fast_path_choice, leftovers, source_check};
+use super::{DaemonError, fast_path_choice, source_check};
 use crate::backend::DataPath;
-use crate::backend::fast_path::{self, FamilyConfig, FastPathSupport};
+use crate::backend::fast_path::{self, FamilyConfig, FastPathSupport, TimeoutPolicy};
 use crate::cloud::{self, CloudHost};
 use crate::diagnosis::probe::ProbeContext;
 use crate::host::CloudRoute;
@@ -29,14 +28,14 @@ use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::sysctl;
 use crate::host::watch::HostWatch;
-use crate::netfilter::{
-    Firewall, FirewallConfig, RuleScope, ScopeChoice, direct_routes, unpublished, unused_addresses,
-};
+use crate::netfilter::{self, Firewall, FirewallConfig, RuleScope, ScopeChoice, peer_tables};
 use crate::problem::log_only;
+use crate::services::balancer::Kernel;
 
 /// The inputs that both families share.
 pub(super) struct StackSetup<'a> {
     pub(super) config: &'a Config,
+    pub(super) kernel: &'a Kernel,
     pub(super) network: &'a NetworkConfig,
     /// The `subnet.env` of the previous run.
     pub(super) previous_env: &'a str,
@@ -56,12 +55,13 @@ impl StackSetup<'_> {
         host_watch: HostWatch,
         tasks: &mut JoinSet<()>,
     ) -> Result<(Stack, ProbeContext), DaemonError> {
-        let Self { config, network, previous_env, cloud_route, is_current, unmasqueraded } = *self;
+        let Self { config, kernel, network, previous_env, cloud_route, is_current, unmasqueraded } = *self;
         let own = this_host.name.subnet;
         let family = this_host.network.family();
-        let check = source_check::start(&*datapath, family, config.iptables_resync, tasks).await?;
+        let nftables = &kernel.nftables;
+        let check = source_check::start(nftables, &*datapath, family, config.iptables_resync, tasks).await?;
         if check.is_none() {
-            leftovers::remove_source_check(family, network.backend.vni());
+            netfilter::source_check::remove(nftables, family, network.backend.vni());
         }
         datapath.configure(own).await?;
         datapath.reserve(this_host.network);
@@ -84,11 +84,17 @@ impl StackSetup<'_> {
         };
         let (targets, targets_rx) = watch::channel(None);
         let (rule_set, rule_set_rx) = watch::channel(ScopeChoice::for_host(host_watch.networks(), own));
-        self.direct_routing_rules(&wanted, &host_watch, targets_rx.clone(), rule_set_rx.clone(), tasks)?;
-        self.unused_address_rules(&wanted, targets_rx.clone(), rule_set_rx.clone(), tasks)?;
-        self.unpublished_port_rules(&wanted, &host_watch, targets_rx.clone(), rule_set_rx.clone(), tasks);
+        let inputs = peer_tables::Inputs {
+            netlink: Netlink::open()?.for_family(family),
+            firewall: wanted,
+            uplink: host_watch.endpoint().external.clone(),
+            checks_sources: config.datapath.source_check,
+            scope: rule_set_rx.clone(),
+            targets: targets_rx.clone(),
+        };
+        tasks.spawn(peer_tables::start(nftables, network, inputs, config.iptables_resync).boxed());
         let previous_network = Previous::parse_family(family, previous_env).network;
-        if let Some(firewall) = Firewall::find(wanted, previous_network, network.nftables) {
+        if let Some(firewall) = Firewall::find(nftables, wanted, previous_network, network.nftables) {
             let (unmasqueraded, hosts) = (unmasqueraded.clone(), targets_rx.clone());
             tasks.spawn(firewall.maintain(config.iptables_resync, rule_set_rx, unmasqueraded, hosts).boxed());
         }
@@ -130,6 +136,7 @@ impl StackSetup<'_> {
         }
         let context = ProbeContext {
             firewall: wanted,
+            nftables: nftables.clone(),
             uplink: external.name.clone(),
             address: external.address,
             is_one_flow: network.backend.has_symmetric_ports(),
@@ -159,76 +166,6 @@ impl StackSetup<'_> {
         );
     }
 
-    /// Starts the task that maintains the rules of `StrictDirectRouting`, or removes those of a previous run.
-    fn direct_routing_rules(
-        &self,
-        firewall: &FirewallConfig,
-        host_watch: &HostWatch,
-        targets: watch::Receiver<Option<Vec<ProbeTarget>>>,
-        scope: watch::Receiver<ScopeChoice>,
-        tasks: &mut JoinSet<()>,
-    ) -> Result<(), DaemonError> {
-        let FirewallConfig { network, subnet: own, vni, .. } = *firewall;
-        if !self.network.backend.has_strict_direct_routing() {
-            leftovers::remove_direct_routing_rules(own.family(), vni);
-            return Ok(());
-        }
-
-        let settings = direct_routes::Settings {
-            netlink: Netlink::open()?.for_family(own.family()),
-            vni,
-            network,
-            own,
-            uplink: host_watch.endpoint().external.clone(),
-            scope,
-            checks_sources: self.config.datapath.source_check,
-            targets,
-        };
-        tasks.spawn(direct_routes::maintain(settings, self.config.iptables_resync).boxed());
-        Ok(())
-    }
-
-    /// Starts the task that maintains the rules of `PublishedPortsOnly`, or removes those of a previous run.
-    fn unpublished_port_rules(
-        &self,
-        firewall: &FirewallConfig,
-        host_watch: &HostWatch,
-        targets: watch::Receiver<Option<Vec<ProbeTarget>>>,
-        scope: watch::Receiver<ScopeChoice>,
-        tasks: &mut JoinSet<()>,
-    ) {
-        if !self.network.published_ports_only {
-            leftovers::open_unpublished_ports(firewall.subnet.family(), firewall.vni);
-            return;
-        }
-
-        let uplink = host_watch.endpoint().external.name.clone();
-        let settings = unpublished::Settings { firewall: *firewall, uplink, scope, targets };
-        tasks.spawn(unpublished::maintain(settings, self.config.iptables_resync).boxed());
-    }
-
-    /// Starts the task that drops the packets for unused addresses, or removes the rules of a previous run.
-    fn unused_address_rules(
-        &self,
-        firewall: &FirewallConfig,
-        targets: watch::Receiver<Option<Vec<ProbeTarget>>>,
-        scope: watch::Receiver<ScopeChoice>,
-        tasks: &mut JoinSet<()>,
-    ) -> Result<(), DaemonError> {
-        let family = firewall.subnet.family();
-        let routing = self.network.backend.routing();
-        // The operator's routes may lead anywhere, and an encrypted network has a stricter filter.
-        if routing == Routing::Operator || self.network.backend.is_encrypted() {
-            leftovers::remove_unused_address_rules(family, firewall.vni);
-            return Ok(());
-        }
-
-        let netlink = Netlink::open()?.for_family(family);
-        let settings = unused_addresses::Settings { netlink, firewall: *firewall, routing, scope, targets };
-        tasks.spawn(unused_addresses::maintain(settings, self.config.iptables_resync).boxed());
-        Ok(())
-    }
-
     /// Starts the eBPF fast path if it is enabled; otherwise cleans up after that of a previous run. Returns
     /// `source` extended with the fast path's status.
     pub(super) fn fast_path(
@@ -251,6 +188,7 @@ impl StackSetup<'_> {
             support: stacks
                 .first()
                 .map_or(FastPathSupport::Device, |stack| stack.datapath.fast_path_support()),
+            timeouts: TimeoutPolicy::new(self.kernel.nftables.clone(), self.kernel.sysctls.clone()),
         };
 
         let choice = fast_path_choice::choose(self.config, self.network);

@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 use tracing::warn;
 
 use super::key_clock::{self, Timestamps};
+use super::local::LocalServices;
 use super::store_wait::{Connecting, StoreWait};
 use super::{DaemonError, leftovers, missing_address};
 use crate::backend::vxlan::fd_store::FdStore;
@@ -29,17 +30,18 @@ use crate::diagnosis::probe::handshakes::HandshakeStatus;
 use crate::diagnosis::{Exchange, Health, Mailbox, Reporter, StoreKeys};
 use crate::host::claim::VniClaim;
 use crate::host::kernel::netlink::Netlink;
+use crate::host::kernel::nftables::owner::Nftables;
 use crate::host::saved_config::read_config;
 use crate::host::system::file::read;
 use crate::host::underlay::endpoint::Endpoint;
 use crate::host::underlay::iface::External;
 use crate::host::watch::HostWatch;
 use crate::host::{HostError, saved_subnet};
-use crate::isolation::{self, Isolation};
+use crate::isolation::Isolation;
 use crate::leases::source::{self, Connected, Leases, OnNode, ProtectionMonitor, SourceError};
 use crate::netfilter::{TunnelFilter, source_check};
 use crate::problem::Problems;
-use crate::services::Services;
+use crate::services::{Services, balancer};
 
 /// The data path options of one family, and the previous run's data path if it was resumed.
 pub(super) type Resumed = (HostOptions, Option<UserspaceVxlan>);
@@ -73,18 +75,18 @@ struct PreviousRun {
 }
 
 impl PreviousRun {
-    fn load(config: &Config, network: Option<&NetworkConfig>) -> Self {
+    fn load(config: &Config, nftables: &Nftables, network: Option<&NetworkConfig>) -> Self {
         let vni = network.map(|network| network.backend.vni());
         let mut previous =
             Self { vni, protection: Some(ProtectionMonitor::load(config, network)), renewal: JoinSet::new() };
-        previous.keep_source_check();
+        previous.keep_source_check(nftables);
         previous
     }
 
-    fn keep_source_check(&mut self) {
+    fn keep_source_check(&mut self, nftables: &Nftables) {
         self.renewal = JoinSet::new();
         if let Some(vni) = self.vni {
-            self.renewal.spawn(source_check::renew_previous(vni));
+            self.renewal.spawn(source_check::renew_previous(nftables.clone(), vni));
         }
     }
 }
@@ -93,6 +95,7 @@ impl PreviousRun {
 pub(super) struct Startup<'a> {
     pub(super) config: &'a Config,
     pub(super) netlink: Netlink,
+    pub(super) kernel: &'a balancer::Kernel,
     pub(super) filter: TunnelFilter,
     pub(super) isolation: Isolation,
     services: &'a Services,
@@ -124,16 +127,17 @@ pub(super) struct Startup<'a> {
 pub(super) async fn start(
     config: &Config,
     fd_stores: &[FdStore; 2],
-    catalog: Option<&Catalog>,
+    local: &LocalServices,
     has_moved: bool,
     rejected_key: Option<WireGuardKey>,
     mac: &mut [u8; 6],
     tasks: &mut JoinSet<()>,
 ) -> Result<(), DaemonError> {
     let netlink = Netlink::open()?;
-    let filter = TunnelFilter::resume(config).await?;
+    let (catalog, nftables) = (local.catalog.as_ref(), &local.kernel.nftables);
+    let filter = TunnelFilter::resume(config, nftables.clone()).await?;
     let saved_config = read_config(&config.persistent_file("config.json"));
-    let mut previous = PreviousRun::load(config, saved_config.as_ref());
+    let mut previous = PreviousRun::load(config, nftables, saved_config.as_ref());
 
     let source = source::open(config)?;
     tasks.spawn(filter.clone().maintain(config.iptables_resync, source.endpoints()).boxed());
@@ -142,10 +146,9 @@ pub(super) async fn start(
         Some(options) => Some(source::kube::api_client(options).map_err(SourceError::Policies)?),
         None => source.kubernetes(),
     };
-    let isolation = Isolation::start(config, catalog, api, tasks);
-    let services =
-        Services::start(config.into(), catalog, saved_config.clone(), isolation.queue_state(), tasks);
-    Box::pin(missing_address::serve_saved_subnet(config, &netlink, &isolation)).await;
+    let isolation = Isolation::start(config, nftables, catalog, api, tasks);
+    let services = Services::start(config.into(), catalog, saved_config.clone(), local.kernel.clone(), tasks);
+    Box::pin(missing_address::serve_saved_subnet(config, &netlink, nftables, &isolation)).await;
     let mut underlay = Underlay::open(config, &netlink, fd_stores, tasks).await?;
     let public_ip = underlay.endpoint.public_ip;
 
@@ -177,6 +180,7 @@ pub(super) async fn start(
     let startup = |(leases, network): Connected| Startup {
         config,
         netlink: netlink.clone(),
+        kernel: &local.kernel,
         filter: filter.clone(),
         isolation: isolation.clone(),
         services: &services,
@@ -198,7 +202,13 @@ pub(super) async fn start(
     };
 
     let mut connecting = source.connect(config, node_observer(&mailbox, &isolation));
-    let wait = StoreWait { config, netlink: &netlink, endpoints: source.endpoints(), saved: saved.as_ref() };
+    let wait = StoreWait {
+        config,
+        netlink: &netlink,
+        nftables,
+        endpoints: source.endpoints(),
+        saved: saved.as_ref(),
+    };
     let mut connected = wait.first_network(&underlay.host_watch, &mut connecting).await?;
     if !connected.0.is_current() {
         connected =
@@ -228,7 +238,7 @@ impl Startup<'_> {
         self.reporter_tx.send_replace(None);
         self.status_tx.send_replace(None);
         self.isolation.set_datapath(None).await;
-        previous.keep_source_check();
+        previous.keep_source_check(&self.kernel.nftables);
 
         match outcome {
             Ok(connected) => connected,
@@ -297,11 +307,10 @@ impl Startup<'_> {
         let Ok(_claim) = VniClaim::try_take(vni, self.leases.name()) else { return };
 
         for family in Family::ALL {
-            leftovers::remove_source_check(family, vni);
-            crate::services::balancer::remove(family, vni).await;
+            balancer::remove(&self.kernel.nftables, family, vni).await;
         }
-        if let Err(error) = isolation::remove(vni) {
-            warn!("cannot remove the network isolation rules for VNI {vni}: {error}");
+        if let Err(error) = leftovers::remove_tables(&self.kernel.nftables, vni, None) {
+            warn!("cannot remove the rules for VNI {vni}: {error}");
         }
     }
 

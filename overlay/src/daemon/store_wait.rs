@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::host::kernel::netlink::Netlink;
+use crate::host::kernel::nftables::owner::Nftables;
 use crate::host::watch::HostWatch;
 use crate::host::{cni, saved_subnet};
 use crate::leases::load_snapshot;
@@ -32,6 +33,7 @@ pub(super) type Connecting<'a> = BoxFuture<'a, Result<Connected, SourceError>>;
 pub(super) struct StoreWait<'a> {
     pub(super) config: &'a Config,
     pub(super) netlink: &'a Netlink,
+    pub(super) nftables: &'a Nftables,
     pub(super) endpoints: Vec<String>,
     /// The valid lease from before a reboot, unless this host has joined since.
     pub(super) saved: Option<&'a SavedSubnet>,
@@ -91,7 +93,15 @@ impl StoreWait<'_> {
     ) -> Result<Connected, SourceError> {
         let mut tasks = JoinSet::new();
         if let Some(saved) = self.saved {
-            after_reboot::maintain_rules(self.config, saved, Some(uplink), self.netlink, &mut tasks).await;
+            after_reboot::maintain_rules(
+                self.config,
+                saved,
+                Some(uplink),
+                self.netlink,
+                self.nftables,
+                &mut tasks,
+            )
+            .await;
         }
         connecting.await
     }

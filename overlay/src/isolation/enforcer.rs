@@ -30,6 +30,7 @@ use super::{port_table, tables};
 use crate::host::kernel::bridge_endpoints::{BridgeEndpoints, has_bridge_filter, load_bridge_filter};
 use crate::host::kernel::conntrack;
 use crate::host::kernel::nftables::ISOLATION;
+use crate::host::kernel::nftables::owner::Nftables;
 use crate::netfilter::reconciler::{Outcome, OutcomeReporter};
 use crate::problem::Problems;
 
@@ -57,6 +58,7 @@ pub(super) struct Scope {
 pub(super) struct Enforcer {
     pub(super) source: Source,
     scope: Option<Scope>,
+    nftables: Nftables,
     tables: Option<Tables>,
     ownership: Ownership,
     pub(super) queue: Option<Queue>,
@@ -88,6 +90,7 @@ pub(super) struct Enforcer {
 
 impl Enforcer {
     pub(super) fn new(
+        nftables: Nftables,
         source: Source,
         stale_flows: StaleFlows,
         ownership: Ownership,
@@ -96,6 +99,7 @@ impl Enforcer {
         Self {
             source,
             scope: None,
+            nftables,
             tables: None,
             ownership,
             queue,
@@ -208,11 +212,7 @@ impl Enforcer {
             (_, Some(cluster)) if cluster.has_policies() != Some(false) => (true, cluster.is_complete()),
             _ => (false, true),
         };
-        let mut tables = match self.tables.take().map_or_else(|| Tables::open(scope.vni), Ok) {
-            // A kernel without nftables has no tables either.
-            Err(_) if !is_wanted => return Ok(Outcome::Unchanged),
-            tables => tables?,
-        };
+        let tables = self.tables.take().unwrap_or_else(|| Tables::new(&self.nftables, scope.vni));
         let keeps_rules = !is_complete && !self.is_provisional && tables.connections.may_exist();
         if keeps_rules || is_wanted {
             tables.set_owned(self.ownership.is_wanted());
@@ -222,10 +222,10 @@ impl Enforcer {
                 Some("overlayd keeps its previous rules until it has loaded all of their inputs".to_owned());
             Ok(Outcome::Unchanged)
         } else if is_wanted {
-            self.write(scope, &mut tables, is_complete, cluster.filter(|_| is_complete))
+            self.write(scope, &tables, is_complete, cluster.filter(|_| is_complete))
         } else {
             self.clear();
-            tables.remove().map(|()| Outcome::Unchanged)
+            tables.remove()
         };
         self.tables = Some(tables);
         outcome
@@ -246,13 +246,12 @@ impl Enforcer {
     fn write(
         &mut self,
         scope: &Scope,
-        tables: &mut Tables,
+        tables: &Tables,
         is_complete: bool,
         cluster: Option<MutexGuard<'_, Cluster>>,
     ) -> io::Result<Outcome> {
         let is_first =
             !tables.connections.is_written() && self.rules.is_none() && !tables.connections.may_exist();
-        let is_intact = tables.verify();
         let (mut rules, scanned) = self.compile(scope, cluster);
         if is_first {
             info!("enforcing network isolation with the nftables tables {ISOLATION}{}", scope.vni);
@@ -272,32 +271,30 @@ impl Enforcer {
         let queue = self.queue.as_mut().and_then(|queue| queue.action(scope.vni));
         let bridged = self.filter_bridges(&rules);
         // Write the port table first, so that no address is allowed before it is bound to its bridge port.
-        let ports = tables.ports.write(port_table::ports(&rules, &scope.networks, &self.endpoints, &bridged));
+        let ports =
+            tables.ports.set(Some(port_table::ports(&rules, &scope.networks, &self.endpoints, &bridged)));
 
         let mut write_connections = |rewriting| {
             rules.rewriting = rewriting;
-            tables.connections.write(tables::connections(
-                &rules,
-                &scope.networks,
-                &scope.tunnels,
-                queue.as_ref(),
-            ))
+            let layout = tables::connections(&rules, &scope.networks, &scope.tunnels, queue.as_ref());
+            tables.connections.set(Some(layout))
         };
-        let has_written = match write_connections(self.rewriting) {
+        let outcome = match write_connections(self.rewriting) {
             // Rewriting only lets some refused clients fail sooner, so the rules are as strict without it.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                let has_written = write_connections(Rewriting::Forbidden)?;
+                let outcome = write_connections(Rewriting::Forbidden)?;
                 self.rewriting = Rewriting::Forbidden;
-                has_written
+                outcome
             }
             written => written?,
         };
 
-        if has_written && let Some(queue) = &mut self.queue {
+        if outcome != Outcome::Unchanged
+            && let Some(queue) = &mut self.queue
+        {
             queue.record_rule_change();
         }
-        let own_changes = u32::from(has_written) + u32::from(*ports.as_ref().unwrap_or(&false));
-        tables.verified = tables.verified.map(|generation| generation.wrapping_add(own_changes));
+        let outcome = if matches!(ports, Ok(Outcome::Repaired)) { Outcome::Repaired } else { outcome };
         let spoofing_problem = scanned.and(ports.map(drop)).err().map(|error| {
             format!(
                 "a container can bypass isolation by spoofing a neighbour's address, because addresses \
@@ -321,7 +318,7 @@ impl Enforcer {
         }
         self.rules = Some(rules);
         self.is_provisional = !is_complete;
-        Ok(if is_intact { Outcome::Unchanged } else { Outcome::Repaired })
+        Ok(outcome)
     }
 
     /// Returns the desired rules, and the result of reading the bridge endpoints. For pods, `cluster` is
@@ -422,8 +419,11 @@ impl Enforcer {
     /// Returns the numbers of packets that the ingress rules and the egress rules have rejected.
     pub(super) fn refused(&self) -> [u64; 2] {
         let tables = self.tables.as_ref().filter(|tables| tables.connections.is_written());
-        let by_rules =
-            tables.map_or_default(|tables| tables.connections.packet_counts(["ingress", "egress"]));
+        let rules =
+            tables.and_then(|tables| tables.connections.read().ok()?.rules().ok()).unwrap_or_default();
+        let by_rules: [u64; 2] = ["ingress", "egress"].map(|comment| {
+            rules.iter().filter(|rule| rule.comment == comment).filter_map(|rule| rule.packets).sum()
+        });
         let by_queue = self.queue.as_ref().map_or_default(|queue| queue.pending.dropped);
         [0, 1].map(|side| by_rules[side] + by_queue[side])
     }

@@ -7,8 +7,8 @@ use std::{fs, io};
 use overlay_types::Vni;
 use tracing::info;
 
-use super::owner;
-use crate::host::kernel::nftables::layout::ManagedTable;
+use crate::host::kernel::nftables::managed::{ManagedTable, Outcome};
+use crate::host::kernel::nftables::owner::Nftables;
 use crate::host::kernel::nftables::table::supports_ownership;
 use crate::host::kernel::nftables::{BRIDGE, INET, ISOLATION};
 use crate::host::system::file_watch::FileWatch;
@@ -28,39 +28,21 @@ const RULESET_PATHS: [&str; 6] = [
 pub(super) struct Tables {
     pub ports: ManagedTable,
     pub connections: ManagedTable,
-    /// The nftables generation in which the tables were last known to be correct.
-    pub verified: Option<u32>,
 }
 
 impl Tables {
-    pub(super) fn open(vni: Vni) -> io::Result<Self> {
-        let open = |family| {
-            let name = format!("{ISOLATION}{vni}");
-            match owner::socket() {
-                Some(socket) => Ok(ManagedTable::with_lasting_socket(socket, family, name)),
-                None => ManagedTable::open(family, name),
-            }
-        };
-        Ok(Self { ports: open(BRIDGE)?, connections: open(INET)?, verified: None })
+    pub(super) fn new(nftables: &Nftables, vni: Vni) -> Self {
+        let table = |family| nftables.table_in(family, format!("{ISOLATION}{vni}"));
+        Self { ports: table(BRIDGE), connections: table(INET) }
     }
 
-    pub(super) fn remove(&mut self) -> io::Result<()> {
-        self.connections.remove().and(self.ports.remove())
+    pub(super) fn remove(&self) -> io::Result<Outcome> {
+        self.connections.set(None).and(self.ports.set(None))
     }
 
-    pub(super) fn set_owned(&mut self, is_owned: bool) {
+    pub(super) fn set_owned(&self, is_owned: bool) {
         self.ports.set_owned(is_owned);
         self.connections.set_owned(is_owned);
-    }
-
-    /// Returns whether the tables are still as written. Reads them back only if the nftables generation has
-    /// changed.
-    pub(super) fn verify(&mut self) -> bool {
-        let generation = self.connections.generation();
-        let is_intact = generation.is_some() && self.verified == generation
-            || self.ports.verify() & self.connections.verify();
-        self.verified = generation.filter(|_| is_intact);
-        is_intact
     }
 }
 

@@ -12,8 +12,7 @@
 //! | `pending` | decides on the packets of containers that are not identified yet | yes |
 //! | `containers` | watches the container lists | |
 //! | `pods`, `watching`, `nodes`, `node_annotation` | watches the API server, and exchanges announcements | |
-//! | `enforcer`, `installed` | writes the tables, and reads them back | |
-//! | `owner` | holds the socket that owns the tables, for the next process | |
+//! | `enforcer`, `installed` | passes the tables to their owner | |
 //! | `queue` | reads queued packets, and sets their verdicts | |
 //! | `stale_flows` | deletes the conntrack entries of an address's previous owner | |
 //! | `vacated` | ends the connections to addresses that their containers have left | |
@@ -29,7 +28,6 @@ mod labels;
 mod node_annotation;
 mod nodes;
 mod objects;
-pub(crate) mod owner;
 mod peers;
 mod pending;
 #[cfg(test)]
@@ -49,7 +47,6 @@ pub(crate) mod vacated;
 mod watching;
 
 use std::future::pending;
-use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,16 +70,14 @@ use weft_common::watchdog::Progress;
 
 use self::containers::Containers;
 use self::enforcer::{Enforcer, Scope, Source};
-use self::installed::{Ownership, Tables};
+use self::installed::Ownership;
 use self::pods::Pods;
 use self::queue::Queue;
 use self::stale_flows::StaleFlows;
 use self::watching::ClusterWatcher;
 use crate::catalog::Catalog;
-use crate::host::handover;
-use crate::host::kernel::nftables::means_no_nftables;
+use crate::host::kernel::nftables::owner::Nftables;
 use crate::host::kernel::notifications::TopologyChanges;
-use crate::host::kernel::packet_queue::QueueState;
 use crate::host::system::cpu_time::measure_cpu_time;
 use crate::netfilter::reconciler::{self, Reconcile};
 
@@ -117,7 +112,6 @@ struct Shared {
     sweep: Notify,
     /// Whether packets wait in the queue.
     packets_wait: watch::Sender<bool>,
-    queue: QueueState,
     vni: watch::Sender<Option<Vni>>,
     /// The status as of the last check.
     summary: watch::Sender<Option<IsolationStatus>>,
@@ -128,6 +122,7 @@ impl Isolation {
     /// [`Self::configure`].
     pub(crate) fn start(
         config: &Config,
+        nftables: &Nftables,
         catalog: Option<&Catalog>,
         api: Option<Client>,
         tasks: &mut JoinSet<()>,
@@ -145,12 +140,12 @@ impl Isolation {
             (None, None) => Source::Disabled,
         };
         let enforcer = Enforcer::new(
+            nftables.clone(),
             source,
             StaleFlows::new(config.runtime_file("holders.json")),
             Ownership::new(config.owns_isolation_tables),
-            Queue::open().inspect_err(|error| debug!("cannot open a packet queue: {error}")).ok(),
+            Queue::open(nftables).inspect_err(|error| debug!("cannot open a packet queue: {error}")).ok(),
         );
-        let queue = enforcer.queue.as_ref().map_or_default(|queue| QueueState(Arc::downgrade(&queue.socket)));
         let enforcer = Arc::new(Mutex::new(enforcer));
         let summary = watch::Sender::new(None);
         let this = Self(Arc::new(Shared {
@@ -159,7 +154,6 @@ impl Isolation {
             wake: Notify::new(),
             sweep: Notify::new(),
             packets_wait: watch::Sender::new(false),
-            queue,
             vni: watch::Sender::new(None),
             summary,
         }));
@@ -171,7 +165,7 @@ impl Isolation {
             }
             tasks.spawn(async move { watcher.follow(&api).await });
         } else if let Some((list, table)) = catalog.map(Catalog::subscribe) {
-            tasks.spawn(vacated::run(table.clone(), this.0.vni.subscribe()).boxed());
+            tasks.spawn(vacated::run(nftables.clone(), table.clone(), this.0.vni.subscribe()).boxed());
             tasks.spawn(this.clone().wake_on_change(list).boxed());
             tasks.spawn(this.clone().wake_on_change(table).boxed());
         } else {
@@ -191,7 +185,7 @@ impl Isolation {
             has_changed: false,
             links_changed: false,
         };
-        tasks.spawn(reconciler::run_loop(checks, config.iptables_resync).boxed());
+        tasks.spawn(reconciler::run_loop(checks, config.iptables_resync, nftables.repairs()).boxed());
         tasks.spawn(this.clone().sweep().boxed());
         tasks.spawn(this.clone().serve_queue(catalog.map(Catalog::poll_trigger)).boxed());
         this
@@ -270,10 +264,6 @@ impl Isolation {
     /// Sets the data path whose flow cache is invalidated after a repair of the rules.
     pub(crate) async fn set_datapath(&self, datapath: Option<Arc<dyn Datapath>>) {
         self.0.enforcer.lock().await.datapath = datapath;
-    }
-
-    pub(crate) fn queue_state(&self) -> QueueState {
-        self.0.queue.clone()
     }
 
     pub(crate) async fn answer(&self, query: ReachQuery) -> Reply {
@@ -364,21 +354,6 @@ impl Isolation {
     }
 }
 
-/// Removes a network's rules, if there are any.
-///
-/// # Errors
-/// Fails if the kernel rejects the request or netlink is unavailable. A kernel without nftables has no
-/// tables, which is not an error.
-pub(crate) fn remove(vni: Vni) -> io::Result<()> {
-    // Usually no handover process runs. If one keeps the tables, their removal reports the error.
-    handover::dismiss(vni).ok();
-
-    match Tables::open(vni) {
-        Err(error) if means_no_nftables(&error) => Ok(()),
-        tables => tables?.remove().and(vacated::table::remove(vni)),
-    }
-}
-
 /// Tells the generic reconciler loop when and how to check the isolation rules.
 struct Checks {
     isolation: Isolation,
@@ -395,7 +370,7 @@ struct Checks {
 
 impl Reconcile for Checks {
     const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(10);
-    // `not_before` limits the cost. A longer interval would leave containers open after a flush.
+    // `not_before` limits the cost. A longer interval would keep the flows that got in during a flush.
     const MIN_NOTIFIED_INTERVAL: Duration = Self::MIN_UPDATE_INTERVAL;
 
     async fn changed(&mut self) {

@@ -15,7 +15,7 @@ use crate::host::kernel::bridge_endpoints::BridgeEndpoints;
 use crate::host::kernel::packet_queue::{QueuedPacket, Verdict};
 
 /// How long a packet waits at most.
-pub(super) const MAX_WAIT: Duration = crate::host::kernel::packet_queue::MAX_WAIT;
+pub(super) const MAX_WAIT: Duration = Duration::from_secs(5);
 /// How long after a change of the rules a packet can arrive that the previous rules have denied.
 const MAX_ARRIVAL_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of waiting packets. Half of the places are reserved for unidentified clients.

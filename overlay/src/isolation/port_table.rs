@@ -12,7 +12,7 @@ use crate::host::kernel::bridge_endpoints::BridgeEndpoints;
 use crate::host::kernel::nftables::expression::Expression::{
     Accept, Between, Drop, Goto, In, Is, IsNot, Jump, NotIn,
 };
-use crate::host::kernel::nftables::expression::{Field, bytes, is_in, is_outside};
+use crate::host::kernel::nftables::expression::{Field, bytes, interface_name, is_in, is_outside};
 use crate::host::kernel::nftables::layout::{Chain, Layout};
 use crate::host::kernel::nftables::table::Hook;
 
@@ -31,11 +31,6 @@ pub(super) enum BridgedTraffic {
     Unfiltered(String),
 }
 
-/// Returns an interface name as a set key, padded with zeros to `IFNAMSIZ` bytes.
-fn port_key(name: impl AsRef<str>) -> Vec<u8> {
-    name.as_ref().bytes().chain(std::iter::repeat(0)).take(16).collect()
-}
-
 /// Builds the `bridge` table, which binds each container's addresses to its bridge ports.
 pub(super) fn ports(
     rules: &Rules,
@@ -51,13 +46,14 @@ pub(super) fn ports(
             .chain(rules.aliases.iter().map(|(other, own)| (*other, *own)))
     };
     let bound = || all().filter_map(|(address, own)| Some((address, endpoints.by_address.get(&own)?)));
-    layout.set("ports", &[Field::InputInterface], endpoints.ports.iter().map(port_key));
+    layout.set("ports", &[Field::InputInterface], endpoints.ports.iter().map(interface_name));
     for (name, side, port) in [
         ("guarded", Side::Ingress, Field::OutputInterface),
         ("confined", Side::Egress, Field::InputInterface),
     ] {
         let with_guard = bound().filter(|(address, _)| rules.is_guarded(side, *address));
-        layout.set(name, &[Field::InputInterface], with_guard.flat_map(|entry| &entry.1.ports).map(port_key));
+        let ports = with_guard.flat_map(|entry| &entry.1.ports);
+        layout.set(name, &[Field::InputInterface], ports.map(interface_name));
         // Accept only traffic that the `inet` table evaluates, which excludes link-local addresses,
         // broadcasts and VLAN tags.
         let chain = layout.chain(name);
@@ -89,8 +85,8 @@ pub(super) fn ports(
         let pairs =
             bound().filter(|binding| Family::of(binding.0) == family).flat_map(|(address, endpoint)| {
                 endpoint.attachments.iter().map(move |(port, mac)| match rules.kind {
-                    Kind::Containers => [&port_key(port)[..], mac, &[0; 2], &bytes(address)].concat(),
-                    Kind::Pods => [port_key(port), bytes(address)].concat(),
+                    Kind::Containers => [&interface_name(port)[..], mac, &[0; 2], &bytes(address)].concat(),
+                    Kind::Pods => [interface_name(port), bytes(address)].concat(),
                 })
             });
         layout.set(&bound_set, &binding_key(rules.kind, Field::InputInterface, from), pairs);

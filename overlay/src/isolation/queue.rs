@@ -12,8 +12,9 @@ use tracing::{debug, warn};
 use super::pending::{Knowledge, PendingPackets};
 use crate::host::kernel::nftables::INET;
 use crate::host::kernel::nftables::expression::{Expression, Rate};
+use crate::host::kernel::nftables::owner::Nftables;
 use crate::host::kernel::nftables::table::try_rule;
-use crate::host::kernel::packet_queue::{self, QueueSocket};
+use crate::host::kernel::packet_queue::{QueueSocket, QueueState};
 use crate::host::system::async_fd;
 
 /// The queue's number is this plus the VNI modulo [`NUMBERS`]. Other programs usually count from zero.
@@ -29,9 +30,9 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    pub(super) fn open() -> io::Result<Self> {
+    pub(super) fn open(nftables: &Nftables) -> io::Result<Self> {
         let socket = Arc::new(async_fd::register(QueueSocket::open()?, Interest::READABLE)?);
-        packet_queue::protect(&socket);
+        nftables.protect(QueueState(Arc::downgrade(&socket)));
         Ok(Self { socket, binding: None, pending: PendingPackets::default() })
     }
 
@@ -51,7 +52,7 @@ impl Queue {
     fn bind(&self, vni: Vni) -> io::Result<(u16, Expression<'static>)> {
         let number = FIRST_NUMBER + u16::try_from(vni.get() % NUMBERS).unwrap_or(0);
         let supported = |action: Expression<'static>| {
-            try_rule(INET, vec![Expression::Limit(Rate { per_second: 1, burst: 1 }), action.clone()])
+            try_rule(INET, &[Expression::Limit(Rate { per_second: 1, burst: 1 }), action.clone()])
                 .map(|()| action)
         };
         let action =

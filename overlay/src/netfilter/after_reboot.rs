@@ -14,6 +14,7 @@ use super::firewall::Firewall;
 use super::rules::FirewallConfig;
 use super::rules::scope::ScopeChoice;
 use crate::host::kernel::netlink::Netlink;
+use crate::host::kernel::nftables::owner::Nftables;
 use crate::host::saved_config::read_config;
 
 /// Maintains the firewall rules for the subnet from before the reboot, until `tasks` is dropped. Without
@@ -24,6 +25,7 @@ pub(crate) async fn maintain_rules(
     saved: &SavedSubnet,
     uplink: Option<&str>,
     netlink: &Netlink,
+    nftables: &Nftables,
     tasks: &mut JoinSet<()>,
 ) {
     let saved_config = read_config(&config.persistent_file("config.json"));
@@ -59,7 +61,7 @@ pub(crate) async fn maintain_rules(
             docker: config.docker_forward_rules && routing != Routing::Tunnel && uplink.is_some(),
             dns: config.dns.is_some() && network == saved_config.network,
         };
-        if let Some(firewall) = Firewall::find(wanted, None, saved_config.nftables) {
+        if let Some(firewall) = Firewall::find(nftables, wanted, None, saved_config.nftables) {
             let unmasqueraded = watch::channel(saved_config.unmasqueraded.clone()).1;
             let (rule_set, hosts) = (watch::channel(rule_set).1, watch::channel(None).1);
             tasks.spawn(firewall.maintain(config.iptables_resync, rule_set, unmasqueraded, hosts).boxed());

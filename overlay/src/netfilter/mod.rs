@@ -5,24 +5,22 @@
 //! | module | purpose | free of I/O |
 //! |---|---|---|
 //! | [`rules`] | which rules the host needs, and the commands that install them | yes |
-//! | [`reconciler`] | compares and repairs the rules of the modules below; runs `iptables` or `nft` | |
+//! | [`reconciler`] | schedules the checks of the modules below; runs `iptables` or `nft` | |
 //! | [`firewall`] | maintains the forwarding and masquerading rules | |
 //! | [`tunnel_filter`] | keeps the filter of an encrypted network up to date, from boot on | |
 //! | [`source_check`] | drops VXLAN datagrams from unknown peers | |
-//! | [`direct_routes`] | checks and preserves the source addresses of directly routed packets | |
-//! | [`unpublished`] | closes the containers' unpublished ports to machines outside the overlay | |
-//! | [`unused_addresses`] | keeps packets for unused addresses from leaving by the default route | |
+//! | [`peer_tables`] | checks directly routed packets, closes unpublished ports, and drops the packets for unused addresses | |
+//! | [`direct_routes`] | finds the MAC addresses of directly routed peers | |
 //! | [`after_reboot`] | maintains the rules of `firewall` from a reboot until the store responds | |
 
 pub(crate) mod after_reboot;
-pub(crate) mod direct_routes;
+mod direct_routes;
 pub(crate) mod firewall;
+pub(crate) mod peer_tables;
 pub(crate) mod reconciler;
 pub(crate) mod rules;
 pub(crate) mod source_check;
 pub(crate) mod tunnel_filter;
-pub(crate) mod unpublished;
-pub(crate) mod unused_addresses;
 
 pub(crate) use self::firewall::Firewall;
 pub(crate) use self::rules::FirewallConfig;

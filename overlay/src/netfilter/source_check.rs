@@ -1,9 +1,8 @@
 //! Maintains the source check: an nftables table that drops VXLAN datagrams unless they come from a known
-//! peer. [`sources`] defines the rules. This module keeps them in sync with the peers, and reads their drop
-//! counters.
+//! peer. [`sources`] defines the rules. This module passes the peers to them, and reads their drop counters.
 //!
-//! The table is written over netlink, which needs no `nft` binary and is fast enough to run before each new
-//! peer's route is added. Enforcement expires unless overlayd renews it periodically.
+//! Each change is in the kernel when its call returns, so it precedes the new peer's route. Enforcement
+//! expires unless overlayd renews it periodically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -12,15 +11,17 @@ use std::{fs, io};
 
 use nix::libc;
 use overlay_api::wire::problem::Code;
-use overlay_types::{Family, Peer, Subnet, Vni, VxlanPeer};
+use overlay_types::{Family, Peer, Subnet, Vni, VtepMac, VxlanPeer};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 
 use super::reconciler::{self, Outcome, OutcomeReporter, Reconcile};
-use super::rules::sources::{self, Drops, ENFORCED, PEERS, Sources, VTEPS, mac_key, peer_key, table_name};
-use crate::host::kernel::nftables::table::{NetlinkTable, TableChange};
+use super::rules::sources::{self, Drops, ENFORCED, PEERS, SPOOFED, Sources, VTEPS, table_name};
+use crate::host::kernel::nftables::managed::ManagedTable;
+use crate::host::kernel::nftables::owner::Nftables;
 use crate::host::system::mutex::lock;
-use crate::problem::Problems;
+use crate::problem::{Problems, log_warn};
 
 /// How often the check's expiry is renewed.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
@@ -33,85 +34,86 @@ pub struct SourceCheck(Arc<Mutex<State>>);
 
 struct State {
     wanted: Sources,
-    /// The table as it was installed. `None` before the first write and after a failure.
-    written: Option<InstalledTable>,
-    /// The drop counters as last read. A rewritten table starts from these values.
+    table: ManagedTable,
+    repairs: watch::Receiver<()>,
+    renewed: Instant,
+    /// The drops since the start.
     drops: Drops,
+    /// The kernel's counters as last read. A rewritten table starts from zero.
+    counters: Drops,
     reporter: OutcomeReporter,
     unloadable_rulesets: Problems,
-}
-
-struct InstalledTable {
-    table: NetlinkTable,
-    /// The encoded rules, as the kernel listed them right after they were written.
-    code: Vec<Vec<u8>>,
-    renewed: Instant,
-    /// The nftables generation at which the sets were last verified.
-    verified: Option<u32>,
 }
 
 impl SourceCheck {
     /// Installs the check. Until [`Self::set_peers`] is called, it accepts the `known` peers and those of the
     /// previous run.
-    pub fn start(family: Family, vni: Vni, port: u16, mut known: BTreeSet<VxlanPeer>) -> Self {
-        let previous = open(family, vni).and_then(|table| table.elements(PEERS)).unwrap_or_default();
+    pub fn start(
+        nftables: &Nftables,
+        family: Family,
+        vni: Vni,
+        port: u16,
+        mut known: BTreeSet<VxlanPeer>,
+    ) -> Self {
+        let table = nftables.table(family, table_name(vni));
+        let previous = table.read().and_then(|table| table.elements(PEERS)).unwrap_or_default();
         known.extend(previous.keys().filter_map(|key| sources::peer_of(key)));
         known.retain(|peer| Family::of(peer.public_ip) == family);
-        let wanted = Sources { family, vni, port, peers: known };
         let mut state = State {
-            wanted,
-            written: None,
+            wanted: Sources { family, vni, port, peers: known },
+            table,
+            repairs: nftables.repairs(),
+            renewed: Instant::now(),
             drops: Drops::default(),
+            counters: Drops::default(),
             reporter: OutcomeReporter::default(),
             unloadable_rulesets: Problems::new(Code::OwnRules),
         };
-        state.check();
+        state.write();
         Self(Arc::new(Mutex::new(state)))
     }
 
-    /// Verifies the table at this interval and after ruleset changes, and renews it so that it does not
-    /// expire.
+    /// Renews the check so that it does not expire, and retries a failed write at this interval.
     pub async fn maintain(self, interval: Duration) {
-        reconciler::run_loop(self, interval.min(RENEWAL_INTERVAL)).await;
+        let repairs = lock(&self.0).repairs.clone();
+        reconciler::run_loop(self, interval.min(RENEWAL_INTERVAL), repairs).await;
     }
 
     /// Accepts exactly the peers in `all` from now on. If peers have only been added since the last call,
     /// pass them as `new` to skip comparing the others.
     pub fn set_peers(&self, all: &BTreeMap<Subnet, Peer>, new: Option<&BTreeMap<Subnet, Peer>>) {
         let mut state = lock(&self.0);
-        let State { wanted, written, drops, .. } = &mut *state;
+        let family = state.wanted.family;
         let peers = new.unwrap_or(all).values().filter_map(VxlanPeer::from_peer);
-        let peers: BTreeSet<_> = peers.filter(|peer| Family::of(peer.public_ip) == wanted.family).collect();
-        let changes = if new.is_some() {
-            wanted.peers.extend(&peers);
-            sources::additions(&peers, drops).into()
-        } else if peers == wanted.peers {
-            return;
-        } else {
-            drops.spoofed_by_mac.retain(|mac, _| peers.iter().any(|peer| peer.mac == *mac));
-            let before = std::mem::replace(&mut wanted.peers, peers);
-            wanted.changes_since(&before, drops)
-        };
-        if let Some(written) = written
-            && let Err(error) = written.table.change(&changes)
-        {
-            debug!("the peers of the source check cannot be changed: {error}");
-            written.verified = None;
-            state.check();
+        let peers: BTreeSet<_> = peers.filter(|peer| Family::of(peer.public_ip) == family).collect();
+
+        if new.is_some() {
+            state.wanted.peers.extend(&peers);
+            if state.table.extend(sources::peer_sets(family, &peers)).is_err() {
+                state.write();
+            }
+        } else if peers != state.wanted.peers {
+            let State { drops, counters, .. } = &mut *state;
+            for drops in [drops, counters] {
+                drops.spoofed_by_mac.retain(|mac, _| peers.iter().any(|peer| peer.mac == *mac));
+            }
+            state.wanted.peers = peers;
+            state.write();
         }
     }
 
     /// Returns whether the kernel enforces the check, and the drop counters since [`Self::start`].
     pub(crate) fn read(&self) -> (bool, Drops) {
         let mut state = lock(&self.0);
-        (state.is_in_force().unwrap_or(false), state.drops.clone())
+        state.ensure();
+        (state.table.is_written() && state.count_drops().is_ok(), state.drops.clone())
     }
 }
 
 impl Reconcile for SourceCheck {
     async fn check(&mut self, is_notified: bool) {
         let mut state = lock(&self.0);
-        state.check();
+        state.ensure();
         if !is_notified {
             state.check_saved_rulesets();
         }
@@ -119,12 +121,25 @@ impl Reconcile for SourceCheck {
 }
 
 impl State {
-    fn check(&mut self) {
+    /// Renews the check if that is due, and writes the table unless the kernel has it.
+    fn ensure(&mut self) {
+        if self.renewed.elapsed() >= RENEWAL_INTERVAL
+            && self.table.extend(sources::enforcement(self.wanted.port.to_be_bytes().to_vec())).is_ok()
+        {
+            self.renewed = Instant::now();
+        }
+        if !self.table.is_intact() {
+            self.write();
+        }
+    }
+
+    fn write(&mut self) {
         let Sources { family, vni, port, .. } = self.wanted;
-        let result = self.ensure().map_err(|error| {
-            self.written = None;
+        let result = self.table.set(Some(self.wanted.layout())).map_err(|error| {
             // Remove the table, because an outdated one would drop packets from new hosts.
-            remove(family, vni).unwrap_or_else(|error| debug!("cannot remove the source check: {error}"));
+            if let Err(error) = self.table.set(None) {
+                debug!("cannot remove the source check: {error}");
+            }
             let fix = match error.raw_os_error() {
                 Some(libc::EPERM) => format!("stop the program that owns the table {}", table_name(vni)),
                 _ => "run `modprobe nf_tables`".to_owned(),
@@ -135,6 +150,9 @@ impl State {
                  -datapath-source-check=false"
             )
         });
+        if matches!(result, Ok(Outcome::Repaired) | Err(_)) {
+            self.counters = Drops::default();
+        }
         let check = format!("the source check for {family}");
         let repaired = format!("{check} was removed or changed: restored it");
         self.reporter.report(result, &repaired, &format!("{check} is set"));
@@ -156,101 +174,63 @@ impl State {
         }));
     }
 
-    /// Renews the table if it is in sync, and rewrites it otherwise.
-    fn ensure(&mut self) -> io::Result<Outcome> {
-        // Try twice, because a dump may skip elements while the kernel resizes a set.
-        let in_sync = (0..2).any(|_| self.is_in_sync().unwrap_or(false));
-        if in_sync && self.written.as_mut().is_some_and(|written| written.renew(self.wanted.port).is_ok()) {
-            return Ok(Outcome::Unchanged);
-        }
-        let outcome = if self.written.is_some() { Outcome::Repaired } else { Outcome::Written };
-        let table = open(self.wanted.family, self.wanted.vni)?;
-        let changes = self.wanted.table(&self.drops);
-        table.change(&changes)?;
-        let mut code: Vec<Vec<u8>> = table.rules()?.into_iter().map(|rule| rule.code).collect();
-        // Store the expected number of rules, so that the next check notices if another program has just
-        // added or removed one.
-        code.resize(
-            changes.iter().filter(|change| matches!(change, TableChange::Rule { .. })).count(),
-            Vec::new(),
-        );
-        self.written = Some(InstalledTable { table, code, renewed: Instant::now(), verified: None });
-        Ok(outcome)
-    }
-
-    /// Returns whether the kernel has our rules and enforces them. Also copies their counters into `drops`.
-    fn is_in_force(&mut self) -> io::Result<bool> {
-        let Some(InstalledTable { table, code, .. }) = &self.written else { return Ok(false) };
-        let rules = table.rules()?;
-        if !rules.iter().map(|rule| &rule.code).eq(code) {
-            return Ok(false);
-        }
-        let counts: Vec<u64> = rules.iter().filter_map(|rule| rule.packets).collect();
-        let [unknown, spoofed] = counts[..] else { return Ok(false) };
-        // Somebody has reset the counters, or loaded a saved copy of the table.
-        if spoofed < self.drops.spoofed || unknown < self.drops.unknown {
-            return Ok(false);
-        }
-        if spoofed > self.drops.spoofed {
-            let counted = table.elements(VTEPS)?.into_iter().filter(|(_, packets)| *packets > 0);
-            let mac = |key: Vec<u8>| <[u8; 6]>::try_from(key).ok()?.try_into().ok();
-            self.drops.spoofed_by_mac.extend(counted.filter_map(|(key, packets)| Some((mac(key)?, packets))));
-        }
-        self.drops.spoofed = spoofed;
-        self.drops.unknown = unknown;
-        let is_enforced = table.elements(ENFORCED)?.contains_key(&self.wanted.port.to_be_bytes()[..]);
-        Ok(is_enforced && table.is_active()? == Some(true))
-    }
-
-    /// Returns whether the check is enforced for exactly our peers. Dumps the sets only if the nftables
-    /// generation has changed.
-    fn is_in_sync(&mut self) -> io::Result<bool> {
-        let (true, Some(InstalledTable { table, verified, .. })) = (self.is_in_force()?, &mut self.written)
-        else {
-            return Ok(false);
+    /// Adds the growth of the kernel's counters to `drops`. Somebody may have reset them.
+    fn count_drops(&mut self) -> io::Result<()> {
+        let add = |total: &mut u64, last: &mut u64, packets: u64| {
+            *total += packets.saturating_sub(*last);
+            *last = packets;
         };
-        let generation = table.generation()?;
-        let set_matches = |set, key: fn(&VxlanPeer) -> Vec<u8>| {
-            let keys: BTreeSet<Vec<u8>> = self.wanted.peers.iter().map(key).collect();
-            table.elements(set).map(|elements| elements.keys().eq(&keys))
-        };
-        let in_sync =
-            *verified == Some(generation) || set_matches(PEERS, peer_key)? && set_matches(VTEPS, mac_key)?;
-        *verified = in_sync.then_some(generation);
-        Ok(in_sync)
-    }
-}
+        let table = self.table.read()?;
+        let Self { drops, counters, .. } = self;
+        let spoofed_before = counters.spoofed;
 
-impl InstalledTable {
-    fn renew(&mut self, port: u16) -> io::Result<()> {
-        if self.renewed.elapsed() >= RENEWAL_INTERVAL {
-            self.table.change(&sources::renewal(port.to_be_bytes().to_vec()))?;
-            self.renewed = Instant::now();
+        for rule in table.rules()? {
+            match rule.packets {
+                Some(packets) if rule.chain == SPOOFED => {
+                    add(&mut drops.spoofed, &mut counters.spoofed, packets);
+                }
+                Some(packets) => add(&mut drops.unknown, &mut counters.unknown, packets),
+                None => {}
+            }
+        }
+        if counters.spoofed == spoofed_before {
+            return Ok(());
+        }
+
+        for (key, packets) in table.elements(VTEPS)? {
+            let mac = <[u8; 6]>::try_from(key).ok().and_then(|octets| VtepMac::try_from(octets).ok());
+            if let Some(mac) = mac
+                && packets > 0
+            {
+                let last = counters.spoofed_by_mac.entry(mac).or_default();
+                add(drops.spoofed_by_mac.entry(mac).or_default(), last, packets);
+            }
         }
         Ok(())
     }
 }
 
-fn open(family: Family, vni: Vni) -> io::Result<NetlinkTable> {
-    NetlinkTable::open(family, table_name(vni))
-}
-
 /// Keeps renewing the previous run's check, unless it has already expired. Runs until the store responds.
-pub(crate) async fn renew_previous(vni: Vni) {
-    let renew = |table: NetlinkTable| {
-        table.elements(ENFORCED)?.into_keys().try_for_each(|port| table.change(&sources::renewal(port)))
+pub(crate) async fn renew_previous(nftables: Nftables, vni: Vni) {
+    let renew = |table: ManagedTable| {
+        let mut ports = table.read()?.elements(ENFORCED)?.into_keys();
+        ports.try_for_each(|port| table.extend(sources::enforcement(port)))
     };
     loop {
         for family in Family::ALL {
-            open(family, vni)
-                .and_then(renew)
+            renew(nftables.table(family, table_name(vni)))
                 .unwrap_or_else(|error| debug!("no source check to renew: {error}"));
         }
         sleep(RENEWAL_INTERVAL).await;
     }
 }
 
-/// Removes the check, if there is one.
-pub(crate) fn remove(family: Family, vni: Vni) -> io::Result<()> {
-    NetlinkTable::remove_named(family, table_name(vni))
+/// Removes the check, if there is one. Logs a failure.
+pub(crate) fn remove(nftables: &Nftables, family: Family, vni: Vni) {
+    if let Err(error) = nftables.table(family, table_name(vni)).set(None) {
+        log_warn(&format!(
+            "cannot remove the source check for {family}, which drops new hosts' packets until it expires: \
+             {error}"
+        ));
+    }
 }

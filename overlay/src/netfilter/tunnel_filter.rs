@@ -1,6 +1,9 @@
 //! Maintains the tunnel filter ([`super::rules::tunnel_only`]): the firewall rules that drop an encrypted
 //! network's packets unless they go through the tunnel. The filter is installed before the store responds, is
 //! saved for the next boot, and stays in the kernel when overlayd exits.
+//!
+//! It prefers nftables, because a drop in one table cannot be overridden by another. It falls back to
+//! `iptables` if that fails, or if the host has no `nft` with which an administrator could see the table.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,16 +19,19 @@ use overlay_api::wire::mesh::ProbeTarget;
 use overlay_api::wire::problem::Code;
 use overlay_types::{Family, Subnet, Vni};
 use tokio::sync::{Mutex, Notify, watch};
+use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
-use super::reconciler::program::FirewallError;
-use super::reconciler::{
-    self, Installer, MIN_CHECK_INTERVAL, Outcome, OutcomeReporter, Reconcile, installer,
-};
-use super::rules::table::Table;
-use super::rules::tunnel_only::{TunnelOnly, network_of};
+use super::reconciler::mangle::{Installed, Iptables};
+use super::reconciler::program::{FirewallError, find};
+use super::reconciler::{self, MIN_CHECK_INTERVAL, Outcome, OutcomeReporter, Reconcile};
+use super::rules::mangle::MangleChains;
+use super::rules::tunnel_only::{DIRECTIONS, TABLE, TunnelOnly, network_in_chain, network_in_mangle};
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
+use crate::host::kernel::nftables::managed::ManagedTable;
+use crate::host::kernel::nftables::owner::Nftables;
+use crate::host::kernel::nftables::table::NetlinkTable;
 use crate::host::kernel::notifications::TopologyChanges;
 use crate::host::saved_config::read_config;
 use crate::host::system::file;
@@ -52,7 +58,7 @@ pub enum FilterError {
 /// Fails if the filter cannot be installed.
 pub fn set_saved_filter(config: &Config) -> LocalBoxFuture<'_, Result<(), FilterError>> {
     Box::pin(async move {
-        let mut state = State::load(config)?;
+        let mut state = State::load(config, Nftables::start())?;
         // Interfaces may not be up yet, so prefer what was saved about them.
         if state.saved.is_empty() {
             state.read_host().await;
@@ -66,20 +72,42 @@ pub fn set_saved_filter(config: &Config) -> LocalBoxFuture<'_, Result<(), Filter
     })
 }
 
-/// Returns a placeholder table with the filter's table and chain names, for finding or removing the filter of
-/// any network.
-fn any_table(family: Family) -> Table {
-    TunnelOnly::new(Subnet::host(family.unspecified())).table()
+/// Returns placeholder chains with the filter's names, for finding or removing the filter of any network.
+fn any_chains(family: Family) -> MangleChains {
+    TunnelOnly::new(Subnet::host(family.unspecified())).mangle_chains()
 }
 
 /// Returns the network whose filter is installed for this family, if any.
 pub(crate) async fn filtered_network(family: Family) -> Option<Subnet> {
-    installer::find_in(&any_table(family), network_of).await
+    if let Ok(Some(network)) = spawn_blocking(move || network_in_table(family)).await {
+        return Some(network);
+    }
+    network_in_mangle(&Iptables::find(family)?.read(&any_chains(family)).await)
 }
 
-/// Removes the filter of this family, as [`installer::remove`] does.
-pub(crate) async fn remove(family: Family, is_expected: bool) -> Result<(), FirewallError> {
-    installer::remove(&any_table(family), is_expected).await
+fn network_in_table(family: Family) -> Option<Subnet> {
+    let table = NetlinkTable::open(family, TABLE.to_owned()).ok()?;
+    let [incoming, outgoing] = DIRECTIONS.map(|direction| {
+        table.chain(direction.name).ok()?.filter(|chain| chain.is_at(&direction.attachment))?;
+        network_in_chain(family, &table.instructions(direction.name).ok()?)
+    });
+    if incoming == outgoing && table.is_active().ok()?? { incoming } else { None }
+}
+
+/// Removes the filter of this family, if there is one. A host with `nft` is searched for the chains of
+/// `iptables` only if a filter `is_expected`.
+pub(crate) async fn remove(
+    nftables: &Nftables,
+    family: Family,
+    is_expected: bool,
+) -> Result<(), FirewallError> {
+    nftables.table(family, TABLE.to_owned()).apply(None).await?;
+    if is_expected || find("nft").is_none() { remove_from_mangle(family).await } else { Ok(()) }
+}
+
+async fn remove_from_mangle(family: Family) -> Result<(), FirewallError> {
+    let Some(iptables) = Iptables::find(family) else { return Ok(()) };
+    iptables.remove(&any_chains(family)).await
 }
 
 /// A shared handle to the tunnel filters of both address families.
@@ -92,6 +120,7 @@ pub(crate) struct TunnelFilter {
 
 struct State {
     netlink: Netlink,
+    nftables: Nftables,
     file: PathBuf,
     /// The filters that are saved in `file`.
     saved: Vec<TunnelOnly>,
@@ -110,32 +139,68 @@ struct State {
 
 struct ManagedFilter {
     filter: TunnelOnly,
-    installer: Installer,
+    table: ManagedTable,
+    mangle: Installed,
+    /// The numbers of incoming and outgoing packets that the filter had dropped at the last check.
+    dropped: Vec<u64>,
     reporter: OutcomeReporter,
 }
 
 impl ManagedFilter {
-    fn new(filter: TunnelOnly) -> Self {
-        Self { filter, installer: Installer::default(), reporter: OutcomeReporter::default() }
+    fn new(nftables: &Nftables, filter: TunnelOnly) -> Self {
+        let table = nftables.table(filter.network.family(), TABLE.to_owned());
+        Self { filter, table, mangle: None, dropped: Vec::new(), reporter: OutcomeReporter::default() }
+    }
+
+    /// Writes the filter unless the kernel has it. Also returns the drops of both chains.
+    async fn install(&mut self) -> Result<(Outcome, Vec<u64>), FirewallError> {
+        let in_table =
+            if find("nft").is_some() { self.install_table().await } else { Err(FirewallError::NoProgram) };
+        let Err(cause) = in_table else { return in_table };
+        let Some(iptables) = Iptables::find(self.filter.network.family()) else { return Err(cause) };
+
+        match (iptables.ensure(self.filter.mangle_chains(), &mut self.mangle).await, cause) {
+            (Ok(outcome), _) => {
+                Ok((outcome, self.mangle.as_ref().map_or_default(|(_, listed)| listed.dropped.clone())))
+            }
+            (Err(error), FirewallError::NoProgram) => Err(error),
+            (Err(error), cause) => Err(FirewallError::Both(cause.into(), error.into())),
+        }
+    }
+
+    async fn install_table(&mut self) -> Result<(Outcome, Vec<u64>), FirewallError> {
+        let is_first = !self.table.is_written();
+        let outcome = self.table.apply(Some(self.filter.layout())).await?;
+        if is_first {
+            // The outdated rules of a copy from before `nft` was installed would keep dropping packets.
+            self.mangle = None;
+            remove_from_mangle(self.filter.network.family()).await.unwrap_or_else(|error| debug!("{error}"));
+        }
+
+        let rules = self.table.read().and_then(|table| table.rules()).unwrap_or_default();
+        let dropped = |chain: &str| {
+            rules.iter().filter(|rule| rule.chain == chain).filter_map(|rule| rule.packets).sum::<u64>()
+        };
+        Ok((outcome, DIRECTIONS.map(|direction| dropped(direction.name)).to_vec()))
     }
 
     /// Installs the filter, and warns if it has dropped packets since the last call. The error message names
     /// the cause and the fix.
     async fn ensure(&mut self) -> anyhow::Result<Outcome> {
         let network = self.filter.network;
-        let before = [("postrouting", "outgoing packets for"), ("prerouting", "incoming packets from")]
-            .map(|(chain, packets)| (chain, packets, self.installer.dropped(chain)));
-        let outcome = self.installer.ensure(&self.filter.table()).await.map_err(|error| {
+        let (outcome, dropped) = self.install().await.map_err(|error| {
             let why =
                 if matches!(error, FirewallError::NoProgram) { "" } else { "its filter cannot be set: " };
             anyhow::anyhow!(
                 "packets of {network} can leave and enter this host unencrypted, because {why}{error}"
             )
         })?;
-        for (chain, packets, dropped) in before {
+        let before = std::mem::replace(&mut self.dropped, dropped);
+        let counts = before.iter().zip(&self.dropped);
+        for (packets, (before, now)) in ["incoming packets from", "outgoing packets for"].iter().zip(counts) {
             // Log this without raising a standing problem, because the drops may be intended. The message
             // omits the counts, so that repetitions appear as one line in `cli health`.
-            if outcome == Outcome::Unchanged && self.installer.dropped(chain) > dropped {
+            if outcome == Outcome::Unchanged && now > before {
                 log_warn(&format!(
                     "the filter of the encrypted network has dropped {packets} addresses of {network} \
                      outside the tunnel. That is normal while hosts boot or switch to encryption. If \
@@ -151,8 +216,8 @@ impl ManagedFilter {
 
 impl TunnelFilter {
     /// Installs the filter if the network was encrypted in overlayd's previous run.
-    pub(crate) async fn resume(config: &Config) -> Result<Self, NetlinkError> {
-        let mut state = State::load(config)?;
+    pub(crate) async fn resume(config: &Config, nftables: Nftables) -> Result<Self, NetlinkError> {
+        let mut state = State::load(config, nftables)?;
         state.read_host().await;
         state.check().await;
         Ok(Self { state: Arc::new(Mutex::new(state)), changed: Arc::default() })
@@ -180,7 +245,7 @@ impl TunnelFilter {
                 .into_iter()
                 .filter(|candidate| !networks.iter().any(|network| network.family() == *candidate))
             {
-                if let Err(error) = remove(family, had_filter).await {
+                if let Err(error) = remove(&state.nftables, family, had_filter).await {
                     warn!(
                         "the filter of an encrypted network cannot be removed, and drops containers' \
                          {family} packets: {error}"
@@ -234,7 +299,8 @@ impl TunnelFilter {
         while self.state.lock().await.managed.is_empty() {
             self.changed.notified().await;
         }
-        let checking = reconciler::run_loop(self.clone(), interval);
+        let changes = self.state.lock().await.nftables.changes();
+        let checking = reconciler::run_loop(self.clone(), interval, changes);
         tokio::join!(checking, self.follow_interfaces(), self.follow_store(&endpoints));
     }
 
@@ -289,14 +355,15 @@ fn leased(targets: &[ProbeTarget]) -> BTreeSet<Subnet> {
 impl State {
     /// Loads the saved filters. The saved network config decides which networks have one, because earlier
     /// releases saved only that config.
-    fn load(config: &Config) -> Result<Self, NetlinkError> {
+    fn load(config: &Config, nftables: Nftables) -> Result<Self, NetlinkError> {
         let file = config.persistent_file("filter.json");
         let text = file::read(&file, true).unwrap_or_default();
         let saved: Vec<TunnelOnly> = serde_json::from_str(&text).unwrap_or_default();
         let mut state = Self {
             netlink: Netlink::open()?,
             file,
-            managed: saved.iter().cloned().map(ManagedFilter::new).collect(),
+            managed: saved.iter().map(|filter| ManagedFilter::new(&nftables, filter.clone())).collect(),
+            nftables,
             saved,
             members: BTreeSet::new(),
             is_owner: false,
@@ -313,7 +380,7 @@ impl State {
         self.managed.retain(|managed| networks.contains(&managed.filter.network));
         for network in networks {
             if !self.managed.iter().any(|managed| managed.filter.network == *network) {
-                self.managed.push(ManagedFilter::new(TunnelOnly::new(*network)));
+                self.managed.push(ManagedFilter::new(&self.nftables, TunnelOnly::new(*network)));
             }
         }
     }
@@ -337,6 +404,7 @@ impl State {
     async fn check(&mut self) {
         for managed in &mut self.managed {
             let network = managed.filter.network;
+            managed.table.set_contested(!self.is_owner);
             if !self.is_owner
                 && filtered_network(network.family()).await.is_some_and(|filtered| filtered != network)
             {
@@ -404,4 +472,42 @@ async fn reachable_networks(
         }
     }
     Ok(host.networks)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+    use crate::host::kernel::test_namespace::{in_namespace, run};
+
+    /// Weft 0.8.0 wrote the table with `nft`, which encodes prefixes in its own way.
+    #[test]
+    #[ignore = "needs root: tests/run"]
+    fn only_a_complete_table_counts_as_a_filter_whoever_has_written_it() {
+        in_namespace(async {
+            for network in ["172.17.0.0/16", "10.64.0.0/10", "fd00:17::/48"] {
+                let network: Subnet = network.parse().unwrap();
+                let family = network.family();
+                let layout = TunnelOnly::new(network).layout();
+                Nftables::start().table(family, TABLE.to_owned()).set(Some(layout)).unwrap();
+                assert_eq!(network_in_table(family), Some(network));
+
+                let listing = run("nft", &["list", "ruleset"]);
+                let network_after = |ruleset: &str| {
+                    run("nft", &[&format!("flush ruleset\n{ruleset}")]);
+                    network_in_table(family)
+                };
+                assert_eq!(network_after(&listing), Some(network));
+                for (part, replacement) in [
+                    ("counter packets 0 bytes 0 drop\n", ""),
+                    ("hook prerouting", "hook input"),
+                    ("policy accept;", "policy accept; accept;"),
+                    ("chain prerouting", "flags dormant\nchain prerouting"),
+                ] {
+                    assert_eq!(network_after(&listing.replacen(part, replacement, 1)), None, "{part}");
+                }
+                network_after("");
+            }
+        });
+    }
 }

@@ -33,7 +33,6 @@ use tokio::task::JoinSet;
 pub(crate) use self::registrar::Registrar;
 use crate::catalog::Catalog;
 use crate::catalog::table::{InstalledReplicas, Origin, Table};
-use crate::host::kernel::packet_queue::QueueState;
 
 /// A handle to the tasks that maintain this host's load balancer. They do not need the store.
 pub(crate) struct Services {
@@ -46,7 +45,7 @@ impl Services {
         settings: balancer::Settings,
         catalog: Option<&Catalog>,
         saved: Option<NetworkConfig>,
-        queue: QueueState,
+        kernel: balancer::Kernel,
         tasks: &mut JoinSet<()>,
     ) -> Self {
         let (network, network_rx) = watch::channel(saved);
@@ -62,7 +61,7 @@ impl Services {
             let (_, table) = catalog.subscribe();
             tasks.spawn(report_installed(receipts.subscribe(), table, catalog.installed_reporter()).boxed());
         }
-        tasks.spawn(balancer::run_with_receipts(settings, plans_rx, receipts, queue));
+        tasks.spawn(balancer::run_with_receipts(settings, plans_rx, receipts, kernel));
         Self { network }
     }
 

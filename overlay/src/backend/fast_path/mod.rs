@@ -46,8 +46,8 @@ use self::permission::Permission;
 use self::plan::AttachPlan;
 use self::reconciler::{PolledState, Reconciler};
 use self::switch::Switch;
-pub(crate) use self::timeouts::restore_conntrack;
-use self::timeouts::{Leases, ResetHandler, TimeoutPolicy, release_departed};
+use self::timeouts::{Leases, ResetHandler, release_departed};
+pub(crate) use self::timeouts::{TimeoutPolicy, restore_conntrack};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::notifications::TopologyChanges;
 use crate::host::kernel::topology::LinkInfo;
@@ -95,6 +95,7 @@ pub(crate) struct Host {
     pub vni: Vni,
     pub families: Vec<FamilyConfig>,
     pub support: FastPathSupport,
+    pub timeouts: TimeoutPolicy,
 }
 
 /// Sets up the fast path, or keeps the kernel's path for the reason in `choice`. Returns a status source that
@@ -147,7 +148,7 @@ async fn run(host: Host, options: Options, switch: Arc<Switch>) {
     };
 
     let reconciler = Reconciler {
-        timeouts: TimeoutPolicy::default(),
+        timeouts: host.timeouts,
         netlink: host.netlink,
         slot: Slot::fast_path(host.vni),
         families: host.families,
@@ -196,14 +197,14 @@ async fn prepare(host: &Host, options: Options) -> anyhow::Result<Prepared> {
 /// Cleans up after the fast path of an earlier overlayd process: removes its idle tc filters, and keeps
 /// the timeout policy up to date if it has raised conntrack's timeouts.
 async fn stay_off(host: Host) {
-    let Host { netlink, vni, .. } = host;
+    let Host { netlink, vni, timeouts, .. } = host;
     let slot = Slot::fast_path(vni);
     let devices = netlink.topology().await.unwrap_or_default();
     for (device, hook) in filters_in(&devices, slot) {
         let _ = netlink.remove_filter(device, hook, slot).await;
     }
 
-    TimeoutPolicy::default().maintain().await;
+    timeouts.maintain().await;
 }
 
 /// Returns the devices and directions that have a tc filter with the priority and handle of `slot`.

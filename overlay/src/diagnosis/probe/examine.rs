@@ -40,7 +40,7 @@ use crate::host::kernel::sysctl;
 use crate::host::kernel::trace::TraceScope;
 use crate::host::kernel::traced::{RuleId, TraceEvent};
 use crate::netfilter::rules::sources::SPOOFED;
-use crate::netfilter::{unpublished, unused_addresses};
+use crate::netfilter::rules::{unpublished, unused};
 use crate::problem;
 
 /// The timeout for answers.
@@ -145,7 +145,7 @@ impl Prober {
         // Likewise, network isolation is meant to drop probes to containers.
         drops.retain(|rule, _| !rule.table.starts_with(ISOLATION));
         // Without these rules, the packets would be lost for lack of a route.
-        drops.retain(|rule, _| !rule.table.starts_with(unused_addresses::TABLE_PREFIX));
+        drops.retain(|rule, _| !rule.table.starts_with(unused::TABLE_PREFIX));
         // The load balancer rejects only packets for services, which say nothing about the path.
         drops.retain(|rule, _| !rule.table.starts_with(SERVICES));
         let is_unprobed = endpoint.is_none() && !self.bridge(None).await.is_empty();
@@ -273,8 +273,7 @@ impl Prober {
             probe_endpoint: endpoint,
         };
 
-        let queue = self.isolation.queue_state();
-        self.tracer.trace(scope, probes, move |waited| queue.may_delete_chains(waited)).await
+        self.tracer.trace(&self.context.nftables, scope, probes).await
     }
 
     /// Sends all three kinds of probes, to at most `max_containers` local containers, and returns which were

@@ -19,8 +19,8 @@ use super::rule_lookup;
 use crate::diagnosis::explain::legacy;
 use crate::diagnosis::explain::rule::Rule;
 use crate::host::kernel::nftables::{ISOLATION, SERVICES};
-use crate::host::kernel::probe_table::sees_new_packets;
 use crate::host::kernel::sysctl;
+use crate::host::kernel::trace::sees_new_packets;
 use crate::host::kernel::traced::{RuleId, TraceEvent, TracedPacket};
 
 /// How many packets each flow gets, and the time between them. The other host's trace may begin later.

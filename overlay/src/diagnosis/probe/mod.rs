@@ -66,6 +66,7 @@ pub(crate) use self::watch::watch;
 use super::exchange::{Exchange, Request};
 use super::rounds::round::ProbeRound;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
+use crate::host::kernel::nftables::owner::Nftables;
 use crate::host::system::mutex::lock;
 use crate::isolation::Isolation;
 use crate::netfilter::rules::FirewallConfig;
@@ -205,6 +206,7 @@ async fn answer(socket: &UdpSocket, prober: &Prober) -> io::Result<()> {
 pub(crate) struct ProbeContext {
     /// The desired firewall configuration of the overlay.
     pub firewall: FirewallConfig,
+    pub nftables: Nftables,
     /// The interface that the tunnel's packets go through.
     pub uplink: String,
     /// This host's address on the uplink.

@@ -7,57 +7,52 @@ use std::sync::Arc;
 
 use overlay_api::wire::mesh::{Fault, ProbeTarget};
 use overlay_api::wire::problem::Code;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::info;
 
 use super::prober::{Prober, sample_peers};
 use crate::diagnosis::rounds::blockers::{Blockers, CheckResult, DELAY};
-use crate::host::kernel::ruleset_watch;
 use crate::problem::Problems;
 
 /// Runs the checks until the task is aborted.
 pub(crate) async fn watch(prober: Arc<Prober>) {
-    let (changed, mut changes) = mpsc::channel(1);
-    let watching = async {
-        let now = || Instant::now().into_std();
-        let mut blockers = Blockers::new(now());
-        let mut problems: BTreeMap<Code, Problems> = BTreeMap::new();
-        let mut targets = prober.context.targets.clone();
-        let mut was_alone = false;
-        loop {
-            tokio::select! {
-                Some(()) = changes.recv() => {
-                    blockers.record_change(now());
-                    continue;
-                }
-                Ok(()) = targets.changed(), if was_alone => {
-                    blockers.record_change(now());
-                    continue;
-                }
-                () = sleep_until(blockers.due().into()) => {}
-            }
-            let peers = sample_peers(targets.borrow_and_update().as_deref().unwrap_or_default());
-            was_alone = peers.is_empty();
-
-            // Without peers there is only DNS to test, and without a container bridge there is nothing.
-            if was_alone && !prober.context.firewall.dns || prober.bridge(None).await.is_empty() {
-                sleep(DELAY).await;
+    let mut changes = prober.context.nftables.changes();
+    let now = || Instant::now().into_std();
+    let mut blockers = Blockers::new(now());
+    let mut problems: BTreeMap<Code, Problems> = BTreeMap::new();
+    let mut targets = prober.context.targets.clone();
+    let mut was_alone = false;
+    loop {
+        tokio::select! {
+            Ok(()) = changes.changed() => {
+                blockers.record_change(now());
                 continue;
             }
-            if blockers.record_check(check(&prober, &peers).await, now()) {
-                info!("the overlay's packets are no longer blocked");
+            Ok(()) = targets.changed(), if was_alone => {
+                blockers.record_change(now());
+                continue;
             }
-            let confirmed = blockers.confirmed();
-            for Fault { code, .. } in confirmed {
-                problems.entry(*code).or_insert_with(|| Problems::new(*code));
-            }
-            for (code, problems) in &mut problems {
-                problems.set_faults(confirmed.iter().filter(|fault| fault.code == *code).cloned());
-            }
+            () = sleep_until(blockers.due().into()) => {}
         }
-    };
-    tokio::join!(ruleset_watch::watch(changed), watching);
+        let peers = sample_peers(targets.borrow_and_update().as_deref().unwrap_or_default());
+        was_alone = peers.is_empty();
+
+        // Without peers there is only DNS to test, and without a container bridge there is nothing.
+        if was_alone && !prober.context.firewall.dns || prober.bridge(None).await.is_empty() {
+            sleep(DELAY).await;
+            continue;
+        }
+        if blockers.record_check(check(&prober, &peers).await, now()) {
+            info!("the overlay's packets are no longer blocked");
+        }
+        let confirmed = blockers.confirmed();
+        for Fault { code, .. } in confirmed {
+            problems.entry(*code).or_insert_with(|| Problems::new(*code));
+        }
+        for (code, problems) in &mut problems {
+            problems.set_faults(confirmed.iter().filter(|fault| fault.code == *code).cloned());
+        }
+    }
 }
 
 async fn check(prober: &Prober, peers: &[ProbeTarget]) -> CheckResult {

@@ -320,6 +320,6 @@ pub(crate) fn has_bridge_filter() -> bool {
 /// # Errors
 /// Fails if the kernel rejects a change. Use [`has_bridge_filter`] to check whether the module was loaded.
 pub(crate) fn load_bridge_filter(filter_all_bridges: bool) -> io::Result<()> {
-    try_rule(IPV4, vec![Expression::IsBridged])?;
+    try_rule(IPV4, &[Expression::IsBridged])?;
     if filter_all_bridges { Ok(()) } else { sysctl::disable_global_bridge_netfilter() }
 }

@@ -10,7 +10,7 @@
 //! | [`bridge`], [`cni_bridge`], [`topology`], [`device_counts`], [`stale_neighbours`] | the containers' bridges and ports |
 //! | [`traffic_control`], [`conntrack`], [`tcp_sockets`], [`offloads`], [`rule_effects`] | support for the eBPF fast path |
 //! | [`captures`], [`packet_filter`], [`ipsets`] | the programs and sets that observe packets |
-//! | [`nftables`], [`probe_table`], [`trace`] | nftables access, and tracing which rule drops a probe |
+//! | [`nftables`], [`trace`] | nftables access, and tracing which rule drops a probe |
 //! | [`bridge_endpoints`], [`packet_queue`], [`container_sockets`] | support for network isolation |
 //! | [`service_routes`], [`listeners`], [`challenge`] | support for service addresses and published ports |
 
@@ -40,12 +40,11 @@ pub(crate) mod offloads;
 pub(crate) mod own_routes;
 mod packet_filter;
 pub(crate) mod packet_queue;
-pub(crate) mod probe_table;
 mod requests;
 mod responses;
 mod route_tags;
 pub(crate) mod rule_effects;
-pub(crate) mod ruleset_watch;
+mod ruleset_watch;
 mod service_routes;
 pub(crate) mod stale_neighbours;
 pub(crate) mod state;

@@ -3,16 +3,13 @@
 //!
 //! The queue fails closed: the kernel drops packets while it is full or has no reader.
 
+use std::io;
 use std::os::fd::{AsRawFd, RawFd};
-use std::os::unix::fs::MetadataExt as _;
-use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
-use std::{fs, io};
+use std::sync::{Mutex, Weak};
 
 use netlink_sys::{Socket, SocketAddr};
 use nix::libc::MSG_PEEK;
 use tokio::io::unix::AsyncFd;
-use tokio::time::{Instant, sleep};
 
 use super::bulk::{enlarge_receive_buffer, request};
 use super::nftables::PROTOCOL;
@@ -26,13 +23,6 @@ const VERDICT: u16 = 0x301;
 const CONFIG: u16 = 0x302;
 /// How many bytes of each packet are copied to user space. This covers the IP and transport headers.
 const HEADER_BYTES: u32 = 256;
-/// How long overlayd lets a packet wait at most.
-pub(crate) const MAX_WAIT: Duration = Duration::from_secs(5);
-/// How long to wait for an empty queue. A client that keeps sending to an unused address never lets it run
-/// empty.
-const DRAIN_TIMEOUT: Duration = MAX_WAIT.saturating_mul(2);
-/// How often to check whether the queue has run empty.
-pub(crate) const DRAIN_INTERVAL: Duration = Duration::from_millis(50);
 /// The maximum number of packets in the queue.
 const CAPACITY: u32 = 2048;
 /// The size of a receive buffer that holds the messages of a full queue.
@@ -157,42 +147,9 @@ fn parse(body: &[u8]) -> Option<QueuedPacket> {
 #[derive(Clone, Default)]
 pub(crate) struct QueueState(pub(crate) Weak<AsyncFd<QueueSocket>>);
 
-/// The queues of this process, each with its network namespace.
-static QUEUES: Mutex<Vec<(Option<u64>, QueueState)>> = Mutex::new(Vec::new());
-
-fn namespace() -> Option<u64> {
-    fs::metadata("/proc/thread-self/ns/net").ok().map(|file| file.ino())
-}
-
-/// Makes all changes of nftables tables spare the packets in this queue, for as long as it is open.
-pub(crate) fn protect(socket: &Arc<AsyncFd<QueueSocket>>) {
-    let mut queues = lock(&QUEUES);
-    queues.retain(|(_, queue)| queue.0.strong_count() > 0);
-    queues.push((namespace(), QueueState(Arc::downgrade(socket))));
-}
-
-/// Returns whether the deletion of a base chain would drop a packet in a [protected](protect) queue.
-pub(super) fn has_waiting_packets() -> bool {
-    let own = namespace();
-    lock(&QUEUES).iter().any(|(other, queue)| *other == own && !queue.may_delete_chains(Duration::ZERO))
-}
-
 impl QueueState {
-    /// Returns whether no packet is queued, or the caller has `waited` long enough for that.
-    ///
-    /// The kernel drops all queued packets when a base chain is deleted, and cannot make the deletion
-    /// conditional. Delete the chain right after this call, on the same thread: on a busy host, new packets
-    /// would arrive before another task runs.
-    pub(crate) fn may_delete_chains(&self, waited: Duration) -> bool {
-        waited >= DRAIN_TIMEOUT || self.0.upgrade().is_none_or(|socket| socket.get_ref().is_empty())
-    }
-
-    /// Returns as soon as [`Self::may_delete_chains`] is true, without yielding after that check.
-    pub(crate) async fn drain(&self) {
-        let start = Instant::now();
-        while !self.may_delete_chains(start.elapsed()) {
-            sleep(DRAIN_INTERVAL).await;
-        }
+    pub(super) fn has_waiting_packets(&self) -> bool {
+        self.0.upgrade().is_some_and(|socket| !socket.get_ref().is_empty())
     }
 }
 
@@ -202,6 +159,7 @@ mod tests {
     use std::net::UdpSocket;
 
     use super::*;
+    use crate::host::kernel::nftables::owner::Nftables;
     use crate::host::kernel::test_namespace::in_namespace;
     use crate::host::kernel::test_queue::{QUEUED_PORT, TestQueue};
 
@@ -209,7 +167,7 @@ mod tests {
     #[ignore = "needs root: tests/run"]
     fn full_queue_drops_packets_and_accepts_none() {
         in_namespace(async {
-            let queue = TestQueue::open();
+            let queue = TestQueue::open(&Nftables::start());
             let server = UdpSocket::bind(("127.0.0.1", QUEUED_PORT)).unwrap();
             server.set_nonblocking(true).unwrap();
 

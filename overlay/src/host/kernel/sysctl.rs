@@ -7,7 +7,7 @@ use std::io::{self, Read as _, Write as _};
 use anyhow::bail;
 use overlay_types::Family;
 
-use super::sysctl_record::{self, Raise, Record};
+use super::sysctl_record::{Raise, Record, SysctlRecorder};
 
 /// Writes a parameter. In a container `/proc/sys` is read-only and nothing may be mounted over it, so a
 /// manifest that lets overlayd change parameters mounts `/proc/sys/net` below `/host`.
@@ -207,11 +207,14 @@ pub(crate) fn tcp_timeouts() -> Option<TcpTimeouts> {
 ///
 /// # Errors
 /// Fails if a parameter cannot be written. Parameters that an older kernel lacks are skipped.
-pub(crate) fn track_sampled_connections(current: &TcpTimeouts) -> anyhow::Result<Vec<String>> {
+pub(crate) fn track_sampled_connections(
+    current: &TcpTimeouts,
+    recorder: &SysctlRecorder,
+) -> anyhow::Result<Vec<String>> {
     let too_short =
         RAISED_TIMEOUTS.iter().filter(|(timeout, minimum, _)| current[timeout] < current[minimum]);
     let minimums = too_short.map(|(timeout, minimum, _)| (timeout.sysctl(), current[minimum]));
-    raise_tcp_tracking(&RELAXED_TRACKING.into_iter().chain(minimums).collect::<Vec<_>>())
+    raise_tcp_tracking(recorder, &RELAXED_TRACKING.into_iter().chain(minimums).collect::<Vec<_>>())
 }
 
 /// Returns whether [`track_sampled_connections`] has raised the timeouts since the host booted.
@@ -261,13 +264,16 @@ pub(crate) fn conntrack_usage() -> Option<(u32, u32)> {
 ///
 /// # Errors
 /// Fails if a parameter cannot be written.
-pub(crate) fn track_translated_connections() -> anyhow::Result<Vec<String>> {
-    raise_tcp_tracking(&[
-        // NAT skips a packet outside the tracked window, and its receiver responds with a reset.
-        ("be_liberal", 1),
-        // By default, a client that has closed its side loses a response that takes more than a minute.
-        ("timeout_close_wait", 3600),
-    ])
+pub(crate) fn track_translated_connections(recorder: &SysctlRecorder) -> anyhow::Result<Vec<String>> {
+    raise_tcp_tracking(
+        recorder,
+        &[
+            // NAT skips a packet outside the tracked window, and its receiver responds with a reset.
+            ("be_liberal", 1),
+            // By default, a client that has closed its side loses a response that takes more than a minute.
+            ("timeout_close_wait", 3600),
+        ],
+    )
 }
 
 fn tcp_tracking_path(name: &str) -> String {
@@ -286,7 +292,7 @@ fn read_number(path: &str) -> Option<u32> {
 }
 
 /// Raises conntrack's TCP parameters to these minimums, and returns the settings that were changed.
-fn raise_tcp_tracking(minimums: &[(&str, u32)]) -> anyhow::Result<Vec<String>> {
+fn raise_tcp_tracking(recorder: &SysctlRecorder, minimums: &[(&str, u32)]) -> anyhow::Result<Vec<String>> {
     let mut changed = Vec::new();
     for &(name, minimum) in minimums {
         let Some(current) = read_tcp_tracking(name).filter(|current| *current < minimum) else { continue };
@@ -295,7 +301,7 @@ fn raise_tcp_tracking(minimums: &[(&str, u32)]) -> anyhow::Result<Vec<String>> {
         if let Err(error) = write(&tcp_tracking_path(name), &minimum.to_string()) {
             bail!("overlayd cannot set {setting} ({error}): set it with sysctl");
         }
-        sysctl_record::add(name, Raise { from: current, to: minimum });
+        recorder.add(name, Raise { from: current, to: minimum });
         changed.push(setting);
     }
     Ok(changed)

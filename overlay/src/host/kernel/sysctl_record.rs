@@ -4,16 +4,13 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
 use crate::host::system::file;
 use crate::host::system::mutex::lock;
-
-/// The file of this process's record. Its lock also serializes the updates.
-static FILE: Mutex<Option<PathBuf>> = Mutex::new(None);
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Raise {
@@ -28,24 +25,29 @@ fn path(subnet_file: &Path) -> PathBuf {
     subnet_file.with_file_name("overlayd.sysctls.json")
 }
 
-/// Makes this process record its changes.
-pub(crate) fn keep_beside(subnet_file: &Path) {
-    *lock(&FILE) = Some(path(subnet_file));
-}
+/// Adds to the record. Its clones share a lock, which serializes the updates. The default one has no file.
+#[derive(Clone, Default)]
+pub(crate) struct SysctlRecorder(Option<Arc<Mutex<PathBuf>>>);
 
-/// Records a change. If that fails, the sysctl may keep its value until the next boot.
-pub(super) fn add(name: &str, raise: Raise) {
-    let guard = lock(&FILE);
-    let Some(path) = guard.as_deref() else { return };
+impl SysctlRecorder {
+    pub(crate) fn beside(subnet_file: &Path) -> Self {
+        Self(Some(Arc::new(Mutex::new(path(subnet_file)))))
+    }
 
-    let mut record = read_file(path);
-    // A sysctl that is raised further still had its first value before overlayd.
-    let earlier = record.get(name).filter(|earlier| earlier.to == raise.from);
-    let from = earlier.map_or(raise.from, |earlier| earlier.from);
-    record.insert(name.to_owned(), Raise { from, ..raise });
+    /// Records a change. If that fails, the sysctl may keep its value until the next boot.
+    pub(super) fn add(&self, name: &str, raise: Raise) {
+        let Some(path) = &self.0 else { return };
+        let path = lock(path);
 
-    let text = serde_json::to_string(&record).unwrap_or_default();
-    file::write_atomically(path, &text).unwrap_or_else(|error| debug!("{}: {error}", path.display()));
+        let mut record = read_file(&path);
+        // A sysctl that is raised further still had its first value before overlayd.
+        let earlier = record.get(name).filter(|earlier| earlier.to == raise.from);
+        let from = earlier.map_or(raise.from, |earlier| earlier.from);
+        record.insert(name.to_owned(), Raise { from, ..raise });
+
+        let text = serde_json::to_string(&record).unwrap_or_default();
+        file::write_atomically(&path, &text).unwrap_or_else(|error| debug!("{}: {error}", path.display()));
+    }
 }
 
 pub(crate) fn read(subnet_file: &Path) -> Record {

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::packet_queue::{QueueSocket, QueueState, Verdict, protect};
+use super::nftables::owner::Nftables;
+use super::packet_queue::{QueueSocket, QueueState, Verdict};
 use super::test_namespace::run;
 use crate::host::system::async_fd;
 
@@ -17,23 +18,22 @@ const QUEUE: u16 = 1;
 pub(crate) struct TestQueue(Arc<AsyncFd<QueueSocket>>);
 
 impl TestQueue {
-    pub(crate) fn open() -> Self {
+    pub(crate) fn open(nftables: &Nftables) -> Self {
         let socket = QueueSocket::open().unwrap();
         socket.bind(QUEUE).unwrap();
 
         let rule = format!("-A INPUT -p udp --dport {QUEUED_PORT} -j NFQUEUE --queue-num {QUEUE}");
         run("iptables-nft", &rule.split(' ').collect::<Vec<_>>());
+        // Isolation's rules use conntrack. The removal of its last user would empty the queue too.
+        run("nft", &["table inet tracking { chain c { ct state new; }; }"]);
+
         let socket = Arc::new(async_fd::register(socket, Interest::READABLE).unwrap());
-        protect(&socket);
+        nftables.protect(QueueState(Arc::downgrade(&socket)));
         Self(socket)
     }
 
     pub(crate) fn socket(&self) -> &QueueSocket {
         self.0.get_ref()
-    }
-
-    pub(crate) fn state(&self) -> QueueState {
-        QueueState(Arc::downgrade(&self.0))
     }
 
     pub(crate) fn drop_packet(&self, id: u32) {

@@ -7,12 +7,15 @@
 //!                 packet matches
 //! ```
 //!
-//! The only cost for other traffic is a port comparison while probes are running.
+//! The only cost for other traffic is a port comparison while probes are running. The tables have no owner
+//! (`NFT_TABLE_F_OWNER`), because a ruleset that was saved with them could not be loaded while they exist.
+//! After a crash, they stay until the next trace.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr};
+use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSocket};
 use nix::libc;
 use overlay_api::wire::dns;
 use overlay_api::wire::mesh::{PORT, ip_header_bytes};
@@ -22,12 +25,15 @@ use tracing::debug;
 use super::bulk::enlarge_receive_buffer;
 use super::nftables::expression::Expression::{self, Is, IsUdp, Trace};
 use super::nftables::expression::{Field, bytes};
-use super::nftables::{ARP, BRIDGE, INET, NETDEV};
-use super::probe_table::{ARP_OUT, IN, OUT, ProbeTable};
+use super::nftables::layout::{Chain, Layout};
+use super::nftables::managed::ManagedTable;
+use super::nftables::owner::Nftables;
+use super::nftables::table::{Attachment, Hook};
+use super::nftables::{ARP, BRIDGE, INET, NETDEV, PROBE_TABLE_PREFIX, PROTOCOL};
 use super::responses::messages;
 use super::rule_effects;
 use super::trace_events::{NEIGHBOUR_DISCOVERY, parse_event};
-use super::traced::{IP_IN_IP, TCP, TraceEvent, UDP, icmp};
+use super::traced::{IP_IN_IP, RuleId, TCP, TraceEvent, UDP, icmp};
 
 /// `NFNLGRP_NFTRACE`.
 const GROUP: u32 = 9;
@@ -37,6 +43,11 @@ const GROUP: u32 = 9;
 const QUEUE_BYTES: usize = 16 << 20;
 /// How many events are kept at most.
 const MAX_EVENTS: usize = 20_000;
+
+/// The chain priority that runs before all other chains.
+const FIRST_PRIORITY: i32 = i32::MIN;
+/// The name and the priority of the chain that runs right after DNAT.
+const AFTER_DNAT: (&str, i32) = ("after_dnat", -99);
 
 type Rule = Vec<Expression<'static>>;
 
@@ -53,10 +64,16 @@ pub(crate) struct TraceScope {
     pub(crate) probe_endpoint: Option<IpAddr>,
 }
 
+/// Returns whether this rule sees packets as they arrive or are created, before any address is translated.
+pub(crate) fn sees_new_packets(rule: &RuleId) -> bool {
+    rule.table.starts_with(PROBE_TABLE_PREFIX) && rule.chain != AFTER_DNAT.0
+}
+
 /// An active trace. Dropping it removes the tracing rules. Both starting and dropping it block the thread for
 /// several RCU grace periods, which take seconds on a busy host.
 pub(crate) struct Tracing {
-    table: ProbeTable,
+    tables: Vec<ManagedTable>,
+    socket: TokioSocket,
 }
 
 impl Tracing {
@@ -64,51 +81,27 @@ impl Tracing {
     ///
     /// # Errors
     /// Fails if the kernel has no nftables, or this process may not change it.
-    pub(crate) fn start(scope: &TraceScope) -> io::Result<Self> {
+    pub(crate) fn start(nftables: &Nftables, scope: &TraceScope) -> io::Result<Self> {
         let suffix = if scope.family == Family::V6 { "-ipv6" } else { "" };
-        let table = ProbeTable::open(&format!("{}{suffix}", scope.vni))?;
-        Self { table }.install(scope)
-    }
+        let mut tracing = Self { tables: Vec::new(), socket: TokioSocket::new(PROTOCOL)? };
 
-    /// Starts another trace of the same network and address family, without deleting any chain.
-    ///
-    /// # Errors
-    /// Fails if the kernel rejects the rules.
-    pub(crate) fn restart(self, scope: &TraceScope) -> io::Result<Self> {
-        self.table.flush();
-        self.install(scope)
-    }
-
-    fn install(mut self, scope: &TraceScope) -> io::Result<Self> {
-        let table = &mut self.table;
-        let mut ip = ip_rules(scope.family, scope.encapsulation);
-        ip.extend(scope.probe_endpoint.map(dns_rule));
-        let mut arp = Vec::new();
-        match scope.probe_endpoint {
-            Some(IpAddr::V4(address)) => arp.extend(arp_rules(address)),
-            Some(IpAddr::V6(address)) => ip.extend(discovery_rules(address)),
-            None => {}
-        }
-        let both = [&ip[..], &arp].concat();
-        table.install(INET, IN, None, &ip)?;
-        // The reply to a masqueraded packet has the probe port only once it has been translated back.
-        table.install_after_dnat(&ip)?;
-        table.install(INET, OUT, None, &ip)?;
-        let mut optional_hooks = vec![(BRIDGE, IN, None, &both), (BRIDGE, OUT, None, &both)];
-        optional_hooks.extend([(ARP, IN, None, &arp), (ARP, ARP_OUT, None, &arp)]);
         // A saved ruleset fails to load if it names a missing device, so hook only those that others have.
         let hooked = rule_effects::hooked_devices().unwrap_or_default();
         let devices = scope.devices.iter().filter(|device| hooked.iter().any(|(name, _)| name == *device));
-        optional_hooks.extend(devices.map(|device| (NETDEV, IN, Some(device.as_str()), &both)));
-        for (family, hook, device, rules) in optional_hooks {
-            if let Err(error) = table.install(family, hook, device, rules) {
-                debug!(family, hook, device, "cannot trace packets at this hook: {error}");
+        for (family, layout) in layouts(scope, devices) {
+            let table = nftables.table_in(family, format!("{PROBE_TABLE_PREFIX}{}{suffix}", scope.vni));
+            match table.set(layout) {
+                Ok(_) => tracing.tables.push(table),
+                Err(error) if family == INET => return Err(error),
+                Err(error) => debug!(family, "cannot trace the packets of this family: {error}"),
             }
         }
-        let socket = table.socket.socket_ref();
+
+        let socket = tracing.socket.socket_ref();
+        socket.bind_auto()?;
         enlarge_receive_buffer(socket, QUEUE_BYTES)?;
         socket.add_membership(GROUP)?;
-        Ok(self)
+        Ok(tracing)
     }
 
     /// Runs `probes`, and returns its result with the events that contain packet headers or report a drop.
@@ -117,7 +110,7 @@ impl Tracing {
         mut probes: impl Future<Output = T> + Unpin,
     ) -> (T, Vec<TraceEvent>) {
         let mut events = Vec::new();
-        let socket = &mut self.table.socket;
+        let socket = &mut self.socket;
         // Collects the events of one read, and returns whether the socket is worth reading again.
         let mut collect_events = |read: io::Result<(Vec<u8>, SocketAddr)>| match read {
             Ok((bytes, _)) => {
@@ -153,8 +146,54 @@ impl Tracing {
 
 impl Drop for Tracing {
     fn drop(&mut self) {
-        let _ = self.table.socket.socket_ref().drop_membership(GROUP);
+        for table in &self.tables {
+            if let Err(error) = table.set(None) {
+                debug!("cannot remove the tracing rules: {error}");
+            }
+        }
     }
+}
+
+/// Returns the table of each nftables family. That of `netdev` hooks these `devices`.
+fn layouts<'a>(scope: &TraceScope, devices: impl Iterator<Item = &'a String>) -> [(u8, Option<Layout>); 4] {
+    let mut ip = ip_rules(scope.family, scope.encapsulation);
+    ip.extend(scope.probe_endpoint.map(dns_rule));
+    let mut arp = Vec::new();
+    match scope.probe_endpoint {
+        Some(IpAddr::V4(address)) => arp.extend(arp_rules(address)),
+        Some(IpAddr::V6(address)) => ip.extend(discovery_rules(address)),
+        None => {}
+    }
+    let both = [&ip[..], &arp].concat();
+
+    let fill = |chain: &mut Chain, rules: &[Rule]| {
+        for rule in rules {
+            chain.rule(rule.clone());
+        }
+    };
+    let in_and_out = |output, rules: &[Rule]| {
+        let mut layout = Layout::default();
+        fill(layout.base_chain("in", Hook::Prerouting, FIRST_PRIORITY), rules);
+        fill(layout.base_chain("out", output, FIRST_PRIORITY), rules);
+        layout
+    };
+
+    let mut inet = in_and_out(Hook::Output, &ip);
+    // The reply to a masqueraded packet has the probe port only once it has been translated back.
+    fill(inet.base_chain(AFTER_DNAT.0, Hook::Prerouting, AFTER_DNAT.1), &ip);
+
+    let mut netdev: Option<Layout> = None;
+    for device in devices.collect::<BTreeSet<_>>() {
+        let ingress =
+            Attachment { hook: Hook::Prerouting, priority: FIRST_PRIORITY, device: Some(device.clone()) };
+        fill(netdev.get_or_insert_default().attach(&format!("in_{device}"), ingress), &both);
+    }
+    [
+        (INET, Some(inet)),
+        (BRIDGE, Some(in_and_out(Hook::Output, &both))),
+        (ARP, Some(in_and_out(Hook::ArpOutput, &arp))),
+        (NETDEV, netdev),
+    ]
 }
 
 /// Returns rules that trace UDP and TCP packets from or to the probe port, encapsulated UDP probes, and the
@@ -245,7 +284,7 @@ mod tests {
                     devices: vec!["lo".to_owned(), "flannel.1".to_owned()],
                     probe_endpoint: Some(endpoint),
                 };
-                let tracing = Tracing::start(&wanted).unwrap();
+                let tracing = Tracing::start(&Nftables::start(), &wanted).unwrap();
                 for family in ["inet", "bridge", "arp", "netdev"] {
                     assert!(tables().contains(&format!("table {family} overlayd-probes-1")), "{}", tables());
                 }

@@ -13,7 +13,7 @@
 
 mod proxied;
 pub(crate) mod reboots;
-pub(super) mod table;
+mod table;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -33,6 +33,8 @@ use crate::catalog::COOLDOWN_MS;
 use crate::catalog::table::Table;
 use crate::host::kernel::challenge::{self, Connection, State};
 use crate::host::kernel::conntrack;
+use crate::host::kernel::nftables::INET;
+use crate::host::kernel::nftables::owner::Nftables;
 use crate::host::system::cpu_time::measure_cpu_time;
 use crate::host::system::tasks::reap_finished;
 use crate::problem::log_warn;
@@ -43,7 +45,11 @@ const REST_FACTOR: u32 = 10;
 const REFUSAL: Duration = Duration::from_millis(COOLDOWN_MS);
 
 /// Follows the catalog until the task is aborted. `vni` is `None` until the network is known.
-pub(super) async fn run(mut catalog: watch::Receiver<Table>, vni: watch::Receiver<Option<Vni>>) {
+pub(super) async fn run(
+    nftables: Nftables,
+    mut catalog: watch::Receiver<Table>,
+    vni: watch::Receiver<Option<Vni>>,
+) {
     let mut history = OwnerHistory::default();
     let mut refusals = Refusals::default();
     loop {
@@ -57,7 +63,7 @@ pub(super) async fn run(mut catalog: watch::Receiver<Table>, vni: watch::Receive
 
         let vni = *vni.borrow();
         if let Some(vni) = vni
-            && let Err(error) = refusals.apply(vni, changes).await
+            && let Err(error) = refusals.apply(&nftables, vni, changes).await
         {
             log_warn(&format!(
                 "a client may repeat a request at another container, because its connections to a stopped \
@@ -91,7 +97,7 @@ impl Refusals {
     }
 
     /// Brings the kernel's table up to date, and makes the waiting clients run into it.
-    async fn apply(&mut self, vni: Vni, changes: Changes) -> io::Result<()> {
+    async fn apply(&mut self, nftables: &Nftables, vni: Vni, changes: Changes) -> io::Result<()> {
         let mut waiting = find(changes.taken_over).await?;
         if waiting.is_empty() && changes.closed.is_empty() && !changes.has_opened {
             return Ok(());
@@ -104,7 +110,8 @@ impl Refusals {
         let refused: Vec<_> = self.pairs.iter().map(|(pair, (_, until))| (*pair, *until - now)).collect();
         let closed: Vec<_> =
             self.addresses.closed.iter().map(|(address, (_, until))| (*address, *until - now)).collect();
-        spawn_blocking(move || table::write(vni, &refused, &closed)).await??;
+        // The handle is not kept, because a repair would renew the timeouts.
+        nftables.table_in(INET, table::name(vni)).apply(Some(table::layout(&refused, &closed))).await?;
 
         // An established connection to a closed address stays, because its host may only be cut off for a
         // moment.

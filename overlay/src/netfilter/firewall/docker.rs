@@ -15,7 +15,7 @@ impl Firewall {
     ///
     /// # Errors
     /// Fails if `nft` cannot be run or fails.
-    pub(super) async fn reconcile_docker_table(&mut self) -> Result<(), FirewallError> {
+    pub(super) async fn reconcile_docker_table(&self) -> Result<(), FirewallError> {
         let Some(program) = &self.nft else { return Ok(()) };
         let wanted = &self.wanted;
         let family = self.wanted.network.family();
@@ -28,15 +28,18 @@ impl Firewall {
             }
         }
         // Install our table before removing our rules from dockerd's table.
-        let mut ours = docker_table::table(wanted, Mark::accepted(&docker_listing));
-        self.unmasqueraded.add_to_docker_table(wanted, &mut ours);
         if docker_listing.is_empty() || !wanted.docker {
-            remove_table(&ours).await;
-        } else if self.docker_table.ensure(&ours).await? != Outcome::Unchanged {
-            log_info(&format!(
-                "writing nftables table {ours}: dockerd drops packets that do not arrive through its own \
-                 bridges"
-            ));
+            remove_table(&self.docker_table).await;
+        } else {
+            let ours = docker_table::layout(wanted, &self.unmasqueraded, Mark::accepted(&docker_listing));
+            if self.docker_table.apply(Some(ours)).await? != Outcome::Unchanged {
+                log_info(&format!(
+                    "writing nftables table {} {}: dockerd drops packets that do not arrive through its own \
+                     bridges",
+                    nftables::family(family),
+                    docker_table::name(wanted.vni)
+                ));
+            }
         }
         let changes = docker_table::docker_changes(wanted, &docker_listing);
         for change in changes.lines().filter(|change| should_log(change)) {

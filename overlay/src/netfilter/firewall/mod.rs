@@ -1,4 +1,4 @@
-//! Installs and repairs the rules that forward and masquerade container traffic, using `iptables` or `nft`.
+//! Installs and repairs the rules that forward and masquerade container traffic, in `iptables` or nftables.
 //! The [`reconciler`] schedules the checks. This module also cleans up rules left by flannel and by earlier
 //! runs.
 
@@ -15,18 +15,18 @@ use overlay_api::wire::mesh::ProbeTarget;
 use overlay_api::wire::problem::Code;
 use overlay_types::{Family, Subnet};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tracing::{debug, info, warn};
 
 use super::reconciler::program::{FirewallError, find, iptables_name, run};
-use super::reconciler::{self, Installer, Outcome, OutcomeReporter, Reconcile, installer};
+use super::reconciler::{self, Outcome, OutcomeReporter, Reconcile};
 use super::rules::iptables::{ChainRules, IptablesCall, RuleListing, plan_changes, plan_return_to_flanneld};
 use super::rules::scope::{RuleScope, ScopeChoice};
-use super::rules::table::Table;
 use super::rules::unmasqueraded::Unmasqueraded;
-use super::rules::{FirewallConfig, chains, dockerd_drops, nftables};
+use super::rules::{FirewallConfig, chains, docker_table, dockerd_drops, nftables};
 use crate::host::kernel::netlink::Netlink;
+use crate::host::kernel::nftables::managed::ManagedTable;
+use crate::host::kernel::nftables::owner::Nftables;
 use crate::host::kernel::rule_effects;
 use crate::problem::{Problems, log_info, log_persistent, should_log};
 
@@ -43,14 +43,14 @@ const FLANNEL_CHAINS: [[&str; 2]; 2] = [["nat", "FLANNEL-POSTRTG"], ["filter", "
 pub(crate) struct Firewall {
     iptables: Option<PathBuf>,
     nft: Option<PathBuf>,
-    /// Whether `nft` rather than `iptables` installs the rules. The other tool is used to remove the rules of
-    /// an earlier run.
+    /// Whether the rules are in nftables rather than `iptables`. The other may have those of an earlier run.
     uses_nft: bool,
     /// Whether our nftables table may exist although `iptables` is preferred: from an earlier run, or as the
     /// fallback for missing kernel modules.
     may_have_table: bool,
-    table: Installer,
-    docker_table: Installer,
+    nftables: Nftables,
+    table: ManagedTable,
+    docker_table: ManagedTable,
     wanted: FirewallConfig,
     unmasqueraded: Unmasqueraded,
     /// The network of an earlier run, until its rules have been removed.
@@ -102,7 +102,7 @@ impl Reconcile for FirewallReconciler {
         firewall.unmasqueraded = unmasqueraded;
 
         let family = firewall.wanted.network.family();
-        let version = spawn_blocking(move || ruleset_version(family)).await.unwrap_or_default();
+        let version = ruleset_version(&firewall.nftables, family);
         let were_in_sync = self.were_in_sync && !is_new;
         let mut result = if were_in_sync && version.is_some() && version == self.checked_version {
             Ok(Outcome::Unchanged)
@@ -146,15 +146,20 @@ impl Firewall {
     /// Chooses the firewall tool: `iptables` (`ip6tables` for IPv6) if it is installed, and otherwise `nft`.
     /// `prefer_nft` (`EnableNFTables`) reverses this order. If neither is installed, reports a problem and
     /// returns `None`.
-    pub(crate) fn find(wanted: FirewallConfig, previous: Option<Subnet>, prefer_nft: bool) -> Option<Self> {
+    pub(crate) fn find(
+        nftables: &Nftables,
+        wanted: FirewallConfig,
+        previous: Option<Subnet>,
+        prefer_nft: bool,
+    ) -> Option<Self> {
         let family = wanted.network.family();
         let name = iptables_name(family);
         let iptables = find(name);
         let nft = find("nft");
-        let chosen_nft = nft.as_ref().filter(|_| prefer_nft || iptables.is_none());
-        if let Some(path) = chosen_nft {
-            let table = nftables::table(&wanted);
-            info!(program = %path.display(), "firewall rules are managed with nftables, table {table}");
+        let uses_nft = nft.is_some() && (prefer_nft || iptables.is_none());
+        if uses_nft {
+            let table = format!("{} {}", nftables::family(family), nftables::name(&wanted));
+            info!("firewall rules are managed with nftables, table {table}");
         } else if let Some(path) = &iptables {
             info!(program = %path.display(), "firewall rules are managed with {name}");
         } else {
@@ -167,18 +172,23 @@ impl Firewall {
             );
             return None;
         }
-        let (table, docker_table) = Default::default();
-        Some(Self {
-            uses_nft: chosen_nft.is_some(),
+        Some(Self { iptables, nft, uses_nft, previous, ..Self::without_tools(nftables, wanted) })
+    }
+
+    fn without_tools(nftables: &Nftables, wanted: FirewallConfig) -> Self {
+        let family = wanted.network.family();
+        Self {
+            iptables: None,
+            nft: None,
+            uses_nft: false,
             may_have_table: true,
-            iptables,
-            nft,
-            table,
-            docker_table,
+            nftables: nftables.clone(),
+            table: nftables.table(family, nftables::name(&wanted)),
+            docker_table: nftables.table(family, docker_table::name(wanted.vni)),
             wanted,
             unmasqueraded: Unmasqueraded::default(),
-            previous,
-        })
+            previous: None,
+        }
     }
 
     /// Removes the rules that a previous run installed with the other tool, then reconciles our rules at this
@@ -199,6 +209,7 @@ impl Firewall {
         if self.uses_nft {
             self.clean_iptables().await;
         }
+        let changes = self.nftables.changes();
         let state = FirewallReconciler {
             firewall: self,
             interval,
@@ -212,7 +223,7 @@ impl Firewall {
             reporter: OutcomeReporter::default(),
             bridges: Problems::new(Code::BridgeFilter),
         };
-        reconciler::run_loop(state, interval).await;
+        reconciler::run_loop(state, interval, changes).await;
     }
 
     /// Switches to this set of rules. Returns whether it differs from the current one.
@@ -240,8 +251,7 @@ impl Firewall {
         };
         // Remove the table only now, so that a restart does not interrupt a host that depends on it.
         if std::mem::take(&mut self.may_have_table) {
-            remove_table(&nftables::table(&self.wanted)).await;
-            self.table = Installer::default();
+            remove_table(&self.table).await;
         }
         Ok(match changes {
             0 => Outcome::Unchanged,
@@ -277,9 +287,12 @@ impl Firewall {
         check_iptables(program, &self.wanted, &self.unmasqueraded, self.previous, true).await
     }
 
-    /// Installs the rules with `nft`, after `iptables` has failed for lack of a kernel module. The rules that
-    /// `iptables` has accepted stay, because only they can override a DROP in its own chains.
+    /// Installs the rules in nftables, after `iptables` has failed for lack of a kernel module. The rules
+    /// that `iptables` has accepted stay, because only they can override a DROP in its own chains.
     async fn fall_back_to_nft(&mut self, cause: FirewallError) -> Result<Outcome, FirewallError> {
+        if self.nft.is_none() {
+            return Err(FirewallError::NoModules(cause.into()));
+        }
         self.may_have_table = true;
         match self.ensure_table().await {
             Ok(_) if !cause.is_fixed_by_nft() => Err(cause),
@@ -288,17 +301,15 @@ impl Firewall {
                 Ok(Outcome::Written)
             }
             Ok(outcome) => Ok(outcome),
-            Err(FirewallError::NoProgram) => Err(FirewallError::NoModules(cause.into())),
             Err(error) => Err(FirewallError::Both(cause.into(), error.into())),
         }
     }
 
-    async fn ensure_table(&mut self) -> Result<Outcome, FirewallError> {
-        let mut table = nftables::table(&self.wanted);
-        self.unmasqueraded.add_to_nftables(&self.wanted, &mut table);
-        let outcome = self.table.ensure(&table).await?;
+    async fn ensure_table(&self) -> Result<Outcome, FirewallError> {
+        let outcome = self.table.apply(Some(nftables::layout(&self.wanted, &self.unmasqueraded))).await?;
         if outcome != Outcome::Unchanged {
-            log_info(&format!("writing nftables table {table}"));
+            let family = nftables::family(self.wanted.network.family());
+            log_info(&format!("writing nftables table {family} {}", nftables::name(&self.wanted)));
         }
         Ok(outcome)
     }
@@ -344,7 +355,7 @@ impl Firewall {
         self.spare_other_networks().await;
         if self.previous.is_some() {
             self.clean_iptables().await;
-            remove_table(&nftables::table(&self.wanted)).await;
+            remove_table(&self.table).await;
         }
     }
 
@@ -366,9 +377,9 @@ impl Firewall {
 
 /// Returns a number that changes with every rule of this family, or `None` if there is no such number, as
 /// with `iptables-legacy`.
-fn ruleset_version(family: Family) -> Option<u32> {
+fn ruleset_version(nftables: &Nftables, family: Family) -> Option<u32> {
     rule_effects::legacy_tables(family).ok().filter(Vec::is_empty)?;
-    rule_effects::generation()
+    nftables.generation()
 }
 
 /// Reconciles the rules once. Returns the number of changes. A failure in one table does not stop the others.
@@ -481,9 +492,9 @@ async fn apply_steps(
     Ok(())
 }
 
-async fn remove_table(table: &Table) {
-    if let Err(error) = installer::remove(table, false).await {
-        debug!(%error, "nftables table {table} cannot be removed");
+async fn remove_table(table: &ManagedTable) {
+    if let Err(error) = table.apply(None).await {
+        debug!(%error, "an nftables table cannot be removed");
     }
 }
 
@@ -536,17 +547,8 @@ mod tests {
                 r#"case "$*" in *--{option}*) echo '{message}' >&2; exit 2;; *) echo "$*" >>"$0.log";; esac"#
             );
             let path = program(dir.path(), option, &script)?;
-            let mut firewall = Firewall {
-                iptables: None,
-                nft: None,
-                uses_nft: false,
-                may_have_table: false,
-                table: Installer::default(),
-                docker_table: Installer::default(),
-                wanted: FirewallConfig { random_ports: true, ..plain },
-                unmasqueraded: Unmasqueraded::default(),
-                previous: None,
-            };
+            let wanted = FirewallConfig { random_ports: true, ..plain };
+            let mut firewall = Firewall::without_tools(&Nftables::start(), wanted);
 
             assert_eq!(firewall.ensure_iptables(&path, true).await.is_ok(), is_complete, "{option}");
             let calls = std::fs::read_to_string(path.with_extension("log"))?;

@@ -6,12 +6,11 @@ use anyhow::{Context as _, anyhow};
 use overlay_api::wire::problem::Code;
 use overlay_types::{Family, Vni};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tracing::debug;
 
 use super::{
-    Installer, Outcome, OutcomeReporter, Reconcile, RuleListing, check_chain, find, iptables_name,
-    reconciler, remove_table, ruleset_version, run,
+    ManagedTable, Nftables, Outcome, OutcomeReporter, Reconcile, RuleListing, check_chain, find,
+    iptables_name, reconciler, remove_table, ruleset_version, run,
 };
 use crate::host::kernel::nftables::table::is_missing;
 use crate::netfilter::rules::docker_table::{DOCKER_TABLE, Mark};
@@ -19,25 +18,24 @@ use crate::netfilter::rules::nftables;
 use crate::netfilter::rules::services::{self, ServiceAccess};
 
 /// Keeps the rules equal to `wanted`, for as long as the future is polled. Does nothing while that is `None`.
-pub(crate) async fn maintain(vni: Vni, wanted: watch::Receiver<Option<ServiceAccess>>, interval: Duration) {
+pub(crate) async fn maintain(
+    nftables: &Nftables,
+    (family, vni): (Family, Vni),
+    wanted: watch::Receiver<Option<ServiceAccess>>,
+    interval: Duration,
+) {
     let reporter = OutcomeReporter::new(Code::LoadBalancer);
-    let checks = Checks { vni, wanted, table: Installer::default(), in_sync: None, reporter };
-    reconciler::run_loop(checks, interval).await;
+    let table = nftables.table(family, services::name(vni));
+    let checks = Checks { vni, wanted, nftables: nftables.clone(), table, in_sync: None, reporter };
+    reconciler::run_loop(checks, interval, nftables.changes()).await;
 }
 
 /// Removes the rules. A failure is ignored, because they match nothing without the load balancer.
-pub(crate) async fn remove(family: Family, vni: Vni) {
+pub(crate) async fn remove(nftables: &Nftables, family: Family, vni: Vni) {
     if let Err(error) = reconcile_iptables(family, vni, None).await {
         debug!(%error, "the iptables rules for services cannot be removed");
     }
-    remove_marking(family, vni).await;
-}
-
-async fn remove_marking(family: Family, vni: Vni) {
-    let table = services::table(family, vni, None);
-    if !is_missing(family, &table.name) {
-        remove_table(&table).await;
-    }
+    remove_table(&nftables.table(family, services::name(vni))).await;
 }
 
 async fn reconcile_iptables(family: Family, vni: Vni, access: Option<&ServiceAccess>) -> anyhow::Result<()> {
@@ -59,17 +57,18 @@ async fn reconcile_iptables(family: Family, vni: Vni, access: Option<&ServiceAcc
 struct Checks {
     vni: Vni,
     wanted: watch::Receiver<Option<ServiceAccess>>,
-    table: Installer,
+    nftables: Nftables,
+    table: ManagedTable,
     /// What the last check has installed, and the [`ruleset_version`] before it.
     in_sync: Option<(ServiceAccess, u32)>,
     reporter: OutcomeReporter,
 }
 
 impl Checks {
-    async fn reconcile_marking(&mut self, access: &ServiceAccess) -> anyhow::Result<Outcome> {
+    async fn reconcile_marking(&self, access: &ServiceAccess) -> anyhow::Result<Outcome> {
         let family = access.own.family();
         let Some(nft) = find("nft").filter(|_| !is_missing(family, DOCKER_TABLE)) else {
-            remove_marking(family, self.vni).await;
+            remove_table(&self.table).await;
             return Ok(Outcome::Unchanged);
         };
         let listing = run(&nft, &["list", "table", nftables::family(family), DOCKER_TABLE], None).await?;
@@ -79,7 +78,7 @@ impl Checks {
             return Ok(Outcome::Unchanged);
         }
         let mark = mark.context("start dockerd with --bridge-accept-fwmark, as `cli docker-opts` does")?;
-        Ok(self.table.ensure(&services::table(family, self.vni, Some((access, mark)))).await?)
+        Ok(self.table.apply(Some(services::layout(access, mark))).await?)
     }
 }
 
@@ -96,7 +95,7 @@ impl Reconcile for Checks {
     async fn check(&mut self, _: bool) {
         let Some(access) = self.wanted.borrow_and_update().clone() else { return };
         let family = access.own.family();
-        let version = spawn_blocking(move || ruleset_version(family)).await.unwrap_or_default();
+        let version = ruleset_version(&self.nftables, family);
         let state = version.map(|version| (access.clone(), version));
         if state.is_some() && state == self.in_sync {
             return;

@@ -20,9 +20,11 @@ pub(crate) enum FirewallError {
     Run { command: String, why: String },
     #[error("{command} failed ({status}): {stderr}")]
     Failed { command: String, status: std::process::ExitStatus, stderr: String },
+    #[error("the kernel refuses a change of the nftables table: {0}")]
+    Table(#[from] std::io::Error),
     #[error("neither nft nor iptables is installed: install nftables")]
     NoProgram,
-    #[error("another program removes the table as soon as it is written")]
+    #[error("another program removes the chains as soon as they are written")]
     Removed,
     #[error(
         "{0}; install nftables, or the kernel modules of iptables (kernel-modules-extra in the Red Hat \

@@ -11,12 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
 
-use nix::libc::{ARPHRD_ETHER, IFNAMSIZ};
+use nix::libc::ARPHRD_ETHER;
 use overlay_types::{Family, Subnet};
 
 use crate::host::kernel::neighbours::Mac;
 use crate::host::kernel::nftables::expression::Expression::{Count, Drop, In, Is, KeepSource, NotIn};
-use crate::host::kernel::nftables::expression::{Field, bytes, is_in};
+use crate::host::kernel::nftables::expression::{Field, bytes, interface_name, is_in};
 use crate::host::kernel::nftables::intervals::boundaries;
 use crate::host::kernel::nftables::layout::Layout;
 use crate::host::kernel::nftables::table::Hook;
@@ -51,12 +51,10 @@ impl DirectPeers {
         let checked = add_set(&mut layout, family, checked.iter());
         layout.set(HOSTS, &[Field::SourceMac], self.macs.values().flatten().map(|mac| mac.to_vec()));
 
-        let mut uplink = uplink.as_bytes().to_vec();
-        uplink.resize(IFNAMSIZ, 0);
         layout
             .base_chain("check", Hook::Prerouting, CHECK_PRIORITY)
             .rule([
-                Is(Field::InputInterface, uplink),
+                Is(Field::InputInterface, interface_name(uplink)),
                 In(vec![Field::Source(family)], &checked),
                 Is(Field::InputType, ARPHRD_ETHER.to_ne_bytes().to_vec()),
                 NotIn(vec![Field::SourceMac], HOSTS),

@@ -1,6 +1,6 @@
 //! Defines the rules that let overlay traffic through the nftables table of dockerd 29
-//! (`--firewall-backend=nftables`). This module performs no I/O: it parses the output of `nft list`, and
-//! generates input for `nft -f -`.
+//! (`--firewall-backend=nftables`). This module performs no I/O: it builds our own table, and for
+//! dockerd's it parses the output of `nft list` and generates input for `nft -f -`.
 //!
 //! Two of dockerd's chains drop packets that reach a container from anywhere but its bridge, and an accept in
 //! another table cannot override that. A rule inside those chains can, but dockerd rewrites a chain whenever
@@ -15,16 +15,19 @@
 //! If dockerd accepts no mark, our accept rule goes into `filter-FORWARD` itself, which dockerd rewrites only
 //! when it starts. IPv6 has the same tables and chains.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use overlay_api::host_networks::is_overlay_device;
 use overlay_types::{DeviceName, Family, Subnet, Vni};
 
 use super::rule::Rule;
-use super::table::{Chain, Table, nft_rules};
+use super::unmasqueraded::Unmasqueraded;
 use super::{FirewallConfig, nftables};
+use crate::host::kernel::nftables::expression::{Expression, Field};
+use crate::host::kernel::nftables::layout::Layout;
+use crate::host::kernel::nftables::table::Hook;
 
 /// dockerd's table, in the families `ip` and `ip6`.
 pub(crate) const DOCKER_TABLE: &str = "docker-bridges";
@@ -42,9 +45,6 @@ fn placeholder_prefix(family: Family) -> IpAddr {
     }
 }
 
-/// The maximum length of a rule's comment.
-const COMMENT_BYTES: usize = 128;
-
 /// A firewall mark that dockerd accepts. A packet matches if `mark & mask == value`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Mark {
@@ -61,10 +61,9 @@ impl Mark {
         rules.find_map(|rule| Self::parse_rule(rule))
     }
 
-    /// Returns the `nft` expression for a packet's mark after this one has been added.
-    pub(super) fn applied(self) -> String {
-        let Self { value, mask } = self;
-        if mask == u32::MAX { value.to_string() } else { format!("meta mark & {} ^ {value}", !mask) }
+    /// Returns the action that adds this mark to a packet's.
+    pub(super) fn applied(self) -> Expression<'static> {
+        Expression::SetMark { value: self.value, mask: self.mask }
     }
 
     /// Parses `meta mark 0x00000001 ... accept ...`, or with a mask
@@ -84,72 +83,56 @@ impl Mark {
     }
 }
 
-/// Builds our table for one overlay network. Each rule has a comment with the parameters that it was built
-/// from. Rules are compared by that comment, because `nft` lists the rest in a form that depends on its
-/// version.
-pub(crate) fn table(wanted: &FirewallConfig, mark: Option<Mark>) -> Table {
-    let FirewallConfig { network, subnet, vni, .. } = *wanted;
-    let family = network.family();
-    let ip = nftables::family(family);
-    let chain = |name, priority, devices: &[String], rest: String| {
-        let from = Rule::new().nft_only(format!("iifname {{ \"{}\" }}", devices.join("\", \"")));
-        let rule = from.source(network).nft_only(rest).comment(rule_comment(wanted, mark));
-        Chain::filter(name, "prerouting", priority, vec![rule])
-    };
-    let all = devices(wanted);
-    let (ingress, bridges) = all.split_at(wanted.ingress_devices().count());
-    let mut chains =
-        Vec::from(raw_chains(subnet).map(|(name, priority, rewrite)| chain(name, priority, &all, rewrite)));
-    if let Some(marked) = mark.map(Mark::applied) {
-        chains.push(chain("marking", -150, ingress, format!("{ip} daddr {subnet} meta mark set {marked}")));
-        if !bridges.is_empty() {
-            // Traffic within one bridge is left to dockerd (`--icc`).
-            let to_another = format!("{ip} daddr {subnet} fib daddr . iif oif missing");
-            chains.push(chain("bridges", -150, bridges, format!("{to_another} meta mark set {marked}")));
-        }
-    }
-    Table { family, name: name(vni), chains }
-}
-
 /// Returns the name of our table.
 pub(crate) fn name(vni: Vni) -> String {
     format!("overlayd-docker-{vni}")
 }
 
-/// Returns the name and priority of the chains around dockerd's `raw` chain, each with the statement that
-/// hides or restores a destination in `subnet`.
-pub(super) fn raw_chains(subnet: Subnet) -> [(&'static str, i16, String); 2] {
-    let family = subnet.family();
-    let ip = nftables::family(family);
-    let placeholder = placeholder_prefix(family);
-    let length = subnet.len();
-    let host_part = Subnet::containing(family.address(0), length).map_or(placeholder, Subnet::last);
-    let rewrite =
-        |from, to| format!("{ip} daddr {from}/{length} {ip} daddr set {ip} daddr & {host_part} ^ {to}");
+/// Builds our table for one overlay network.
+pub(crate) fn layout(wanted: &FirewallConfig, unmasqueraded: &Unmasqueraded, mark: Option<Mark>) -> Layout {
+    let subnet = wanted.subnet;
+    let placeholder = Subnet::containing(placeholder_prefix(subnet.family()), subnet.len())
+        .expect("the length is that of another subnet in the same family");
+    let mut layout = Layout::default();
 
     // `raw` chains have the priority -300.
-    [
-        ("before-raw", -301, rewrite(subnet.base(), placeholder)),
-        ("after-raw", -299, rewrite(placeholder, subnet.base())),
-    ]
-}
-
-/// Returns the devices on which overlay packets arrive, followed by the bridges that share the subnet.
-pub(super) fn devices(wanted: &FirewallConfig) -> Vec<String> {
-    let bridges = wanted.bridges().iter().map(ToString::to_string);
-    wanted.ingress_devices().map(|device| device.to_string()).chain(bridges).collect()
-}
-
-fn rule_comment(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
-    let FirewallConfig { network, subnet, .. } = wanted;
-    let marked = mark.map_or_default(|Mark { value, mask }| format!(", mark {value}/{mask}"));
-    let bridges = if wanted.is_divided { " and bridges" } else { "" };
-    let devices: Vec<String> = wanted.ingress_devices().map(|device| device.to_string()).collect();
-    let text = format!("from {network} to {subnet} by {}{bridges}{marked}", devices.join(" and "));
-    if text.len() <= COMMENT_BYTES {
-        return text;
+    for (name, priority, from, to) in
+        [("before-raw", -301, subnet, placeholder), ("after-raw", -299, placeholder, subnet)]
+    {
+        let chain = layout.base_chain(name, Hook::Prerouting, priority);
+        for rule in overlay_packets(wanted).chain(unmasqueraded.replies()) {
+            let matches = rule.destination(from).expressions();
+            chain.rule(matches.into_iter().chain([Expression::SetDestinationPrefix(to)]));
+        }
     }
-    format!("to {subnet}, {:x}", BuildHasherDefault::<DefaultHasher>::default().hash_one(text))
+
+    if let Some(mark) = mark {
+        let chain = layout.base_chain("marking", Hook::Prerouting, -150);
+        let ingress_devices = wanted.ingress_devices().count();
+        for (index, rule) in overlay_packets(wanted).enumerate() {
+            let mut expressions = rule.destination(subnet).expressions();
+            if index >= ingress_devices {
+                expressions.push(leaves_its_bridge());
+            }
+            chain.rule(expressions.into_iter().chain([mark.applied()]));
+        }
+    }
+    unmasqueraded.add_new_flow_drops(wanted, &mut layout);
+    layout
+}
+
+/// Matches the overlay's packets at each device on which they arrive, and then at each bridge that shares the
+/// subnet.
+pub(super) fn overlay_packets(wanted: &FirewallConfig) -> impl Iterator<Item = Rule> {
+    let bridges = wanted.bridges().iter().map(ToString::to_string);
+    let devices = wanted.ingress_devices().map(|device| device.to_string()).chain(bridges);
+    devices.map(|device| Rule::new().input(&device).source(wanted.network))
+}
+
+/// Matches the packets that are routed to another device. Traffic within one bridge is left to dockerd
+/// (`--icc`).
+pub(super) fn leaves_its_bridge() -> Expression<'static> {
+    Expression::Is(Field::HairpinPath, vec![0; 4])
 }
 
 /// Returns the `nft` commands that update our rules in dockerd's table, given the output of
@@ -158,9 +141,9 @@ fn rule_comment(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
 pub(crate) fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
     let FirewallConfig { network, subnet, .. } = wanted;
     let ip = nftables::family(network.family());
-    let accept = |rule: Rule| rule.source(*network).destination(*subnet).accept().for_nft();
-    let from_device = |device: DeviceName| accept(Rule::new().input(device.as_str()));
-    let between_bridges = |bridge: &&str| accept(Rule::new().input(bridge).not_output(bridge));
+    let accept = format!("{ip} saddr {network} {ip} daddr {subnet} accept");
+    let from_device = |device: DeviceName| format!("iifname \"{device}\" {accept}");
+    let between_bridges = |bridge: &&str| format!("iifname \"{bridge}\" oifname != \"{bridge}\" {accept}");
     let ours: Vec<String> = wanted
         .ingress_devices()
         .map(from_device)
@@ -205,22 +188,34 @@ fn split_handle(line: &str) -> (&str, &str) {
     line.rsplit_once(" # handle ").unwrap_or((line, ""))
 }
 
+/// Parses the output of `nft list table` into the rules of each chain.
+fn nft_rules(listing: &str) -> BTreeMap<&str, Vec<&str>> {
+    let mut chains: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut current = None;
+    for line in listing.lines().map(str::trim) {
+        let opening = line.strip_prefix("chain ").and_then(|rest| rest.split_once(" {"));
+        if let Some((name, _)) = opening {
+            current = Some(name);
+            chains.insert(name, vec![]);
+        } else if line == "}" {
+            current = None;
+        } else if let Some(rules) = current.and_then(|name| chains.get_mut(name)) {
+            // The line with the hook is no rule.
+            if !line.is_empty() && !line.starts_with("type ") {
+                rules.push(line);
+            }
+        }
+    }
+    chains
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use super::super::tests::wanted;
+    use super::super::tests::{listed, wanted};
     use super::*;
 
     const RULE: &str = "iifname \"flannel.1\" ip saddr 172.17.0.0/16 ip daddr 172.17.71.0/24 accept";
-
-    fn ruleset(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
-        table(wanted, mark).for_nft()
-    }
-
-    fn is_complete(wanted: &FirewallConfig, mark: Option<Mark>, listing: &str) -> bool {
-        let table = table(wanted, mark);
-        table.is_recognised(&table.read_nft(listing))
-    }
 
     /// Returns a listing of dockerd's table, with `first` at the start of both base chains and `accepting`
     /// before the per-bridge drop.
@@ -263,29 +258,19 @@ mod tests {
     }
 
     #[test]
-    fn ipv6_has_its_own_table_and_rule() {
+    fn ipv6_has_its_own_rule() {
         let config = |network: &str, subnet: &str| FirewallConfig {
             network: network.parse().unwrap(),
             subnet: subnet.parse().unwrap(),
             ..wanted("172.17.71.0/24")
         };
         let want = config("fd00:17::/48", "fd00:17:0:58::/64");
-        let text = ruleset(&want, None);
-        assert!(text.starts_with("add table ip6 ") && !text.contains(" ip "), "{text}");
-        assert!(text.contains(
-            "ip6 daddr 100::/64 ip6 daddr set ip6 daddr & ::ffff:ffff:ffff:ffff ^ fd00:17:0:58:: "
-        ));
         let rule = "iifname \"flannel.1\" ip6 saddr fd00:17::/48 ip6 daddr fd00:17:0:58::/64 accept";
         assert_eq!(
             docker_changes(&want, &listing("", "")),
             format!("insert rule ip6 docker-bridges filter-FORWARD {rule}\n")
         );
         assert!(!docker_changes(&want, &listing(&format!("\t\t{rule} # handle 12\n"), "")).contains(FORWARD));
-
-        let long =
-            config("fd00:1111:2222:3333:4444:5555:6666:0/112", "fd00:1111:2222:3333:4444:5555:6666:7700/120");
-        let comments = [1, 2].map(|value| rule_comment(&long, Some(Mark { value, mask: u32::MAX })));
-        assert!(comments[0].len() <= COMMENT_BYTES && comments[0] != comments[1], "{comments:?}");
     }
 
     #[test]
@@ -308,7 +293,6 @@ mod tests {
         assert_eq!(forward_changes(&docker_changes(&host_gw, &both)), delete(21));
         assert_eq!(forward_changes(&docker_changes(&host_gw, &listing_with(&[&uplinks]))), "");
         assert_eq!(forward_changes(&docker_changes(&want, &both)), delete(20));
-        assert!(!is_complete(&direct, None, &ruleset(&want, None)));
     }
 
     #[test]
@@ -327,25 +311,19 @@ mod tests {
     }
 
     #[test]
-    fn table_is_outdated_when_the_subnet_or_mark_changes() {
-        let want = wanted("172.17.71.0/24");
-        let mark = Some(Mark { value: 1, mask: 3 });
-        let text = ruleset(&want, mark);
+    #[ignore = "needs root: tests/run"]
+    fn table_hides_and_marks_the_overlays_packets() {
+        let want = FirewallConfig { is_divided: true, ..wanted("172.17.71.0/24") };
+        let lan = Unmasqueraded::new(&want, &["10.0.0.0/8".parse().unwrap()].into(), std::iter::empty());
+        let text = listed(Family::V4, layout(&want, &lan, Some(Mark { value: 1, mask: 3 })));
         for rule in [
-            "ip daddr 172.17.71.0/24 ip daddr set ip daddr & 0.0.0.255 ^ 240.0.0.0 ",
-            "ip daddr 240.0.0.0/24 ip daddr set ip daddr & 0.0.0.255 ^ 172.17.71.0 ",
-            "ip daddr 172.17.71.0/24 meta mark set meta mark & 4294967292 ^ 1 ",
+            "iifname \"weft0\" ip saddr 172.17.0.0/16 ip daddr 172.17.71.0/24 ip daddr set ip daddr & ",
+            "ip daddr 240.0.0.0/24 ip daddr set ip daddr & ",
+            "\"flannel.1\" ip saddr 172.17.0.0/16 ip daddr 172.17.71.0/24 meta mark set meta mark & ",
+            "\"docker0\" ip saddr 172.17.0.0/16 ip daddr 172.17.71.0/24 fib daddr . iif oif 0 meta mark set ",
+            "meta l4proto != tcp ct state new ct original ip daddr 172.17.71.0/24 drop",
         ] {
-            assert!(text.contains(rule), "{text}");
-        }
-        assert!(is_complete(&want, mark, &text));
-        for (other, mark, listing) in [
-            (want, None, text.as_str()),
-            (wanted("172.17.72.0/24"), mark, &text),
-            (want, mark, ""),
-            (want, mark, &ruleset(&want, None)),
-        ] {
-            assert!(!is_complete(&other, mark, listing));
+            assert!(text.contains(rule), "{rule} in {text}");
         }
     }
 }

@@ -1,20 +1,22 @@
 //! Defines the overlay's firewall rules, and computes the steps that install them. These modules perform no
-//! I/O: [`super::reconciler`] runs `iptables` or `nft`.
+//! I/O: [`super::reconciler`] runs `iptables`, and the [owner](crate::host::kernel::nftables::owner) writes
+//! the nftables tables.
 //!
 //! | file | contents |
 //! |---|---|
 //! | this one | the desired rules of each chain |
-//! | [`rule`], [`table`] | a rule, and a table that overlayd owns, in the syntax of both tools |
+//! | [`rule`] | a rule for both `iptables` and nftables |
 //! | [`scope`] | the two alternative rule sets for POSTROUTING and FORWARD |
 //! | [`iptables`] | the placement of our rules in chains that other programs share |
 //! | [`unmasqueraded`] | the exceptions to masquerading |
 //! | [`nftables`] | the same rules as a table of nftables |
 //! | [`docker_table`] | the rules that bypass the drops in dockerd's nftables table |
 //! | [`services`] | the rules that let the load balancer's connections pass dockerd's rules |
-//! | [`tunnel_only`] | the filter of an encrypted network, which is independent of the rules above |
+//! | [`tunnel_only`], [`mangle`] | the filter of an encrypted network, which is independent of the rules above |
 //! | [`sources`] | the source check of VXLAN, which is also independent |
 //! | [`direct`] | the table of `StrictDirectRouting` |
 //! | [`unpublished`] | the table of `PublishedPortsOnly` |
+//! | [`unused`] | the table that drops the packets for unused addresses |
 //!
 //! N is the overlay network, S this host's subnet, D the overlay's device:
 //!
@@ -73,6 +75,7 @@
 use overlay_api::host_networks::is_overlay_device;
 use overlay_api::runtimes::slices;
 use overlay_api::wire::dns;
+use overlay_api::wire::mesh::reach::Protocol;
 use overlay_types::{DeviceName, Subnet, Vni};
 
 #[cfg(test)]
@@ -81,18 +84,19 @@ mod basis_tests;
 pub(super) mod direct;
 pub(crate) mod docker_table;
 pub(super) mod iptables;
+pub(super) mod mangle;
 pub(crate) mod nftables;
 mod rule;
 pub(super) mod scope;
 pub(crate) mod services;
 pub(crate) mod sources;
-pub(super) mod table;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 pub(crate) mod tests;
 pub(crate) mod tunnel_only;
 pub(super) mod unmasqueraded;
-pub(super) mod unpublished;
+pub(crate) mod unpublished;
+pub(crate) mod unused;
 
 use self::iptables::{ChainRules, Position, RuleListing, Stale};
 use self::rule::Rule;
@@ -168,7 +172,9 @@ impl FirewallConfig {
     fn dns_rules(&self) -> Vec<Rule> {
         let address = Subnet::host(dns::server_address(self.subnet));
         let rule = |protocol| Rule::new().destination(address).port(protocol, dns::PORT).accept();
-        ["udp", "tcp"].map(|protocol| rule(protocol).comment(owner_comment(self.network))).into()
+        [Protocol::Udp, Protocol::Tcp]
+            .map(|protocol| rule(protocol).comment(owner_comment(self.network)))
+            .into()
     }
 }
 

@@ -1,21 +1,34 @@
-//! Builds the nftables table with the forwarding and masquerading rules, for hosts on which overlayd uses
-//! `nft` instead of `iptables`.
+//! Builds the nftables table with the forwarding and masquerading rules, for hosts on which overlayd does not
+//! use `iptables` for them.
 
 use overlay_types::{Family, Vni};
 
 use super::FirewallConfig;
-pub(crate) use super::rule::nft_family as family;
-use super::table::{Chain, Table};
+use super::rule::add_rules;
+use super::unmasqueraded::Unmasqueraded;
+use crate::host::kernel::nftables::layout::Layout;
+use crate::host::kernel::nftables::table::Hook;
 
-/// Builds the table of one overlay network. The default network uses the same table name as newer flannel
-/// releases, and other networks append their VNI.
-pub(crate) fn table(wanted: &FirewallConfig) -> Table {
-    let family = wanted.network.family();
-    let vni = wanted.vni;
-    let name = if family == Family::V4 { "flannel-ipv4" } else { "flannel-ipv6" };
-    let name = if vni == Vni::DEFAULT { name.to_owned() } else { format!("{name}-{vni}") };
-    let nat = Chain { kind: "nat", ..Chain::filter("postrtg", "postrouting", 100, wanted.masquerade()) };
-    let forward = Chain::filter("forward", "forward", 0, wanted.accept());
-    let chains = wanted.ip_masq.then_some(nat).into_iter().chain(wanted.forward.then_some(forward));
-    Table { family, name, chains: chains.collect() }
+/// Returns the name that `nft` uses for an address family.
+pub(crate) fn family(family: Family) -> &'static str {
+    if family == Family::V4 { "ip" } else { "ip6" }
+}
+
+/// Returns the table's name. The default network uses the same name as newer flannel releases, and other
+/// networks append their VNI.
+pub(crate) fn name(FirewallConfig { network, vni, .. }: &FirewallConfig) -> String {
+    let name = if network.family() == Family::V4 { "flannel-ipv4" } else { "flannel-ipv6" };
+    if *vni == Vni::DEFAULT { name.to_owned() } else { format!("{name}-{vni}") }
+}
+
+pub(crate) fn layout(wanted: &FirewallConfig, unmasqueraded: &Unmasqueraded) -> Layout {
+    let mut layout = Layout::default();
+    if wanted.ip_masq {
+        let rules = unmasqueraded.exceptions(wanted).chain(wanted.masquerade());
+        add_rules(layout.base_chain("postrtg", Hook::SourceNat, 100), rules);
+    }
+    if wanted.forward {
+        add_rules(layout.base_chain("forward", Hook::Forward, 0), wanted.accept());
+    }
+    layout
 }

@@ -1,15 +1,15 @@
-//! A builder for one firewall rule, which can be rendered in the syntax of `iptables` or `nft`.
+//! A builder for one firewall rule, which can be rendered for `iptables` or encoded for nftables.
 
-use overlay_api::wire::mesh::reach::Port;
+use overlay_api::wire::mesh::reach::{Port, Protocol};
 use overlay_types::{Family, Subnet};
 
-/// Returns the name that `nft` uses for an address family.
-pub(crate) fn nft_family(family: Family) -> &'static str {
-    match family {
-        Family::V4 => "ip",
-        Family::V6 => "ip6",
-    }
-}
+use crate::host::kernel::nftables::expression::{
+    Expression, Field, has_destination_nat, has_prefix, interface_name, is_new,
+};
+use crate::host::kernel::nftables::layout::Chain;
+
+const SYN: u8 = 0x02;
+const ACK: u8 = 0x10;
 
 /// A match condition. `iptables -S` prints conditions in the order of these variants.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,7 +18,7 @@ enum Condition {
     Destination(Subnet),
     Input(String),
     Output(String),
-    Port(&'static str, u16),
+    Port(Port),
     Udp,
     NotTcp,
     TcpAfterSyn,
@@ -27,7 +27,6 @@ enum Condition {
     NewTo(Subnet),
     TranslatedFrom(Subnet),
     TranslatedFromPort(Port),
-    NftOnly(String),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,7 +47,7 @@ pub(crate) struct Rule {
     /// The conditions, each with `false` if it is negated.
     conditions: Vec<(Condition, bool)>,
     verdict: Option<Verdict>,
-    pub(super) comment: Option<String>,
+    comment: Option<String>,
 }
 
 impl Rule {
@@ -129,9 +128,8 @@ impl Rule {
         vec![Self { verdict: Some(Verdict::RandomMasquerade), ..for_udp }, self]
     }
 
-    /// Matches packets to this port of `udp` or `tcp`.
-    pub(crate) fn port(self, protocol: &'static str, port: u16) -> Self {
-        self.with(Condition::Port(protocol, port), true)
+    pub(crate) fn port(self, protocol: Protocol, number: u16) -> Self {
+        self.with(Condition::Port(Port { protocol, number }), true)
     }
 
     pub(crate) fn not_tcp(self) -> Self {
@@ -163,13 +161,8 @@ impl Rule {
         self.with(Condition::TranslatedFromPort(port), true)
     }
 
-    /// Adds a condition or a statement that only `nft` has. `iptables` rejects such a rule.
-    pub(crate) fn nft_only(self, expression: String) -> Self {
-        self.with(Condition::NftOnly(expression), true)
-    }
-
-    /// Sets the rule's comment. For `iptables`, the text must not need quotes, so it may contain only
-    /// letters, digits, `-` and `_`.
+    /// Sets the comment by which the rule is recognised in a chain of `iptables`. The text must not need
+    /// quotes, so it may contain only letters, digits, `-` and `_`.
     pub(crate) fn comment(self, text: String) -> Self {
         Self { comment: Some(text), ..self }
     }
@@ -186,7 +179,9 @@ impl Rule {
                 Condition::Destination(addresses) => format!("{not}-d {addresses}"),
                 Condition::Input(name) => format!("{not}-i {}", pattern(name)),
                 Condition::Output(name) => format!("{not}-o {}", pattern(name)),
-                Condition::Port(protocol, port) => format!("-p {protocol} -m {protocol} --dport {port}"),
+                Condition::Port(Port { protocol, number }) => {
+                    format!("-p {protocol} -m {protocol} --dport {number}")
+                }
                 Condition::Udp => "-p udp".to_owned(),
                 Condition::NotTcp => "! -p tcp".to_owned(),
                 Condition::TcpAfterSyn => "-p tcp -m tcp ! --tcp-flags SYN,ACK SYN".to_owned(),
@@ -200,7 +195,6 @@ impl Rule {
                     "-m conntrack --ctstate DNAT --ctproto {} --ctorigdstport {number}",
                     *protocol as u8
                 ),
-                Condition::NftOnly(words) => words.clone(),
             }
         });
         let comment = self.comment.iter().map(|text| format!("-m comment --comment {text}"));
@@ -214,44 +208,67 @@ impl Rule {
         conditions.chain(comment).chain(verdict.map(str::to_owned)).collect::<Vec<_>>().join(" ")
     }
 
-    /// Renders the rule in `nft` syntax.
-    pub(crate) fn for_nft(&self) -> String {
-        let ip = |addresses: &Subnet| nft_family(addresses.family());
-        let conditions = self.conditions.iter().map(|(condition, holds)| {
-            let not = if *holds { "" } else { "!= " };
-            match condition {
-                Condition::Source(addresses) => format!("{} saddr {not}{addresses}", ip(addresses)),
-                Condition::Destination(addresses) => format!("{} daddr {not}{addresses}", ip(addresses)),
-                Condition::Input(name) => format!("iifname {not}\"{name}\""),
-                Condition::Output(name) => format!("oifname {not}\"{name}\""),
-                Condition::Port(protocol, port) => format!("{protocol} dport {port}"),
-                Condition::Udp => "meta l4proto udp".to_owned(),
-                Condition::NotTcp => "meta l4proto != tcp".to_owned(),
-                Condition::TcpAfterSyn => "tcp flags & (syn | ack) != syn".to_owned(),
-                Condition::MarkBits(bits) => format!("meta mark & {bits:#010x} == {bits:#010x}"),
-                Condition::Mark(mark) => format!("meta mark {mark:#010x}"),
-                Condition::NewTo(addresses) => {
-                    format!("ct state new ct original {} daddr {addresses}", ip(addresses))
-                }
-                Condition::TranslatedFrom(addresses) => {
-                    format!("ct status dnat ct original {} daddr {addresses}", ip(addresses))
-                }
-                Condition::TranslatedFromPort(Port { protocol, number }) => {
-                    format!("ct status dnat meta l4proto {protocol} ct original proto-dst {number}")
-                }
-                Condition::NftOnly(words) => words.clone(),
+    /// Returns the rule's matches and its verdict for an nftables table of their address family.
+    pub(crate) fn expressions(&self) -> Vec<Expression<'static>> {
+        let matches = self.conditions.iter().flat_map(|(condition, holds)| condition.expressions(*holds));
+        let verdict = self.verdict.map_or_default(|verdict| match verdict {
+            Verdict::Accept => vec![Expression::Accept],
+            Verdict::Drop => vec![Expression::Count(0), Expression::Drop],
+            Verdict::UncountedDrop => vec![Expression::Drop],
+            Verdict::Return => vec![Expression::Return],
+            Verdict::Masquerade => vec![Expression::Masquerade],
+            Verdict::RandomMasquerade => vec![Expression::RandomMasquerade],
+        });
+        matches.chain(verdict).collect()
+    }
+}
+
+/// Appends the rules to a chain of nftables.
+pub(super) fn add_rules(chain: &mut Chain, rules: impl IntoIterator<Item = Rule>) {
+    for rule in rules {
+        chain.rule(rule.expressions());
+    }
+}
+
+impl Condition {
+    /// Only addresses and interfaces can be negated.
+    fn expressions(&self, holds: bool) -> Vec<Expression<'static>> {
+        let address =
+            |field: fn(Family) -> Field, subnet: &Subnet| has_prefix(field(subnet.family()), *subnet, holds);
+        let interface = |field, name: &str| {
+            let value = name.strip_suffix('*').map_or_else(|| interface_name(name), Into::into);
+            if holds { Expression::Is(field, value) } else { Expression::IsNot(field, value) }
+        };
+        let is_protocol = |protocol: Protocol| Expression::Is(Field::Protocol, vec![protocol as u8]);
+        let is_port = |field, port: &Port| {
+            vec![is_protocol(port.protocol), Expression::Is(field, port.number.to_be_bytes().to_vec())]
+        };
+        match self {
+            Self::Source(addresses) => vec![address(Field::Source, addresses)],
+            Self::Destination(addresses) => vec![address(Field::Destination, addresses)],
+            Self::Input(name) => vec![interface(Field::InputInterface, name)],
+            Self::Output(name) => vec![interface(Field::OutputInterface, name)],
+            Self::Port(port) => is_port(Field::DestinationPort, port),
+            Self::Udp => vec![Expression::IsUdp],
+            Self::NotTcp => vec![Expression::IsNot(Field::Protocol, vec![Protocol::Tcp as u8])],
+            Self::TcpAfterSyn => {
+                let (mask, value) = (vec![SYN | ACK], vec![SYN]);
+                let is_no_syn = Expression::Masked { field: Field::TcpFlags, mask, value, is_equal: false };
+                vec![is_protocol(Protocol::Tcp), is_no_syn]
             }
-        });
-        let verdict = self.verdict.map(|verdict| match verdict {
-            Verdict::Accept => "accept",
-            Verdict::Drop => "counter drop",
-            Verdict::UncountedDrop => "drop",
-            Verdict::Return => "return",
-            Verdict::Masquerade => "masquerade",
-            Verdict::RandomMasquerade => "masquerade fully-random",
-        });
-        let comment = self.comment.iter().map(|text| format!("comment \"{text}\""));
-        conditions.chain(verdict.map(str::to_owned)).chain(comment).collect::<Vec<_>>().join(" ")
+            Self::MarkBits(bits) => {
+                let mask = bits.to_ne_bytes().to_vec();
+                vec![Expression::Masked { field: Field::Mark, value: mask.clone(), mask, is_equal: true }]
+            }
+            Self::Mark(mark) => vec![Expression::Is(Field::Mark, mark.to_ne_bytes().to_vec())],
+            Self::NewTo(addresses) => vec![is_new(), address(Field::OriginalDestination, addresses)],
+            Self::TranslatedFrom(addresses) => {
+                vec![has_destination_nat(), address(Field::OriginalDestination, addresses)]
+            }
+            Self::TranslatedFromPort(port) => {
+                [vec![has_destination_nat()], is_port(Field::OriginalPort, port)].concat()
+            }
+        }
     }
 }
 
@@ -263,9 +280,5 @@ mod tests {
     fn an_interface_may_be_named_like_an_option() {
         let rule = Rule::new().not_output("br-data-s").input("veth*").mark_bits(0x4000).count_and_drop();
         assert_eq!(rule.for_iptables(), "-i veth+ ! -o br-data-s -m mark --mark 0x4000/0x4000 -j DROP");
-        assert_eq!(
-            rule.for_nft(),
-            r#"oifname != "br-data-s" iifname "veth*" meta mark & 0x00004000 == 0x00004000 counter drop"#
-        );
     }
 }

@@ -12,15 +12,17 @@
 use std::collections::BTreeSet;
 
 use overlay_api::wire::mesh::reach::Port;
-use overlay_types::{Family, Subnet, Vni};
+use overlay_types::{Subnet, Vni};
 
-use super::docker_table::Mark;
+use super::docker_table::{Mark, leaves_its_bridge};
 use super::iptables::{ChainRules, Position, RuleListing, Stale};
 use super::rule::Rule;
-use super::table::{Chain, Table};
+use crate::host::kernel::nftables::expression::is_new;
+use crate::host::kernel::nftables::layout::Layout;
+use crate::host::kernel::nftables::table::Hook;
 
 /// The marking chain runs after the load balancer's DNAT.
-const MARK_PRIORITY: i16 = -70;
+const MARK_PRIORITY: i32 = -70;
 /// The bridges of Docker's user-defined networks.
 const OTHER_BRIDGES: &str = "br-*";
 
@@ -33,7 +35,8 @@ pub(crate) struct ServiceAccess {
     pub ports: BTreeSet<Port>,
 }
 
-fn name(vni: Vni) -> String {
+/// Returns the name of our table, which is also the comment of our rules in `iptables`.
+pub(crate) fn name(vni: Vni) -> String {
     format!("overlayd-docker-services-{vni}")
 }
 
@@ -84,20 +87,16 @@ pub(crate) fn chains(vni: Vni, access: Option<&ServiceAccess>, filter: &RuleList
     ]
 }
 
-/// Builds the table that marks new connections for dockerd's nftables rules. Its rules are compared by their
-/// comments.
-pub(crate) fn table(family: Family, vni: Vni, wanted: Option<(&ServiceAccess, Mark)>) -> Table {
-    let chain = wanted.map(|(ServiceAccess { own, ranges, ports }, mark)| {
-        let mark = mark.applied();
-        let to_addresses =
-            ranges.iter().map(|range| (Rule::new().translated_from(*range), range.to_string()));
-        let to_ports = ports.iter().map(|port| (Rule::new().translated_from_port(*port), port.to_string()));
-        let rules = to_addresses.chain(to_ports).map(|(rule, dialled)| {
-            // Traffic within one bridge is left to dockerd (`--icc`).
-            let marking = format!("ct state new fib daddr . iif oif missing meta mark set {mark}");
-            rule.destination(*own).nft_only(marking).comment(format!("{dialled} {own} {mark}"))
-        });
-        Chain::filter("marking", "prerouting", MARK_PRIORITY, rules.collect())
-    });
-    Table { family, name: name(vni), chains: chain.into_iter().collect() }
+/// Builds the table that marks new connections for dockerd's nftables rules.
+pub(crate) fn layout(ServiceAccess { own, ranges, ports }: &ServiceAccess, mark: Mark) -> Layout {
+    let to_addresses = ranges.iter().map(|range| Rule::new().translated_from(*range));
+    let to_ports = ports.iter().map(|port| Rule::new().translated_from_port(*port));
+
+    let mut layout = Layout::default();
+    let chain = layout.base_chain("marking", Hook::Prerouting, MARK_PRIORITY);
+    for rule in to_addresses.chain(to_ports) {
+        let marking = [is_new(), leaves_its_bridge(), mark.applied()];
+        chain.rule(rule.destination(*own).expressions().into_iter().chain(marking));
+    }
+    layout
 }

@@ -12,7 +12,8 @@ use crate::host::kernel::nftables::expression::Expression::{
     Accept, Count, Drop, Goto, In, Is, IsLaterFragment, IsNot, IsUdp, NotIn,
 };
 use crate::host::kernel::nftables::expression::Field;
-use crate::host::kernel::nftables::table::{Element, Hook, SetKind, TableChange};
+use crate::host::kernel::nftables::layout::Layout;
+use crate::host::kernel::nftables::table::Hook;
 
 /// The set of the peers' pairs of underlay address and VTEP MAC.
 pub(crate) const PEERS: &str = "peers";
@@ -64,105 +65,65 @@ pub(crate) struct Sources {
 }
 
 impl Sources {
-    /// Returns the changes that replace the table, with counters that start at `drops`. Enforcement begins
-    /// only with the last change.
-    pub(crate) fn table(&self, drops: &Drops) -> Vec<TableChange<'static>> {
-        let sender = || vec![Field::Source(self.family), Field::InnerSourceMac];
+    pub(crate) fn layout(&self) -> Layout {
         let port = self.port.to_be_bytes().to_vec();
         let vni = self.vni.get().to_be_bytes()[1..].to_vec();
-        let check = |comment, expressions| TableChange::Rule { chain: "check", expressions, comment };
-        let to_tunnel = vec![IsUdp, Is(Field::DestinationPort, port.clone()), Goto("check")];
-        let mut changes = vec![
-            TableChange::Create,
-            TableChange::Delete,
-            TableChange::Create,
-            TableChange::Set { name: PEERS, key: sender(), kind: SetKind::Plain },
-            TableChange::Set { name: VTEPS, key: vec![Field::InnerSourceMac], kind: SetKind::WithCounters },
-            TableChange::Set {
-                name: ENFORCED,
-                key: vec![Field::DestinationPort],
-                kind: SetKind::WithTimeouts,
-            },
-            TableChange::Chain { name: "input", hook: Some((Hook::Input, PRIORITY)) },
-            TableChange::Chain { name: "check", hook: None },
-            TableChange::Chain { name: SPOOFED, hook: None },
-            TableChange::Rule { chain: "input", expressions: to_tunnel, comment: "the tunnel" },
-            // The rules are an allowlist. IPv6 is reassembled only after this hook, so a first fragment that
-            // ends before the VNI or the MAC would evade a rule that matches the packets to drop.
-            check("a peer", vec![In(sender(), PEERS), Accept]),
-            check("another network", vec![IsNot(Field::Vni, vni), Accept]),
-        ];
+        let mut layout = peer_sets(self.family, &self.peers);
+        add_enforcement(&mut layout, port.clone());
+        layout
+            .base_chain("input", Hook::Input, PRIORITY)
+            .rule([IsUdp, Is(Field::DestinationPort, port), Goto("check")])
+            .comment("the tunnel");
+
+        // The rules are an allowlist. IPv6 is reassembled only after this hook, so a first fragment that ends
+        // before the VNI or the MAC would evade a rule that matches the packets to drop.
+        let check = layout.chain("check");
+        check.rule([In(sender(self.family), PEERS), Accept]).comment("a peer");
+        check.rule([IsNot(Field::Vni, vni), Accept]).comment("another network");
         if self.family == Family::V6 {
             // Later fragments have no UDP header, but the kernel may read their payload as a port.
-            changes.push(check("the first fragment decides", vec![IsLaterFragment, Accept]));
+            check.rule([IsLaterFragment, Accept]).comment("the first fragment decides");
         }
-        changes.extend([
-            check("overlayd is gone", vec![IsUdp, NotIn(vec![Field::DestinationPort], ENFORCED), Accept]),
-            check("in the name of a peer", vec![In(vec![Field::InnerSourceMac], VTEPS), Goto(SPOOFED)]),
-            check("unknown_source", vec![Count(drops.unknown), Drop]),
-            TableChange::Rule {
-                chain: SPOOFED,
-                expressions: vec![Count(drops.spoofed), Drop],
-                comment: "spoofed_source",
-            },
-        ]);
-        changes.extend(additions(&self.peers, drops));
-        changes.push(enforcement(port));
-        changes
-    }
-
-    /// Returns the changes that update the sets from the peers in `before` to the current peers.
-    pub(crate) fn changes_since(
-        &self,
-        before: &BTreeSet<VxlanPeer>,
-        drops: &Drops,
-    ) -> Vec<TableChange<'static>> {
-        let macs = |peers: &BTreeSet<VxlanPeer>| peers.iter().map(mac_key).collect::<BTreeSet<_>>();
-        let mut changes = vec![
-            TableChange::Remove(PEERS, before.difference(&self.peers).map(peer_key).map(element).collect()),
-            TableChange::Remove(
-                VTEPS,
-                (&macs(before) - &macs(&self.peers)).into_iter().map(element).collect(),
-            ),
-        ];
-        changes.extend(additions(&(&self.peers - before), drops));
-        changes
+        check
+            .rule([IsUdp, NotIn(vec![Field::DestinationPort], ENFORCED), Accept])
+            .comment("overlayd is gone");
+        check.rule([In(vec![Field::InnerSourceMac], VTEPS), Goto(SPOOFED)]).comment("in the name of a peer");
+        check.rule([Count(0), Drop]).comment("unknown_source");
+        layout.chain(SPOOFED).rule([Count(0), Drop]).comment("spoofed_source");
+        layout
     }
 }
 
-/// Returns the changes that add peers to the sets. Existing elements are not affected.
-pub(crate) fn additions(peers: &BTreeSet<VxlanPeer>, drops: &Drops) -> [TableChange<'static>; 2] {
-    let counting = |peer: &VxlanPeer| {
-        let packets = drops.spoofed_by_mac.get(&peer.mac).copied().unwrap_or(0);
-        Element { packets: Some(packets), ..element(mac_key(peer)) }
-    };
-    [
-        TableChange::Add(PEERS, peers.iter().map(peer_key).map(element).collect()),
-        TableChange::Add(VTEPS, peers.iter().map(counting).collect()),
-    ]
+fn sender(family: Family) -> Vec<Field> {
+    vec![Field::Source(family), Field::InnerSourceMac]
 }
 
-/// Returns the changes that restart the enforcement timeout. The set is flushed first, because older kernels
-/// do not reset the timeout of an element that is added again.
-pub(crate) fn renewal(port: Vec<u8>) -> [TableChange<'static>; 2] {
-    [TableChange::FlushSet(ENFORCED), enforcement(port)]
+/// Returns only the sets that list these peers.
+pub(crate) fn peer_sets(family: Family, peers: &BTreeSet<VxlanPeer>) -> Layout {
+    let mut layout = Layout::default();
+    layout.set(PEERS, &sender(family), peers.iter().map(peer_key));
+    layout.counting_set(VTEPS, Field::InnerSourceMac, peers.iter().map(mac_key));
+    layout
 }
 
-fn enforcement(port: Vec<u8>) -> TableChange<'static> {
-    TableChange::Add(ENFORCED, vec![Element { timeout: Some(ENFORCEMENT_TTL), ..element(port) }])
+/// Returns only the set that restarts the enforcement timeout.
+pub(crate) fn enforcement(port: Vec<u8>) -> Layout {
+    let mut layout = Layout::default();
+    add_enforcement(&mut layout, port);
+    layout
 }
 
-fn element(key: Vec<u8>) -> Element {
-    Element { key, ..Element::default() }
+fn add_enforcement(layout: &mut Layout, port: Vec<u8>) {
+    layout.expiring_set(ENFORCED, &[Field::DestinationPort], [(port, ENFORCEMENT_TTL)]);
 }
 
 /// A peer's key in [`VTEPS`].
-pub(crate) fn mac_key(peer: &VxlanPeer) -> Vec<u8> {
+fn mac_key(peer: &VxlanPeer) -> Vec<u8> {
     peer.mac.octets().to_vec()
 }
 
 /// A peer's key in [`PEERS`].
-pub(crate) fn peer_key(peer: &VxlanPeer) -> Vec<u8> {
+fn peer_key(peer: &VxlanPeer) -> Vec<u8> {
     [&Octets::of(peer.public_ip)[..], &peer.mac.octets(), &[0; 2]].concat()
 }
 

@@ -1,11 +1,16 @@
 //! Tests the forwarding and masquerading rules, and their placement among other programs' rules, against
 //! simulated `iptables` chains.
 
+use overlay_types::Family;
 use proptest::prelude::*;
 
 use super::iptables::{IptablesCall, plan_changes};
 use super::nftables;
+use super::unmasqueraded::Unmasqueraded;
 use super::*;
+use crate::host::kernel::nftables::layout::Layout;
+use crate::host::kernel::nftables::owner::Nftables;
+use crate::host::kernel::test_namespace::{self, in_namespace};
 
 /// The forward chain of `CentOS`.
 pub(super) const REJECTING: &str = "-P FORWARD ACCEPT\n-A FORWARD -m state --state RELATED,ESTABLISHED -j \
@@ -41,13 +46,18 @@ pub(crate) fn wanted(subnet: &str) -> FirewallConfig {
     }
 }
 
-pub(super) fn ruleset(wanted: &FirewallConfig) -> String {
-    nftables::table(wanted).for_nft()
+/// Writes a table, and returns its listing, which `nft` must be able to load.
+pub(super) fn listed(family: Family, layout: Layout) -> String {
+    in_namespace(async move {
+        Nftables::start().table(family, "t".to_owned()).set(Some(layout)).unwrap();
+        let listing = test_namespace::run("nft", &["list", "ruleset"]);
+        test_namespace::run("nft", &[&format!("flush ruleset\n{listing}")]);
+        listing
+    })
 }
 
-pub(super) fn is_complete(wanted: &FirewallConfig, listing: &str) -> bool {
-    let table = nftables::table(wanted);
-    table.is_recognised(&table.read_nft(listing))
+pub(super) fn ruleset(wanted: &FirewallConfig) -> String {
+    listed(wanted.network.family(), nftables::layout(wanted, &Unmasqueraded::default()))
 }
 
 fn chains_of(wanted: &FirewallConfig, previous: Option<Subnet>) -> [ChainRules; 2] {
@@ -125,8 +135,6 @@ fn rules_with_random_ports_all_have_the_comment_that_names_their_network() {
     }
 
     assert_eq!(nat.rules.iter().filter(|rule| rule.ends_with(" -j MASQUERADE --random-fully")).count(), 2);
-    assert_eq!(ruleset(&random).matches(" masquerade fully-random\n").count(), 2);
-    assert!(!is_complete(&random, &ruleset(&wanted("172.17.71.0/24"))));
 }
 
 #[test]
@@ -190,7 +198,7 @@ fn disabling_ip_masq_removes_its_rules() {
     let [nat, _] = chains_of(&off, None);
     run(&nat, &mut rules);
     assert_eq!(rules, Vec::<String>::new());
-    assert!(!ruleset(&off).contains("masquerade"));
+    assert!(!nftables::layout(&off, &Unmasqueraded::default()).has_chain("postrtg"));
 }
 
 #[test]
@@ -288,20 +296,17 @@ fn docker_user_accepts_directly_routed_packets() {
 }
 
 #[test]
+#[ignore = "needs root: tests/run"]
 fn nftables_gets_the_same_rules() {
-    let want = wanted("172.17.71.0/24");
-    let text = ruleset(&want);
-    for rule in ["ip saddr != 172.17.0.0/16 ip daddr 172.17.71.0/24 return", "ip daddr 172.17.0.0/16 accept"]
-    {
-        assert!(text.contains(rule), "{text}");
+    let text = ruleset(&FirewallConfig { random_ports: true, ..wanted("172.17.71.0/24") });
+    for rule in [
+        "ip saddr != 172.17.0.0/16 ip daddr 172.17.71.0/24 return",
+        "ip saddr 172.17.0.0/16 ip daddr != 224.0.0.0/4 meta l4proto udp masquerade fully-random",
+        "ip daddr 172.17.0.0/16 oifname \"flannel.1\" meta mark & 0x00004000 == 0x00004000 return",
+        "ip daddr 172.17.0.0/16 accept",
+    ] {
+        assert!(text.contains(rule), "{rule} in {text}");
     }
-    assert!(is_complete(&want, &text));
-    assert!(!is_complete(&want, ""));
-    for line in text.lines().filter(|l| l.contains("ip saddr")) {
-        assert!(!is_complete(&want, &text.replacen(line, "", 1)), "{line}");
-        assert!(!is_complete(&want, &text.replacen(line, &format!("{line}\n{line}"), 1)), "{line}");
-    }
-    assert!(!is_complete(&wanted("172.17.72.0/24"), &text));
 }
 
 #[test]
@@ -309,8 +314,7 @@ fn table_name_has_a_vni_suffix_except_for_the_default_network() {
     let want = wanted("172.17.71.0/24");
     let seventh =
         FirewallConfig { vni: Vni::try_from(7).unwrap(), device: DeviceName::new("flannel.7"), ..want };
-    assert!(ruleset(&want).contains("delete table ip flannel-ipv4\ntable ip flannel-ipv4 {"));
-    assert!(ruleset(&seventh).contains("delete table ip flannel-ipv4-7\ntable ip flannel-ipv4-7 {"));
+    assert_eq!([want, seventh].map(|config| nftables::name(&config)), ["flannel-ipv4", "flannel-ipv4-7"]);
 }
 
 proptest! {

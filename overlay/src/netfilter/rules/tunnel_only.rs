@@ -33,11 +33,15 @@ use overlay_api::config::network::Range;
 use overlay_api::host_networks::{HostNetworks, ReachableNetwork, ReachedBy, is_overlay_device};
 use overlay_api::runtimes::RUNTIME_BRIDGES;
 use overlay_api::vpn::Vpn;
-use overlay_types::Subnet;
+use overlay_types::{Family, Subnet};
 use serde::{Deserialize, Serialize};
 
-use super::rule::Rule;
-use super::table::{Chain, Table, TableListing};
+use super::mangle::{Chain, Listing, MangleChains};
+use super::rule::{Rule, add_rules};
+use crate::host::kernel::nftables::instruction::Instruction::{self, Bitwise, Count, Equals, Load};
+use crate::host::kernel::nftables::instruction::Verdict;
+use crate::host::kernel::nftables::layout::Layout;
+use crate::host::kernel::nftables::table::{Attachment, Hook};
 
 /// The table of nftables, in the families `ip` and `ip6`.
 pub(crate) const TABLE: &str = "overlayd-tunnel-only";
@@ -51,14 +55,15 @@ const SAFE_INTERFACES: [&str; 4] = ["flannel-wg", "flannel-wg-v6", "lo", "cni-*"
 const CONTAINER_PREFIXES: [&str; 2] = ["veth", "cali"];
 
 /// The parameters that differ between the incoming and the outgoing chain.
-struct Direction {
-    /// The chain's name in nftables, and the hook.
-    hook: &'static str,
-    /// The chain's priority. Incoming packets are filtered before conntrack associates them with a
-    /// connection, and outgoing packets before masquerading hides the container's address.
-    priority: i16,
-    /// The chain's name in the table `mangle` of iptables.
+pub(crate) struct Direction {
+    /// The chain's name in nftables.
+    pub name: &'static str,
+    /// Incoming packets are filtered before conntrack associates them with a connection, and outgoing packets
+    /// before masquerading hides the container's address.
+    pub attachment: Attachment,
+    /// The chain's name in the table `mangle` of iptables, and the built-in chain that jumps to it.
     chain: &'static str,
+    built_in: &'static str,
     /// Adds a match on the remote address. The next three fields add its negation, a match on the local
     /// address, and a match on the interface.
     remote: fn(Rule, Subnet) -> Rule,
@@ -67,10 +72,11 @@ struct Direction {
     interface: fn(Rule, &str) -> Rule,
 }
 
-const DIRECTIONS: [Direction; 2] = [
+pub(crate) const DIRECTIONS: [Direction; 2] = [
     Direction {
-        hook: "prerouting",
-        priority: -250,
+        name: "prerouting",
+        attachment: Attachment { hook: Hook::Prerouting, priority: -250, device: None },
+        built_in: "PREROUTING",
         chain: "OVERLAYD-TUNNEL-IN",
         remote: Rule::source,
         not_remote: Rule::not_source,
@@ -78,8 +84,9 @@ const DIRECTIONS: [Direction; 2] = [
         interface: Rule::input,
     },
     Direction {
-        hook: "postrouting",
-        priority: 90,
+        name: "postrouting",
+        attachment: Attachment { hook: Hook::Postrouting, priority: 90, device: None },
+        built_in: "POSTROUTING",
         chain: "OVERLAYD-TUNNEL-OUT",
         remote: Rule::destination,
         not_remote: Rule::not_destination,
@@ -240,34 +247,47 @@ impl TunnelOnly {
         ))
     }
 
-    pub(crate) fn table(&self) -> Table {
-        let steps = self.rules();
-        let chains =
-            DIRECTIONS.map(|Direction { hook, priority, chain, remote, not_remote, local, interface }| {
-                let match_remote = |subnet: Option<Subnet>| {
-                    subnet.map_or_else(Rule::new, |subnet| remote(Rule::new(), subnet))
-                };
-                let mut rules = vec![not_remote(Rule::new(), self.network).leave_chain()];
-                if let Some(own) = self.own
-                    && hook == "postrouting"
-                {
-                    let from_host = Rule::new().source(Subnet::host(own.base()));
-                    rules.extend(Vpn::ALL.map(|vpn| from_host.clone().drop_marked(vpn.mark())));
-                }
-                rules.extend(steps.iter().map(|step| match step {
-                    FilterRule::Pass(subnet, name) => interface(match_remote(*subnet), name).leave_chain(),
-                    FilterRule::Drop(subnet) => match_remote(*subnet).count_and_drop(),
-                    FilterRule::DropBetween(subnet, own) => {
-                        local(match_remote(Some(*subnet)), *own).count_and_drop()
-                    }
-                }));
-                Chain { in_mangle: Some(chain), ..Chain::filter(hook, hook, priority, rules) }
-            });
-        Table { family: self.network.family(), name: TABLE.to_owned(), chains: chains.into() }
+    fn chain_rules(&self, direction: &Direction) -> Vec<Rule> {
+        let Direction { remote, not_remote, local, interface, .. } = *direction;
+        let match_remote =
+            |subnet: Option<Subnet>| subnet.map_or_else(Rule::new, |subnet| remote(Rule::new(), subnet));
+        let mut rules = vec![not_remote(Rule::new(), self.network).leave_chain()];
+        if let Some(own) = self.own
+            && direction.attachment.hook == Hook::Postrouting
+        {
+            let from_host = Rule::new().source(Subnet::host(own.base()));
+            rules.extend(Vpn::ALL.map(|vpn| from_host.clone().drop_marked(vpn.mark())));
+        }
+        rules.extend(self.rules().into_iter().map(|step| match step {
+            FilterRule::Pass(subnet, name) => interface(match_remote(subnet), &name).leave_chain(),
+            FilterRule::Drop(subnet) => match_remote(subnet).count_and_drop(),
+            FilterRule::DropBetween(subnet, own) => local(match_remote(Some(subnet)), own).count_and_drop(),
+        }));
+        rules
+    }
+
+    pub(crate) fn layout(&self) -> Layout {
+        let mut layout = Layout::default();
+        for direction in &DIRECTIONS {
+            add_rules(
+                layout.attach(direction.name, direction.attachment.clone()),
+                self.chain_rules(direction),
+            );
+        }
+        layout
+    }
+
+    pub(crate) fn mangle_chains(&self) -> MangleChains {
+        let chain = |direction: Direction| Chain {
+            name: direction.chain,
+            built_in: direction.built_in,
+            rules: self.chain_rules(&direction),
+        };
+        MangleChains { family: self.network.family(), chains: DIRECTIONS.map(chain).into() }
     }
 }
 
-/// Returns whether an interface name is safe to embed in `nft` and `iptables` input. The kernel also allows
+/// Returns whether an interface name is safe to embed in `iptables` input. The kernel also allows
 /// names with quotes and semicolons.
 fn is_safe_name(name: &str) -> bool {
     let stem = name.strip_suffix('*').filter(|stem| CONTAINER_PREFIXES.contains(stem)).unwrap_or(name);
@@ -275,17 +295,41 @@ fn is_safe_name(name: &str) -> bool {
         && stem.chars().all(|c| c.is_ascii_alphanumeric() || "._-@".contains(c))
 }
 
-/// Returns the network that an installed filter protects, if both chains name the same network and end with a
-/// drop.
-pub(crate) fn network_of(listed: &TableListing) -> Option<Subnet> {
-    let [incoming, outgoing] = DIRECTIONS.map(|Direction { hook, not_remote, .. }| {
-        let [first, .., last] = listed.rules.get(hook)?.as_slice() else { return None };
+/// Returns the network that the filter in `mangle` protects, if both chains name the same network and end
+/// with a drop.
+pub(crate) fn network_in_mangle(listed: &Listing) -> Option<Subnet> {
+    let [incoming, outgoing] = [0, 1].map(|index| {
+        let [first, .., last] = listed.rules.get(index)?.as_slice() else { return None };
         let network = first.split(' ').find_map(|word| word.parse().ok())?;
-        let others = not_remote(Rule::new(), network).leave_chain();
-        let has_first_rule = [others.for_nft(), others.for_iptables()].contains(first);
-        (has_first_rule && ["drop", "-j DROP"].contains(&last.as_str())).then_some(network)
+        let others = (DIRECTIONS[index].not_remote)(Rule::new(), network).leave_chain();
+        (*first == others.for_iptables() && last == "-j DROP").then_some(network)
     });
     incoming.filter(|_| incoming == outgoing)
+}
+
+/// Returns the network that a chain of the nftables table protects, if it ends with a drop.
+pub(crate) fn network_in_chain(family: Family, rules: &[Vec<Instruction>]) -> Option<Subnet> {
+    let [first, .., last] = rules else { return None };
+    let [Count(_), Instruction::Verdict(Verdict::Drop)] = &last[..] else { return None };
+    let [
+        Load { .. },
+        masking @ ..,
+        Equals { value, is_inverted: true, .. },
+        Instruction::Verdict(Verdict::Return),
+    ] = &first[..]
+    else {
+        return None;
+    };
+
+    // For a prefix of whole bytes, `nft` loads only those. Weft 0.8.0 wrote the table with `nft`.
+    let length = match masking {
+        [Bitwise { mask, .. }] => mask.iter().map(|byte| byte.count_ones() as usize).sum(),
+        [] => 8 * value.len(),
+        _ => return None,
+    };
+    let octets = value.iter().chain(std::iter::repeat(&0)).take(usize::from(family.bits() / 8));
+    let base = octets.fold(0, |number, byte| (number << 8) | u128::from(*byte));
+    Subnet::new(family.address(base), u8::try_from(length).ok()?)
 }
 
 #[cfg(test)]

@@ -160,35 +160,16 @@ fn interface_names_cannot_inject_commands_or_wildcards() {
 }
 
 #[test]
-fn incomplete_table_is_not_recognised_as_installed() {
-    let table = filter(true, &[]).table();
-    let listing = table.for_nft().replace("counter drop", "counter packets 3 bytes 99 drop");
-    let listing = listing.replacen("packets 3", "packets 5", 1);
-    let listed = table.read_nft(&listing);
-    assert_eq!(network_of(&listed), Some(subnet("172.17.0.0/16")));
-    assert_eq!((listed.dropped["prerouting"], listed.dropped["postrouting"]), (5, 3));
-    for (part, replacement) in [
-        ("counter packets 3 bytes 99 drop\n", ""),
-        ("hook prerouting", "hook input"),
-        ("ip daddr !=", "accept\nip daddr !="),
-        ("chain prerouting", "flags dormant\nchain prerouting"),
-    ] {
-        assert_eq!(network_of(&table.read_nft(&listing.replace(part, replacement))), None, "{part}");
-    }
-}
-
-#[test]
 fn jump_that_is_not_first_is_detected_and_moved() {
-    let table = filter(true, &[]).table();
-    let input = table.for_iptables("").replace("-I ", "-A ").replace("ROUTING 1", "ROUTING");
+    let chains = filter(true, &[]).mangle_chains();
+    let input = chains.replacement("").replace("-I ", "-A ").replace("ROUTING 1", "ROUTING");
     let saved = input.replace("\n-A ", "\n[2:99] -A ");
-    let listed = table.read_iptables(&saved);
-    assert!(network_of(&listed).is_some() && listed.dropped.values().eq(&[2, 2]));
+    let listed = chains.read(&saved);
+    assert_eq!(network_in_mangle(&listed), Some(subnet("172.17.0.0/16")));
+    assert_eq!(listed.dropped, [2, 2]);
     let late = format!("[0:0] -A POSTROUTING -j ACCEPT\n{saved}");
-    assert_eq!(network_of(&table.read_iptables(&late)), None);
-    assert!(table.for_iptables(&late).contains("-D POSTROUTING -j OVERLAYD-TUNNEL-OUT\n"));
-    assert!(
-        table.removal_from_iptables(&late).is_some()
-            && table.removal_from_iptables("*mangle\nCOMMIT\n").is_none()
-    );
+    assert_eq!(network_in_mangle(&chains.read(&late)), None);
+    assert!(chains.replacement(&late).contains("-D POSTROUTING -j OVERLAYD-TUNNEL-OUT\n"));
+    assert!(chains.removal(&late).is_some());
+    assert!(chains.removal("*mangle\nCOMMIT\n").is_none());
 }

@@ -15,10 +15,11 @@ use overlay_api::runtimes::slices::{DOCKER_BRIDGE, NAMED_BRIDGE};
 use overlay_types::Subnet;
 
 use super::iptables::ChainRules;
-use super::rule::Rule;
+use super::rule::{Rule, add_rules};
 use super::scope::{RuleScope, owner_comment};
-use super::table::{Chain, Table};
 use super::{FirewallConfig, docker_table};
+use crate::host::kernel::nftables::layout::Layout;
+use crate::host::kernel::nftables::table::Hook;
 
 /// The destinations that this host does not masquerade, in one address family.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -42,7 +43,8 @@ impl Unmasqueraded {
         Self { hosts: hosts.filter(is_listed).collect(), destinations }
     }
 
-    fn exceptions(&self, wanted: &FirewallConfig) -> impl Iterator<Item = Rule> {
+    /// Returns the rules that precede those for masquerading.
+    pub(super) fn exceptions(&self, wanted: &FirewallConfig) -> impl Iterator<Item = Rule> {
         let sources = match wanted.scope {
             RuleScope::Network => vec![wanted.network],
             RuleScope::Subnet { former } => [wanted.subnet].into_iter().chain(former).collect(),
@@ -58,26 +60,20 @@ impl Unmasqueraded {
         })
     }
 
-    /// Returns the conditions that match the destinations' possible replies, each with a description.
-    fn replies(&self) -> impl Iterator<Item = (Rule, String)> {
-        self.destinations.iter().flat_map(|source| {
-            let from = Rule::new().source(*source);
-            [
-                (from.clone().tcp_after_syn(), format!("TCP replies from {source}")),
-                (from.not_tcp(), format!("other protocols from {source}")),
-            ]
-        })
+    /// Returns the conditions that match the destinations' possible replies.
+    pub(super) fn replies(&self) -> impl Iterator<Item = Rule> {
+        let from = self.destinations.iter().map(|source| Rule::new().source(*source));
+        from.flat_map(|from| [from.clone().tcp_after_syn(), from.not_tcp()])
     }
 
-    /// Returns the rules that drop what [`Self::replies`] has let pass although it is no reply, each with a
-    /// description. The overlay's own packets must be accepted first, because a destination may contain it.
-    fn new_flow_drops(&self, subnet: Subnet) -> Vec<(Rule, String)> {
+    /// Returns the rules that drop what [`Self::replies`] has let pass although it is no reply. The overlay's
+    /// own packets must be accepted first, because a destination may contain it.
+    fn new_flow_drops(&self, subnet: Subnet) -> Vec<Rule> {
         let mut drops = Vec::new();
         for source in &self.destinations {
             for bridge in [DOCKER_BRIDGE, NAMED_BRIDGE] {
                 let into_bridge = Rule::new().source(*source).not_input(bridge).output(bridge);
-                let rule = into_bridge.not_tcp().new_to(subnet).drop_uncounted();
-                drops.push((rule, format!("new flows from {source} to {bridge}")));
+                drops.push(into_bridge.not_tcp().new_to(subnet).drop_uncounted());
             }
         }
         drops
@@ -85,14 +81,13 @@ impl Unmasqueraded {
 
     pub(crate) fn add_to_iptables(&self, wanted: &FirewallConfig, chains: &mut [ChainRules]) {
         let render = |rule: Rule| rule.comment(owner_comment(wanted.network)).for_iptables();
-        let accept = |(replies, _): (Rule, String)| replies.destination(wanted.subnet).accept();
+        let accept = |replies: Rule| replies.destination(wanted.subnet).accept();
         let has_raw_rules = wanted.docker && chains.iter().any(|chain| chain.table == "raw");
         for chain in chains {
             match chain.table {
                 "nat" => drop(chain.rules.splice(..0, self.exceptions(wanted).map(render))),
                 "filter" if has_raw_rules && chain.chain == "DOCKER-USER" => {
-                    let drops = self.new_flow_drops(wanted.subnet);
-                    chain.rules.extend(drops.into_iter().map(|(rule, _)| render(rule)));
+                    chain.rules.extend(self.new_flow_drops(wanted.subnet).into_iter().map(render));
                 }
                 "raw" if has_raw_rules => {
                     chain.rules.extend(self.replies().map(accept).map(render));
@@ -102,31 +97,13 @@ impl Unmasqueraded {
         }
     }
 
-    /// Adds the exceptions to [our own table](super::nftables::table).
-    pub(crate) fn add_to_nftables(&self, wanted: &FirewallConfig, table: &mut Table) {
-        for chain in table.chains.iter_mut().filter(|chain| chain.kind == "nat") {
-            chain.rules.splice(..0, self.exceptions(wanted));
+    /// Adds the drops of new flows to [the table that bypasses dockerd's](docker_table::layout).
+    pub(super) fn add_new_flow_drops(&self, wanted: &FirewallConfig, layout: &mut Layout) {
+        if self.destinations.is_empty() {
+            return;
         }
-    }
-
-    /// Adds the replies to [the table that bypasses dockerd's](docker_table::table).
-    pub(crate) fn add_to_docker_table(&self, wanted: &FirewallConfig, table: &mut Table) {
-        for (name, _, rewrite) in docker_table::raw_chains(wanted.subnet) {
-            let bypass = |(replies, text): (Rule, String)| replies.nft_only(rewrite.clone()).comment(text);
-            for chain in table.chains.iter_mut().filter(|chain| chain.name == name) {
-                chain.rules.extend(self.replies().map(bypass));
-            }
-        }
-
-        if !self.destinations.is_empty() {
-            let mut rules = Vec::new();
-            for device in docker_table::devices(wanted) {
-                let from_overlay = Rule::new().source(wanted.network).input(&device).accept();
-                rules.push(from_overlay.comment(format!("the overlay's packets from {device}")));
-            }
-            let drops = self.new_flow_drops(wanted.subnet);
-            rules.extend(drops.into_iter().map(|(rule, text)| rule.comment(text)));
-            table.chains.push(Chain::filter("new-flows", "forward", -1, rules));
-        }
+        let chain = layout.base_chain("new-flows", Hook::Forward, -1);
+        add_rules(chain, docker_table::overlay_packets(wanted).map(Rule::accept));
+        add_rules(chain, self.new_flow_drops(wanted.subnet));
     }
 }

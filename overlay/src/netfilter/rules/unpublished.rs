@@ -8,17 +8,17 @@ use std::collections::BTreeMap;
 use std::iter::once;
 use std::net::IpAddr;
 
-use nix::libc::IFNAMSIZ;
 use overlay_api::host_networks::is_overlay_device;
 use overlay_types::{Family, Subnet};
 
 use super::FirewallConfig;
 use super::direct::add_set;
 use crate::host::kernel::nftables::expression::Expression::{self, Accept, Count, Drop, Has, In, Is, NotIn};
-use crate::host::kernel::nftables::expression::{Field, bytes};
+use crate::host::kernel::nftables::expression::{Field, bytes, interface_name};
 use crate::host::kernel::nftables::layout::Layout;
 use crate::host::kernel::nftables::table::Hook;
 
+pub(crate) const TABLE_PREFIX: &str = "overlayd-unpublished-";
 /// After conntrack (-200), and before DNAT (-100).
 const PRIORITY: i32 = -140;
 /// The conntrack states `established` and `related`.
@@ -75,7 +75,5 @@ pub(crate) fn layout(
 }
 
 fn arrives_on(interface: &str) -> Expression<'static> {
-    let mut name = interface.as_bytes().to_vec();
-    name.resize(IFNAMSIZ, 0);
-    Is(Field::InputInterface, name)
+    Is(Field::InputInterface, interface_name(interface))
 }

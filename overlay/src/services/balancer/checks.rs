@@ -124,7 +124,7 @@ impl Checks {
 
 impl Reconcile for Checks {
     const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(10);
-    // After a flush, no service is reachable until the next check.
+    // A failed repair is retried by the next check, and no service is reachable until then.
     const MIN_NOTIFIED_INTERVAL: Duration = Self::MIN_UPDATE_INTERVAL;
 
     async fn changed(&mut self) {

@@ -18,14 +18,14 @@ use weft_common::watchdog::Progress;
 use super::flows::Flow;
 use super::plan::Plan;
 use super::ports::PortCheck;
-use super::table;
 use super::translations::{HostState, Translations};
+use super::{Kernel, table};
 use crate::host::kernel::bridge_endpoints::{BridgeEndpoints, has_bridge_filter, load_bridge_filter};
 use crate::host::kernel::challenge::{Connection, State};
 use crate::host::kernel::conntrack;
-use crate::host::kernel::nftables::family_number;
-use crate::host::kernel::nftables::layout::ManagedTable;
+use crate::host::kernel::nftables::managed::ManagedTable;
 use crate::host::kernel::sysctl;
+use crate::host::kernel::sysctl_record::SysctlRecorder;
 use crate::netfilter::reconciler::{Outcome, OutcomeReporter};
 use crate::netfilter::rules::services::ServiceAccess;
 use crate::problem::{Problems, log_info, log_warn};
@@ -35,12 +35,11 @@ use crate::problem::{Problems, log_info, log_warn};
 pub(super) struct SharedInstaller(Arc<Mutex<Installer>>);
 
 impl SharedInstaller {
-    pub(super) fn new(family: Family, vni: Vni) -> Self {
+    pub(super) fn new(kernel: &Kernel, family: Family, vni: Vni) -> Self {
         Self(Arc::new(Mutex::new(Installer {
             family,
-            vni,
-            table: None,
-            verified: None,
+            table: kernel.nftables.table(family, table::name(vni)),
+            sysctls: kernel.sysctls.clone(),
             installed: None,
             swept: None,
             is_sweep_due: false,
@@ -65,10 +64,8 @@ impl SharedInstaller {
 
 pub(super) struct Installer {
     family: Family,
-    vni: Vni,
-    table: Option<ManagedTable>,
-    /// The nftables generation in which the table was last known to be correct.
-    verified: Option<u32>,
+    table: ManagedTable,
+    sysctls: SysctlRecorder,
     /// The translations that were last written.
     installed: Option<Translations>,
     /// The translations with which the conntrack entries were last compared.
@@ -122,27 +119,19 @@ impl Installer {
 
         // Writing the table has loaded conntrack.
         if links_changed {
-            configure_conntrack();
+            configure_conntrack(&self.sysctls);
         }
         Some(access)
     }
 
     fn write(&mut self, wanted: Translations) -> io::Result<Outcome> {
-        let table = match &mut self.table {
-            Some(table) => table,
-            None => self.table.insert(ManagedTable::open(family_number(self.family), table::name(self.vni))?),
-        };
-        let generation = table.generation();
-        let is_intact = generation.is_some() && generation == self.verified || table.verify();
-        self.verified = generation;
-        if table.is_written() && self.installed.as_ref() == Some(&wanted) {
+        if self.installed.as_ref() == Some(&wanted) && self.table.is_intact() {
             return Ok(Outcome::Unchanged);
         }
-        let has_written = table.write(table::layout(&wanted))?;
-        self.verified = generation.map(|generation| generation.wrapping_add(has_written.into()));
+        let outcome = self.table.set(Some(table::layout(&wanted)))?;
         self.installed = Some(wanted);
         self.is_sweep_due = true;
-        Ok(if is_intact { Outcome::Written } else { Outcome::Repaired })
+        Ok(outcome)
     }
 
     /// Deletes the stale conntrack entries. Returns the connections whose clients must be challenged, or
@@ -175,8 +164,8 @@ impl Installer {
     }
 }
 
-fn configure_conntrack() {
-    match sysctl::track_translated_connections() {
+fn configure_conntrack(recorder: &SysctlRecorder) {
+    match sysctl::track_translated_connections(recorder) {
         Ok(changed) => {
             for setting in changed {
                 log_info(&format!("service addresses need {setting}, which is set now"));

@@ -40,8 +40,8 @@ use self::checks::Checks;
 use self::installer::{Installer, SharedInstaller};
 pub use self::plan::{Plan, Proxy, PublishedPort, Range, Service};
 use crate::host::kernel::netlink::Netlink;
-use crate::host::kernel::nftables::table::{NetlinkTable, is_missing};
-use crate::host::kernel::packet_queue::QueueState;
+use crate::host::kernel::nftables::owner::Nftables;
+use crate::host::kernel::sysctl_record::SysctlRecorder;
 use crate::netfilter::firewall::services as docker_rules;
 use crate::netfilter::reconciler;
 
@@ -60,10 +60,20 @@ impl From<&Config> for Settings {
     }
 }
 
+/// The handles through which the load balancer changes the kernel.
+#[derive(Clone)]
+pub(crate) struct Kernel {
+    pub nftables: Nftables,
+    pub sysctls: SysctlRecorder,
+}
+
 /// Applies each plan to the kernel, until the sender is dropped. The kernel's state is left alone while the
 /// plan is `None`, and after this future has ended.
 pub fn run(settings: Settings, plans: watch::Receiver<Option<Plan>>) -> BoxFuture<'static, ()> {
-    run_with_receipts(settings, plans, watch::Sender::default(), QueueState::default())
+    Box::pin(async move {
+        let kernel = Kernel { nftables: Nftables::start(), sysctls: SysctlRecorder::default() };
+        run_with_receipts(settings, plans, watch::Sender::default(), kernel).await;
+    })
 }
 
 /// The plan that each address family has last applied, or has failed to apply.
@@ -74,9 +84,9 @@ pub(crate) fn run_with_receipts(
     settings: Settings,
     plans: watch::Receiver<Option<Plan>>,
     receipts: watch::Sender<Receipts>,
-    queue: QueueState,
+    kernel: Kernel,
 ) -> BoxFuture<'static, ()> {
-    let run = move |family| run_family(family, settings, plans.clone(), receipts.clone(), queue.clone());
+    let run = move |family| run_family(family, settings, plans.clone(), receipts.clone(), kernel.clone());
     join_all(Family::ALL.map(run)).map(drop).boxed()
 }
 
@@ -85,15 +95,14 @@ async fn run_family(
     settings: Settings,
     mut plans: watch::Receiver<Option<Plan>>,
     receipts: watch::Sender<Receipts>,
-    queue: QueueState,
+    kernel: Kernel,
 ) {
+    let nftables = &kernel.nftables;
     loop {
         let current = demand(plans.borrow().as_ref(), family);
         let Some((vni, true)) = current else {
-            if let Some((vni, _)) = current
-                && remove_after_queue(family, vni, &mut plans, &queue).await == Removal::Cancelled
-            {
-                continue;
+            if let Some((vni, _)) = current {
+                remove(nftables, family, vni).await;
             }
             if wait_for_change(&mut plans, family, current).await {
                 continue;
@@ -101,26 +110,21 @@ async fn run_family(
             return;
         };
 
-        // The installer outlasts a cancelled removal. A new one would replace the whole table, and the kernel
-        // would then drop the queued packets.
-        let installer = SharedInstaller::new(family, vni);
-        loop {
-            let (access, access_rx) = watch::channel(None);
-            let interval = settings.interval;
-            let checks =
-                Checks::new(family, plans.clone(), receipts.clone(), installer.clone(), access, interval);
-            tokio::select! {
-                has_sender = wait_for_change(&mut plans, family, current) => if !has_sender { return },
-                () = reconciler::run_loop(checks, interval) => {}
-                () = docker_rules::maintain(vni, access_rx, interval), if settings.docker_rules => {}
-            }
-
-            receipts.send_modify(|all| drop(all.remove(&family)));
-            installer.with(Installer::withdraw).await;
-            if remove_after_queue(family, vni, &mut plans, &queue).await == Removal::Finished {
-                break;
-            }
+        let installer = SharedInstaller::new(&kernel, family, vni);
+        let (access, access_rx) = watch::channel(None);
+        let interval = settings.interval;
+        let checks =
+            Checks::new(family, plans.clone(), receipts.clone(), installer.clone(), access, interval);
+        let docker_rules = docker_rules::maintain(nftables, (family, vni), access_rx, interval);
+        tokio::select! {
+            has_sender = wait_for_change(&mut plans, family, current) => if !has_sender { return },
+            () = reconciler::run_loop(checks, interval, nftables.repairs()) => {}
+            () = docker_rules, if settings.docker_rules => {}
         }
+
+        receipts.send_modify(|all| drop(all.remove(&family)));
+        installer.with(Installer::withdraw).await;
+        remove(nftables, family, vni).await;
     }
 }
 
@@ -138,67 +142,28 @@ fn demand(plan: Option<&Plan>, family: Family) -> Option<(Vni, bool)> {
     plan.map(|plan| (plan.vni, plan.uses(family)))
 }
 
-#[derive(PartialEq, Eq)]
-enum Removal {
-    /// The table is gone, or a failure has been logged.
-    Finished,
-    /// A new service needs the table.
-    Cancelled,
-}
-
-/// Like [`remove`], but keeps the table while packets are queued, because its deletion would drop them.
-async fn remove_after_queue(
-    family: Family,
-    vni: Vni,
-    plans: &mut watch::Receiver<Option<Plan>>,
-    queue: &QueueState,
-) -> Removal {
-    let Some(table) = prepare_removal(family, vni).await else { return Removal::Finished };
-
-    // A new service must not wait for the queue. It takes the table over.
-    let is_needed =
-        async { plans.wait_for(|plan| demand(plan.as_ref(), family) == Some((vni, true))).await.is_ok() };
-    tokio::select! {
-        biased;
-        () = queue.drain() => remove_table(family, &table),
-        true = is_needed => return Removal::Cancelled,
-    }
-    Removal::Finished
-}
-
 /// Returns whether the kernel may have a load balancer for any address family.
-pub(crate) fn exists(vni: Vni) -> bool {
-    !Family::ALL.into_iter().all(|family| is_missing(family, &table::name(vni)))
+pub(crate) fn exists(nftables: &Nftables, vni: Vni) -> bool {
+    Family::ALL.into_iter().any(|family| nftables.table(family, table::name(vni)).may_exist())
 }
 
-/// Removes the load balancer of one address family, if there is one. Logs a failure.
-pub(crate) fn remove(family: Family, vni: Vni) -> BoxFuture<'static, ()> {
+/// Removes the load balancer of one address family, if there is one. The table goes last, so that the next
+/// start completes an interrupted removal. Logs a failure.
+pub(crate) fn remove(nftables: &Nftables, family: Family, vni: Vni) -> BoxFuture<'_, ()> {
     let removal = async move {
-        if let Some(table) = prepare_removal(family, vni).await {
-            remove_table(family, &table);
+        let table = nftables.table(family, table::name(vni));
+        if !table.may_exist() {
+            return Ok(());
         }
-    };
-    removal.boxed()
-}
-
-/// Removes everything except the load balancer's table, and returns that if it is ready to be deleted. The
-/// table goes last, so that the next start completes an interrupted removal. Logs a failure.
-async fn prepare_removal(family: Family, vni: Vni) -> Option<NetlinkTable> {
-    let name = table::name(vni);
-    if is_missing(family, &name) {
-        return None;
-    }
-    let removal = async {
-        let table = NetlinkTable::open(family, name)?;
-        docker_rules::remove(family, vni).await;
-        if let Some(network) = table.rules()?.iter().find_map(|rule| table::network_in(&rule.comment)) {
+        docker_rules::remove(nftables, family, vni).await;
+        let rules = table.read()?.rules()?;
+        if let Some(network) = rules.iter().find_map(|rule| table::network_in(&rule.comment)) {
             Netlink::open()?.reconcile_service_routes(network, &BTreeSet::new()).await?;
         }
-        anyhow::Ok(table)
+        table.apply(None).await?;
+        anyhow::Ok(())
     };
-    removal.await.inspect_err(|error| warn!("cannot remove the load balancer for {family}: {error}")).ok()
-}
-
-fn remove_table(family: Family, table: &NetlinkTable) {
-    table.remove().unwrap_or_else(|error| warn!("cannot remove the load balancer for {family}: {error}"));
+    Box::pin(async move {
+        removal.await.unwrap_or_else(|error| warn!("cannot remove the load balancer for {family}: {error}"));
+    })
 }

@@ -9,7 +9,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use weft_test_support::wait::{SILENCE, TIMEOUT};
 
-use super::{Plan, Proxy, Range, Receipts, Service, Settings, exists, run_with_receipts};
+use super::{Kernel, Plan, Proxy, Range, Receipts, Service, Settings, exists, run_with_receipts};
+use crate::host::kernel::nftables::owner::Nftables;
+use crate::host::kernel::sysctl_record::SysctlRecorder;
 use crate::host::kernel::test_namespace::{in_namespace, run};
 use crate::host::kernel::test_queue::{QUEUED_PORT, TestQueue, queued_packets, send_to};
 
@@ -29,6 +31,7 @@ fn plan_with_service() -> Plan {
 
 /// A load balancer with one service, beside a queue in which one packet waits.
 struct Balancer {
+    nftables: Nftables,
     queue: TestQueue,
     plans: watch::Sender<Option<Plan>>,
     receipts: watch::Sender<Receipts>,
@@ -37,8 +40,10 @@ struct Balancer {
 
 impl Balancer {
     async fn start() -> Self {
+        let nftables = Nftables::start();
         let mut balancer = Self {
-            queue: TestQueue::open(),
+            queue: TestQueue::open(&nftables),
+            nftables,
             plans: watch::Sender::default(),
             receipts: watch::Sender::default(),
             tasks: JoinSet::new(),
@@ -52,7 +57,8 @@ impl Balancer {
     fn restart(&mut self) {
         self.tasks.abort_all();
         let plans = self.plans.subscribe();
-        self.tasks.spawn(run_with_receipts(SETTINGS, plans, self.receipts.clone(), self.queue.state()));
+        let kernel = Kernel { nftables: self.nftables.clone(), sysctls: SysctlRecorder::default() };
+        self.tasks.spawn(run_with_receipts(SETTINGS, plans, self.receipts.clone(), kernel));
     }
 
     async fn add_service(&self) {
@@ -71,7 +77,7 @@ impl Balancer {
     async fn check_that_the_table_goes_with_the_packet(&self) {
         self.queue.drop_packet(self.queue.socket().receive()[0].id);
         let removed = async {
-            while exists(Vni::DEFAULT) {
+            while exists(&self.nftables, Vni::DEFAULT) {
                 sleep(Duration::from_millis(10)).await;
             }
         };

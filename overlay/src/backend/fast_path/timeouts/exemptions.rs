@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use overlay_types::Subnet;
 
-use crate::host::kernel::nftables::expression::{Expression, Field, bytes, is_in};
+use crate::host::kernel::nftables::expression::{Expression, Field, host_bits, is_in};
 
 /// The number of rules of each exemption.
 pub(super) const RULES_PER_EXEMPTION: usize = 2;
@@ -59,8 +59,7 @@ impl Exemptions {
 /// Returns the bits of which a container's address has at least one. The first two addresses of a subnet
 /// belong to its host. This must agree with [`overlay_bpf::fast_path::Settings::is_container`].
 fn container_bits(subnet: Subnet) -> Vec<u8> {
-    let [base, last] = [subnet.base(), subnet.last()].map(bytes);
-    let mut bits: Vec<u8> = base.iter().zip(&last).map(|(base, last)| base ^ last).collect();
+    let mut bits = host_bits(subnet);
     if let Some(lowest) = bits.last_mut() {
         *lowest &= !1;
     }

@@ -19,8 +19,7 @@ mod policy;
 mod resets;
 
 pub(super) use self::departures::{Leases, release_departed};
-pub(super) use self::policy::TimeoutPolicy;
-pub(crate) use self::policy::restore_conntrack;
+pub(crate) use self::policy::{TimeoutPolicy, restore_conntrack};
 pub(super) use self::resets::ResetHandler;
 
 use super::FamilyConfig;

@@ -12,8 +12,6 @@
 //! safe, and so is a new exemption, because each write replaces the policy. Only a connection's first packet
 //! gets the policy, so the connections that are open when an exemption is removed keep the raised timeouts.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
@@ -29,12 +27,15 @@ use super::exemptions::{Exemptions, RULES_PER_EXEMPTION};
 use super::is_in_overlay;
 use crate::backend::fast_path::FamilyConfig;
 use crate::host::kernel::conntrack::{CLOSED_SECONDS, tcp};
-use crate::host::kernel::nftables::expression::{Expression, Field};
-use crate::host::kernel::nftables::table::{Element, Hook, NetlinkTable, SetKind, TableChange};
+use crate::host::kernel::nftables::expression::{Expression, Field, is_new};
+use crate::host::kernel::nftables::layout::Layout;
+use crate::host::kernel::nftables::managed::{self, ManagedTable};
+use crate::host::kernel::nftables::owner::Nftables;
+use crate::host::kernel::nftables::table::Hook;
 use crate::host::kernel::nftables::{TIMEOUTS, means_no_nftables};
-use crate::host::kernel::rule_effects::{self, RuleEffects};
+use crate::host::kernel::rule_effects::RuleEffects;
 use crate::host::kernel::sysctl::{self, RAISED_TIMEOUTS, TcpTimeouts, Timeout};
-use crate::host::kernel::sysctl_record;
+use crate::host::kernel::sysctl_record::{self, SysctlRecorder};
 use crate::problem::{log_info, log_warn};
 
 const POLICY: &str = "host";
@@ -56,14 +57,13 @@ const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Keeps the tables of both address families up to date.
-#[derive(Default)]
-pub(in crate::backend::fast_path) struct TimeoutPolicy {
+pub(crate) struct TimeoutPolicy {
+    nftables: Nftables,
+    recorder: SysctlRecorder,
     /// The host's own timeouts, in case that the tables are deleted.
     own: Option<TcpTimeouts>,
     /// The inputs of the last update, and when the next one is due even if they stay the same.
     updated: Option<(Inputs, Instant)>,
-    /// The handles stay open, because closing one can block.
-    tables: BTreeMap<Family, NetlinkTable>,
     /// Whether the kernel has no timeout policies.
     is_unsupported: bool,
 }
@@ -95,6 +95,10 @@ enum Selection {
 }
 
 impl TimeoutPolicy {
+    pub(crate) fn new(nftables: Nftables, recorder: SysctlRecorder) -> Self {
+        Self { nftables, recorder, own: None, updated: None, is_unsupported: false }
+    }
+
     /// Prepares conntrack for the fast path of these `families`. Without any, it only maintains what an
     /// earlier fast path has left. `rules` are those of this `generation`. It must be called from a tokio
     /// runtime.
@@ -143,7 +147,7 @@ impl TimeoutPolicy {
             !self.is_unsupported,
             "the kernel has no conntrack timeout policies: they need nftables and CONFIG_NF_CONNTRACK_TIMEOUT"
         );
-        let changed = sysctl::track_sampled_connections(&sysctls)?;
+        let changed = sysctl::track_sampled_connections(&sysctls, &self.recorder)?;
         for setting in &changed {
             log_info(&format!("the fast path needs {setting}, which is set now"));
         }
@@ -168,7 +172,7 @@ impl TimeoutPolicy {
         let mut read_generation = None;
         loop {
             if sysctl::are_tcp_timeouts_raised() {
-                let generation = rule_effects::generation();
+                let generation = self.nftables.generation();
                 if generation != read_generation
                     && let Ok(Ok(read)) = spawn_blocking(RuleEffects::read).await
                 {
@@ -186,22 +190,17 @@ impl TimeoutPolicy {
 
     /// Writes or deletes a table.
     fn update_table(&mut self, family: Family, inputs: &Inputs, rules: &RuleEffects) -> io::Result<Outcome> {
-        let table = match self.tables.entry(family) {
-            Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => match NetlinkTable::open(family, TIMEOUTS.to_owned()) {
-                Err(error) if means_no_nftables(&error) => {
-                    self.is_unsupported = true;
-                    return Ok(Outcome::Unchanged);
-                }
-                table => entry.insert(table?),
-            },
-        };
+        // The handle is not kept, because the owner's repairs would undo the exemptions of other networks.
+        let table = self.nftables.table(family, TIMEOUTS.to_owned());
+        if table.read().is_err_and(|error| means_no_nftables(&error)) {
+            self.is_unsupported = true;
+        }
 
         // Our rules would override another program's policy, and would turn conntrack on where it is off.
         if !self.is_unsupported && rules.timeout_policy().is_none() && rules.is_tracked(family) {
             // A table of 0.8.0 that appears later comes from a saved ruleset, and has no connections.
             let may_upgrade = self.updated.is_none();
-            match write_table(table, family, inputs, may_upgrade, &mut self.own) {
+            match write_table(&table, family, inputs, may_upgrade, &mut self.own) {
                 Ok(outcome) => return Ok(outcome),
                 Err(error) => {
                     self.is_unsupported = matches!(error.raw_os_error(), Some(ENOENT | EOPNOTSUPP));
@@ -209,24 +208,28 @@ impl TimeoutPolicy {
                 }
             }
         }
-        let outcome = if table.may_exist() { Outcome::Replaced } else { Outcome::Unchanged };
-        table.remove().map(|()| outcome)
+        Ok(if table.set(None)? == managed::Outcome::Unchanged {
+            Outcome::Unchanged
+        } else {
+            Outcome::Replaced
+        })
     }
 }
 
 /// Writes a table unless it is up to date. Updates the `remembered` timeouts.
 fn write_table(
-    table: &NetlinkTable,
+    table: &ManagedTable,
     family: Family,
     inputs: &Inputs,
     may_upgrade: bool,
     remembered: &mut Option<TcpTimeouts>,
 ) -> io::Result<Outcome> {
-    let listed_policy = table.timeout_policy()?;
+    let kernel = table.read()?;
+    let listed_policy = kernel.timeout_policy()?;
     let own = own_timeouts(&inputs.sysctls, listed_policy.as_ref(), remembered.as_ref());
     let own = &*remembered.insert(own);
 
-    let listed_rules = table.rules()?;
+    let listed_rules = kernel.rules()?;
     let listed = Exemptions::parse(listed_rules.iter().map(|rule| rule.comment.as_str()));
     let subnets: Vec<_> = inputs.subnets.iter().filter(|(subnet, _)| subnet.family() == family).collect();
     let mut wanted = listed.clone();
@@ -244,74 +247,43 @@ fn write_table(
     if is_current && (subnets.is_empty() || renew(table).unwrap_or(false)) {
         return Ok(Outcome::Unchanged);
     }
-    let exempt = wanted.rules();
-    table.change(&replacement(own, &exempt))?;
+    table.set(Some(layout(own, &wanted)))?;
     Ok(if may_upgrade && is_of_0_8_0 { Outcome::Upgraded } else { Outcome::Replaced })
 }
 
 /// Renews the exemptions if that is due. Returns false if they have expired.
-fn renew(table: &NetlinkTable) -> io::Result<bool> {
-    let Some((key, lifetime)) = table.lifetimes(ACTIVE)?.pop_first() else { return Ok(false) };
+fn renew(table: &ManagedTable) -> io::Result<bool> {
+    let Some((_, lifetime)) = table.read()?.lifetimes(ACTIVE)?.pop_first() else { return Ok(false) };
     if lifetime < RENEWAL_MARGIN {
-        let old = Element { key, ..Element::default() };
-        table.change(&[TableChange::Remove(ACTIVE, vec![old]), TableChange::Add(ACTIVE, vec![element()])])?;
+        table.extend(activation(Some(EXEMPTION_LIFETIME)))?;
     }
     Ok(true)
 }
 
-fn element() -> Element {
-    Element { key: vec![TCP], timeout: Some(EXEMPTION_LIFETIME), ..Element::default() }
+/// Returns only the set that makes the exemptions count for this time.
+fn activation(lifetime: Option<Duration>) -> Layout {
+    let mut layout = Layout::default();
+    layout.expiring_set(ACTIVE, &[Field::Protocol], lifetime.map(|lifetime| (vec![TCP], lifetime)));
+    layout
 }
 
-/// Returns the changes that write the table, whether or not it exists. They keep its base chains, because the
-/// deletion of one makes the kernel drop all packets that wait in a netfilter queue.
-fn replacement<'a>(
-    own: &'a TcpTimeouts,
-    exempt: &'a [(Vec<Expression<'static>>, String)],
-) -> Vec<TableChange<'a>> {
-    /// The bit of the conntrack state `NEW`.
-    const NEW: u32 = 8;
+fn layout(own: &TcpTimeouts, exemptions: &Exemptions) -> Layout {
+    let mut layout = activation((exemptions.count() > 0).then_some(EXEMPTION_LIFETIME));
+    layout.timeout_policy(POLICY, own.clone());
 
-    let mut changes = vec![
-        TableChange::Create,
-        TableChange::Chain { name: CHAIN, hook: None },
-        TableChange::DeleteRules(CHAIN),
-        TableChange::TimeoutPolicy(POLICY, own),
-        TableChange::DeleteTimeoutPolicy(POLICY),
-        TableChange::TimeoutPolicy(POLICY, own),
-        TableChange::Set { name: ACTIVE, key: vec![Field::Protocol], kind: SetKind::WithTimeouts },
-        TableChange::FlushSet(ACTIVE),
-    ];
-    if !exempt.is_empty() {
-        changes.push(TableChange::Add(ACTIVE, vec![element()]));
-    }
+    let chain = layout.chain(CHAIN);
     let has_expired = Expression::NotIn(vec![Field::Protocol], ACTIVE);
-    changes.push(TableChange::Rule {
-        chain: CHAIN,
-        expressions: vec![has_expired, Expression::SetTimeouts(POLICY), Expression::Return],
-        comment: POLICY_COMMENT,
-    });
-    for (matches, comment) in exempt {
-        let mut expressions: Vec<Expression<'a>> = matches.clone();
-        expressions.push(Expression::Return);
-        changes.push(TableChange::Rule { chain: CHAIN, expressions, comment });
+    chain.rule([has_expired, Expression::SetTimeouts(POLICY), Expression::Return]).comment(POLICY_COMMENT);
+    for (matches, comment) in exemptions.rules() {
+        chain.rule(matches.into_iter().chain([Expression::Return])).comment(&comment);
     }
-    changes.push(TableChange::Rule {
-        chain: CHAIN,
-        expressions: vec![Expression::SetTimeouts(POLICY)],
-        comment: POLICY_COMMENT,
-    });
+    chain.rule([Expression::SetTimeouts(POLICY)]).comment(POLICY_COMMENT);
 
     for (name, hook, priority) in HOOKS {
-        let is_new = Expression::Has(Field::State, NEW.to_ne_bytes().to_vec());
-        let expressions = vec![is_new, Expression::Is(Field::Protocol, vec![TCP]), Expression::Goto(CHAIN)];
-        changes.extend([
-            TableChange::Chain { name, hook: Some((hook, priority)) },
-            TableChange::DeleteRules(name),
-            TableChange::Rule { chain: name, expressions, comment: "" },
-        ]);
+        let is_tcp = Expression::Is(Field::Protocol, vec![TCP]);
+        layout.base_chain(name, hook, priority).rule([is_new(), is_tcp, Expression::Goto(CHAIN)]);
     }
-    changes
+    layout
 }
 
 /// Returns the timeouts that the host would have without the fast path. For a sysctl that has been raised,
@@ -362,11 +334,10 @@ fn extend_short_entries(selection: &Selection, own: &TcpTimeouts) -> io::Result<
 ///
 /// # Errors
 /// Fails if the kernel refuses a change.
-pub(crate) fn restore_conntrack(subnet_file: &Path) -> io::Result<()> {
+pub(crate) fn restore_conntrack(nftables: &Nftables, subnet_file: &Path) -> io::Result<()> {
     let record = sysctl_record::read(subnet_file);
-    let listed = Family::ALL
-        .into_iter()
-        .find_map(|family| NetlinkTable::open(family, TIMEOUTS.to_owned()).ok()?.timeout_policy().ok()?);
+    let tables = Family::ALL.map(|family| nftables.table(family, TIMEOUTS.to_owned()));
+    let listed = tables.iter().find_map(|table| table.read().ok()?.timeout_policy().ok()?);
 
     // Without either of them, it is the administrator who has raised the timeouts.
     let has_left_traces = listed.is_some() || !record.is_empty();
@@ -379,8 +350,8 @@ pub(crate) fn restore_conntrack(subnet_file: &Path) -> io::Result<()> {
     }
     sysctl::undo(&record)?;
 
-    for family in Family::ALL {
-        NetlinkTable::remove_named(family, TIMEOUTS.to_owned())?;
+    for table in tables {
+        table.set(None)?;
     }
     sysctl_record::remove(subnet_file)
 }

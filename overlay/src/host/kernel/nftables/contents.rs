@@ -1,125 +1,139 @@
-//! Empties a table instead of deleting it. When any base chain is deleted, the kernel drops all packets that
-//! wait in a [netfilter queue](crate::host::kernel::packet_queue). An empty base chain has no effect.
+//! Reads what one of overlayd's tables contains, in order to compare it with a [`Layout`], or to replace it
+//! without deleting a base chain.
 
 use std::io;
 
-use super::table::{NetlinkTable, TableChange};
+use super::layout::Layout;
+use super::table::{ListedChain, NetlinkTable, OWNED, TableChange};
 use super::{GET_CHAIN, GET_OBJECT, GET_SET, GET_TABLE, REQUEST_ACK, REQUEST_DUMP, TABLE, text, value};
 use crate::host::kernel::responses::attribute;
 
-/// `NFT_TABLE_F_OWNER`.
-const HAS_OWNER: u32 = 2;
-/// `NFT_SET_ANONYMOUS`. Such a set is deleted with its rule.
-const ANONYMOUS: u32 = 1;
+/// `NFT_SET_ANONYMOUS` and `NFT_CHAIN_BINDING`. Such a set or chain is deleted with its rule.
+const ANONYMOUS_SET: u32 = 1;
+const ANONYMOUS_CHAIN: u32 = 4;
+/// `NFT_SET_MAP`.
+const MAP: u32 = 8;
+/// The rules of a larger table are not read back after a write, so only their comments can be compared.
+const MAX_COMPARED_RULES: usize = 256;
+
+/// Lists the encoded rules of a table that has just been written. The kernel lists rules in another encoding
+/// than it accepts, so [`matches()`] needs these.
+pub(super) fn rule_code(table: &NetlinkTable, layout: &Layout) -> Option<Vec<Vec<u8>>> {
+    if layout.comments().count() > MAX_COMPARED_RULES {
+        return None;
+    }
+    Some(table.rules().ok()?.into_iter().map(|rule| rule.code).collect())
+}
+
+/// Returns whether the kernel's table equals `layout`, apart from empty chains and the values of counters.
+pub(super) fn matches(table: &NetlinkTable, layout: &Layout, code: Option<&[Vec<u8>]>) -> io::Result<bool> {
+    let rules = table.rules()?;
+    let mut is_equal = table.is_active()? == Some(true)
+        && rules.iter().map(|rule| (&rule.chain, &rule.comment)).eq(layout.comments())
+        && code.is_none_or(|code| rules.iter().map(|rule| &rule.code).eq(code));
+    for (name, base) in layout.base_chains() {
+        is_equal = is_equal && table.chain(name)?.is_some_and(|chain| chain.is_at(base) && chain.accepts);
+    }
+    for name in layout.fixed_sets() {
+        is_equal = is_equal && layout.has_elements(name, &table.chains_in(name)?);
+    }
+    Ok(is_equal)
+}
 
 /// The names of the things in a table.
 pub(super) struct Contents {
-    has_owner: bool,
-    /// Each chain, with whether it is a base chain.
-    chains: Vec<(String, bool)>,
-    sets: Vec<String>,
-    timeout_policies: Vec<String>,
+    flags: u32,
+    chains: Vec<ListedChain>,
+    /// The sets, each with its flags.
+    sets: Vec<(String, u32)>,
+    /// The stateful objects, each with its type.
+    objects: Vec<(String, u32)>,
 }
 
 impl Contents {
-    /// Returns `None` unless the table exists and is active.
+    /// Returns `None` unless the table exists and is active. A dormant table has no hooks, so its deletion
+    /// drops no packet.
     pub(super) fn read(table: &NetlinkTable) -> io::Result<Option<Self>> {
         if table.is_active()? != Some(true) {
             return Ok(None);
         }
 
-        // Older kernels list the contents of all tables.
-        let name_in = |message: &[u8], kind: u16| {
-            let is_in_table = text(attribute(message, 4, TABLE)?) == table.name;
-            attribute(message, 4, kind).filter(|_| is_in_table).map(text)
+        // The kernel may list the contents of all tables.
+        let is_in_table =
+            |message: &[u8]| attribute(message, 4, TABLE).is_some_and(|of| text(of) == table.name);
+        let number = |message: &[u8], kind| value(message.get(4..)?, kind);
+        let name_and_number = |message: &[u8]| {
+            let name = text(attribute(message, 4, 2)?);
+            is_in_table(message).then(|| (name, number(message, 3).unwrap_or(0)))
         };
-        let flags = table.query([GET_TABLE, REQUEST_ACK], None, |message| value(message.get(4..)?, 2))?;
-        let chains = table.query([GET_CHAIN, REQUEST_DUMP], None, |chain| {
-            Some((name_in(chain, 3)?, attribute(chain, 4, 4).is_some()))
+
+        let flags = table.query([GET_TABLE, REQUEST_ACK], &[], |message| number(message, 2))?;
+        let chains = table.query([GET_CHAIN, REQUEST_DUMP], &[], |chain| {
+            let is_named = number(chain, 10).unwrap_or(0) & ANONYMOUS_CHAIN == 0;
+            if is_in_table(chain) && is_named { ListedChain::decode(chain) } else { None }
         })?;
-        let sets = table.query([GET_SET, REQUEST_DUMP], None, |set| {
-            let is_anonymous = value(set.get(4..)?, 3).is_some_and(|flags| flags & ANONYMOUS != 0);
-            if is_anonymous { None } else { name_in(set, 2) }
-        })?;
-        let timeout_policies = table.query([GET_OBJECT, REQUEST_DUMP], None, |object| name_in(object, 2))?;
-        let has_owner = flags.iter().any(|flags| flags & HAS_OWNER != 0);
-        Ok(Some(Self { has_owner, chains, sets, timeout_policies }))
+        let mut sets = table.query([GET_SET, REQUEST_DUMP], &[], name_and_number)?;
+        sets.retain(|(_, flags)| flags & ANONYMOUS_SET == 0);
+        let objects = table.query([GET_OBJECT, REQUEST_DUMP], &[], name_and_number)?;
+        Ok(Some(Self { flags: flags.into_iter().sum(), chains, sets, objects }))
     }
 
-    /// Replaces the table's deletion with that of everything but its base chains. Returns `None` if the
-    /// changes are meant to release the table from its owner, which only a deletion does.
-    pub(super) fn spare_base_chains<'a>(
-        &'a self,
-        changes: &[TableChange<'a>],
-    ) -> Option<Vec<TableChange<'a>>> {
-        let deletion = changes.iter().position(|change| matches!(change, TableChange::Delete))?;
-        let after = &changes[deletion + 1..];
-        if self.has_owner && matches!(after.first(), Some(TableChange::Create)) {
-            return None;
+    /// Returns whether the table is owned, or else whether it is an ordinary table. An orphan is neither.
+    pub(super) fn has_owner(&self, is_owned: bool) -> bool {
+        self.flags & OWNED == if is_owned { OWNED } else { 0 }
+    }
+
+    fn base_chains(&self) -> impl Iterator<Item = &ListedChain> {
+        self.chains.iter().filter(|chain| chain.is_base())
+    }
+
+    /// Gives other names to the base chains that `layout` wants at another hook, or at none. Returns the
+    /// changes that do the same in the kernel.
+    pub(super) fn rename_unsuitable_chains(&mut self, layout: &Layout) -> Vec<TableChange<'static>> {
+        let mut changes = Vec::new();
+        for chain in self.chains.iter_mut().filter(|chain| chain.is_base() && layout.has_chain(&chain.name)) {
+            if !layout.base_chains().any(|(name, base)| *name == chain.name && chain.is_at(base)) {
+                chain.name = format!("old_{}", chain.handle);
+                changes.push(TableChange::RenameChain(chain.handle, chain.name.clone()));
+            }
         }
+        changes
+    }
 
+    /// Returns the changes that delete everything but the base chains, and make those accept all packets.
+    pub(super) fn clearing(&self) -> Vec<TableChange<'_>> {
         // Rules refer to everything else, and the elements of a map refer to chains.
-        let regular_chains = self.chains.iter().filter(|(_, is_base)| !is_base);
-        let mut sparing = changes[..deletion].to_vec();
-        sparing.extend(self.chains.iter().map(|(name, _)| TableChange::DeleteRules(name)));
-        sparing.extend(self.sets.iter().map(|name| TableChange::DeleteSet(name)));
-        sparing.extend(regular_chains.map(|(name, _)| TableChange::DeleteChain(name)));
-        sparing.extend(self.timeout_policies.iter().map(|name| TableChange::DeleteTimeoutPolicy(name)));
-        sparing.extend_from_slice(after);
-        Some(sparing)
-    }
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "tests")]
-mod tests {
-    use overlay_types::Family;
-
-    use crate::host::kernel::nftables::IPV4;
-    use crate::host::kernel::nftables::expression::{Expression, Field};
-    use crate::host::kernel::nftables::layout::{Layout, ManagedTable};
-    use crate::host::kernel::nftables::table::Hook;
-    use crate::host::kernel::test_namespace::{in_namespace, run};
-    use crate::host::kernel::test_queue::{QUEUED_PORT, TestQueue, queued_packets, send_to};
-
-    fn layout(chain: &str) -> Layout {
-        let mut layout = Layout::default();
-        let key = Field::Source(Family::V4);
-        layout.chain(chain).rule([Expression::Drop]);
-        layout.map("map", key, vec![(vec![10, 0, 0, 1], chain.to_owned())]);
-        layout.base_chain("base", Hook::Forward, 0).rule([Expression::GotoBy(key, "map")]);
-        layout
+        let mut changes = vec![TableChange::DeleteAllRules];
+        for (name, flags) in &self.sets {
+            if flags & MAP != 0 {
+                changes.push(TableChange::FlushSet(name));
+            }
+            changes.push(TableChange::DeleteSet(name));
+        }
+        for chain in &self.chains {
+            if !chain.is_base() {
+                changes.push(TableChange::DeleteChain(&chain.name));
+            } else if !chain.accepts {
+                changes.push(TableChange::AcceptByDefault(&chain.name));
+            }
+        }
+        changes.extend(self.objects.iter().map(|(name, kind)| TableChange::DeleteObject(name, *kind)));
+        changes
     }
 
-    #[test]
-    #[ignore = "needs root: tests/run"]
-    fn waiting_packet_survives_the_replacement_and_the_removal_of_a_table() {
-        in_namespace(async {
-            let queue = TestQueue::open();
-            // As with isolation, conntrack stays on. The removal of its hooks would empty the queue too.
-            run("nft", &["table ip tracking { chain c { ct state new; }; }"]);
-            let open = || ManagedTable::open(IPV4, "t".to_owned()).unwrap();
-            let listing = || run("nft", &["list", "table", "ip", "t"]);
-            open().write(layout("older")).unwrap();
-            run(
-                "nft",
-                &[r#"table ip t { ct timeout p { protocol tcp; }; chain c { ct timeout set "p"; }; }"#],
-            );
-            send_to(QUEUED_PORT);
+    /// Returns the part of `layout` that remains after [`Self::clearing`].
+    pub(super) fn kept_for(&self, layout: &Layout) -> Layout {
+        let mut kept = Layout::default();
+        for (name, base) in layout.base_chains() {
+            if self.base_chains().any(|chain| chain.name == *name) {
+                kept.attach(name, base.clone());
+            }
+        }
+        kept
+    }
 
-            let mut table = open();
-            table.write(layout("newer")).unwrap();
-            assert!(table.verify(), "{}", listing());
-            assert!(!listing().contains("older") && !listing().contains("timeout"), "{}", listing());
-            assert_eq!(queued_packets(), 1, "the replacement has dropped the packet");
-
-            table.remove().unwrap();
-            assert!(!listing().contains("map"), "{}", listing());
-            assert_eq!(queued_packets(), 1, "the removal has dropped the packet");
-
-            queue.drop_packet(queue.socket().receive()[0].id);
-            table.remove().unwrap();
-            assert!(!table.may_exist());
-        });
+    pub(super) fn deletion_of_unused_chains(&self, layout: &Layout) -> Vec<TableChange<'_>> {
+        let unused = self.base_chains().filter(|chain| !layout.has_chain(&chain.name));
+        unused.map(|chain| TableChange::DeleteChain(&chain.name)).collect()
     }
 }

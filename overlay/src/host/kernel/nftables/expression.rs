@@ -3,6 +3,7 @@
 
 use std::net::IpAddr;
 
+use nix::libc::IFNAMSIZ;
 use overlay_types::{Family, Octets, Subnet};
 
 use super::batch::{attribute, nested, number, text};
@@ -10,6 +11,8 @@ use crate::host::kernel::traced::UDP;
 
 /// `NFT_REG32_00`, the first of the 32-bit registers.
 const REGISTER: u32 = 8;
+/// `NFT_META_MARK`.
+const MARK: u32 = 3;
 
 /// A header field or an item of packet metadata. A rule does not match a packet that lacks one of the rule's
 /// fields.
@@ -49,6 +52,8 @@ pub(crate) enum Field {
     InputType,
     /// The name of the output interface (`oifname`). In a `bridge` table, this is the bridge port.
     OutputInterface,
+    /// The packet's firewall mark.
+    Mark,
     /// The conntrack state (`ct state`), as a bit mask.
     State,
     /// The conntrack direction (`ct direction`), which is 1 for a reply.
@@ -61,6 +66,11 @@ pub(crate) enum Field {
     DestinationKind,
     /// The index of the input interface if the route to the source leads through it, and otherwise 0.
     ReversePath,
+    /// The index of the input interface if the route to the destination leads back through it, and otherwise
+    /// 0.
+    HairpinPath,
+    /// The destination port of the connection's first packet, before DNAT.
+    OriginalPort,
     /// The destination of the connection's first packet, before DNAT.
     OriginalDestination(Family),
     /// The gateway of the packet's route, or else its destination (`rt nexthop`).
@@ -115,6 +125,13 @@ pub(crate) enum Expression<'a> {
     Outside(Field, Vec<u8>, Vec<u8>),
     /// Matches if the field has any of these bits set.
     Has(Field, Vec<u8>),
+    /// Matches if the bits of the field that are set in `mask` equal `value`, or else if they differ.
+    Masked {
+        field: Field,
+        mask: Vec<u8>,
+        value: Vec<u8>,
+        is_equal: bool,
+    },
     /// Matches if the named set contains the concatenated fields. If there are several, each is padded to 4
     /// bytes.
     In(Vec<Field>, &'a str),
@@ -145,17 +162,24 @@ pub(crate) enum Expression<'a> {
     KeepSource(Family),
     /// Translates the connection's source address to that of the output interface.
     Masquerade,
+    /// Does the same, and chooses the source port at random.
+    RandomMasquerade,
     /// Translates the connection's destination to this address and, if given, port (DNAT).
     DestinationNat(IpAddr, Option<u16>),
     /// Gives this packet the destination address that it had before DNAT.
     RestoreDestination(Family),
+    /// Replaces the prefix of this packet's destination address.
+    SetDestinationPrefix(Subnet),
+    /// Gives the bits of the packet's mark that are set in `mask` this value.
+    SetMark {
+        value: u32,
+        mask: u32,
+    },
     /// Gives a new connection the conntrack timeouts of this policy.
     SetTimeouts(&'a str),
     Goto(&'a str),
     Jump(&'a str),
     Return,
-    /// Expressions that [`Self::encode`] has already encoded.
-    Encoded(&'a [u8]),
 }
 
 impl Field {
@@ -186,12 +210,15 @@ impl Field {
             Self::InputInterface => (Location::Meta(6), 16, 41),
             Self::InputType => (Location::Meta(8), 2, 0),
             Self::OutputInterface => (Location::Meta(7), 16, 41),
+            Self::Mark => (Location::Meta(MARK), 4, 0),
             Self::State => (Location::Conntrack(0), 4, 0),
             Self::Direction => (Location::Conntrack(1), 1, 0),
             Self::Status => (Location::Conntrack(2), 4, 0),
             Self::SourceKind => (Location::Fib(3, 1), 4, 0),
             Self::DestinationKind => (Location::Fib(3, 2), 4, 0),
             Self::ReversePath => (Location::Fib(1, 1 | 8), 4, 0),
+            Self::HairpinPath => (Location::Fib(1, 2 | 8), 4, 0),
+            Self::OriginalPort => (Location::OriginalTuple(12), 2, 0),
             Self::OriginalDestination(Family::V4) => (Location::OriginalTuple(20), 4, 7),
             Self::OriginalDestination(Family::V6) => (Location::OriginalTuple(22), 16, 8),
             Self::NextHop(Family::V4) => (Location::Route(1), 4, 7),
@@ -235,6 +262,27 @@ pub(crate) fn is_outside(field: Field, subnet: Subnet) -> Expression<'static> {
     Expression::Outside(field, bytes(subnet.base()), bytes(subnet.last()))
 }
 
+/// Like [`is_in`] or [`is_outside`], but `nft` lists the match as a prefix.
+pub(crate) fn has_prefix(field: Field, subnet: Subnet, is_equal: bool) -> Expression<'static> {
+    let mask = host_bits(subnet).into_iter().map(|byte| !byte).collect();
+    Expression::Masked { field, mask, value: bytes(subnet.base()), is_equal }
+}
+
+/// Returns the bits in which the addresses of a subnet differ.
+pub(crate) fn host_bits(subnet: Subnet) -> Vec<u8> {
+    bytes(subnet.base()).iter().zip(bytes(subnet.last())).map(|(base, last)| base ^ last).collect()
+}
+
+/// Encodes an interface's name for a comparison or as a set key. Without its padding, a name is a prefix.
+pub(crate) fn interface_name(name: impl AsRef<str>) -> Vec<u8> {
+    name.as_ref().bytes().chain(std::iter::repeat(0)).take(IFNAMSIZ).collect()
+}
+
+/// Matches the packets of a connection that has had no reply yet (`ct state new`).
+pub(crate) fn is_new() -> Expression<'static> {
+    Expression::Has(Field::State, 8_u32.to_ne_bytes().to_vec())
+}
+
 /// Matches the packets of connections to which DNAT applies (`IPS_DST_NAT`).
 pub(crate) fn has_destination_nat() -> Expression<'static> {
     Expression::Has(Field::Status, 0x20_u32.to_ne_bytes().to_vec())
@@ -263,10 +311,7 @@ impl Expression<'_> {
         let set_verdict = |code, chain| expression("immediate", &[number(1, 0), verdict(code, chain)]);
         let has_any_bit = |mask: &[u8]| {
             let none = vec![0; mask.len()];
-            let length = u32::try_from(mask.len()).unwrap_or(0);
-            let masked =
-                [number(1, REGISTER), number(2, REGISTER), number(3, length), data(4, mask), data(5, &none)];
-            [expression("bitwise", &masked), compare(true, &none)].concat()
+            [bitwise(mask, &none), compare(true, &none)].concat()
         };
         let range = |field, is_outside: bool, first, last| {
             let bounds = [number(1, REGISTER), number(2, is_outside.into()), data(3, first), data(4, last)];
@@ -288,6 +333,9 @@ impl Expression<'_> {
             Self::Between(field, first, last) => range(*field, false, first, last),
             Self::Outside(field, first, last) => range(*field, true, first, last),
             Self::Has(field, bits) => [load(&[*field]), has_any_bit(bits)].concat(),
+            Self::Masked { field, mask, value, is_equal } => {
+                [load(&[*field]), bitwise(mask, &vec![0; mask.len()]), compare(!is_equal, value)].concat()
+            }
             Self::GotoBy(field, map) => {
                 [load(&[*field]), expression("lookup", &[text(1, map), number(2, REGISTER), number(3, 0)])]
                     .concat()
@@ -329,22 +377,22 @@ impl Expression<'_> {
                 [load(&[Field::Source(*family)]), expression("nat", &settings)].concat()
             }
             Self::Masquerade => expression("masq", &[]),
+            // `NF_NAT_RANGE_PROTO_RANDOM_FULLY`.
+            Self::RandomMasquerade => expression("masq", &[number(1, 0x10)]),
             Self::DestinationNat(address, port) => nat(1, *address, *port),
-            Self::RestoreDestination(family) => restore_destination(*family),
+            Self::RestoreDestination(family) => set_destination(Field::OriginalDestination, *family, &[]),
+            Self::SetDestinationPrefix(to) => {
+                set_destination(Field::Destination, to.family(), &bitwise(&host_bits(*to), &bytes(to.base())))
+            }
+            Self::SetMark { value, mask } => set_mark(*value, *mask),
             Self::SetTimeouts(name) => {
                 expression("objref", &[number(1, super::TIMEOUT_POLICY), text(2, name)])
             }
             Self::Jump(chain) => set_verdict(-3, Some(chain)),
             Self::Goto(chain) => set_verdict(GOTO, Some(chain)),
             Self::Return => set_verdict(-5, None),
-            Self::Encoded(code) => code.to_vec(),
         }
     }
-}
-
-/// Encodes the expressions of a rule as `NFTA_RULE_EXPRESSIONS`.
-pub(crate) fn encode_rule(expressions: &[Expression<'_>]) -> Vec<u8> {
-    nested(4, &expressions.iter().map(Expression::encode).collect::<Vec<_>>())
 }
 
 fn expression(name: &str, data: &[Vec<u8>]) -> Vec<u8> {
@@ -354,6 +402,22 @@ fn expression(name: &str, data: &[Vec<u8>]) -> Vec<u8> {
 /// Stores a constant in a register.
 fn store(register: u32, value: &[u8]) -> Vec<u8> {
     expression("immediate", &[number(1, register), nested(2, &[attribute(1, value)])])
+}
+
+/// Computes `register & mask ^ xor`.
+fn bitwise(mask: &[u8], xor: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(mask.len()).unwrap_or(0);
+    let [mask, xor] = [(4, mask), (5, xor)].map(|(kind, value)| nested(kind, &[attribute(1, value)]));
+    expression("bitwise", &[number(1, REGISTER), number(2, REGISTER), number(3, length), mask, xor])
+}
+
+fn set_mark(value: u32, mask: u32) -> Vec<u8> {
+    let value = value.to_ne_bytes();
+    let mark = match !mask {
+        0 => store(REGISTER, &value),
+        kept => [load(&[Field::Mark]), bitwise(&kept.to_ne_bytes(), &value)].concat(),
+    };
+    [mark, expression("meta", &[number(2, MARK), number(3, REGISTER)])].concat()
 }
 
 fn is_bridged() -> Vec<u8> {
@@ -376,7 +440,8 @@ fn nat(kind: u32, address: IpAddr, port: Option<u16>) -> Vec<u8> {
     [code, expression("nat", &settings)].concat()
 }
 
-fn restore_destination(family: Family) -> Vec<u8> {
+/// Loads a field, applies the encoded `operation` to it, and makes it the packet's destination address.
+fn set_destination(field: fn(Family) -> Field, family: Family, operation: &[u8]) -> Vec<u8> {
     // Only IPv4 has a header checksum. Attribute 8 updates the checksum of the transport header.
     let (offset, length, checksum) = match family {
         Family::V4 => (16, 4, [number(6, 1), number(7, 10)].concat()),
@@ -384,7 +449,7 @@ fn restore_destination(family: Family) -> Vec<u8> {
     };
     let write =
         [number(5, REGISTER), number(2, 1), number(3, offset), number(4, length), checksum, number(8, 1)];
-    [load(&[Field::OriginalDestination(family)]), expression("payload", &write)].concat()
+    [load(&[field(family)]), operation.to_vec(), expression("payload", &write)].concat()
 }
 
 /// Loads the fields into consecutive registers.

@@ -1,39 +1,65 @@
-//! Declarative management of an nftables table. A [`Layout`] describes the desired chains, rules and sets,
-//! and computes its difference from another layout. [`ManagedTable`] applies that difference, and is the only
-//! part that performs I/O.
+//! A [`Layout`] describes the desired chains, rules and sets of an nftables table, and computes its
+//! difference from another layout. This module performs no I/O.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::sync::Arc;
-
-use netlink_sys::Socket;
+use std::time::Duration;
 
 use super::expression::{Expression, Field};
-use super::table::{Element, Hook, NetlinkTable, SetKind, TableChange};
+use super::table::{Attachment, Element, Hook, SetKind, TableChange};
+use crate::host::kernel::sysctl::TcpTimeouts;
 
 /// The desired contents of a table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Layout {
     chains: BTreeMap<String, Chain>,
     sets: BTreeMap<String, Set>,
+    timeout_policy: Option<(String, TcpTimeouts)>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Chain {
-    /// The hook and priority, if this is a base chain.
-    hook: Option<(Hook, i32)>,
+    /// `None` unless this is a base chain.
+    attachment: Option<Attachment>,
     /// The encoded expressions and the comment of each rule.
     rules: Vec<(Vec<u8>, String)>,
 }
 
-/// The keys of a set. In a verdict map, each key also has a target chain.
-type Elements = BTreeMap<Vec<u8>, Option<String>>;
+type Elements = BTreeMap<Vec<u8>, Value>;
+
+/// What a set stores with a key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Value {
+    Nothing,
+    /// The target chain in a verdict map.
+    Chain(String),
+    Timeout(Duration),
+}
+
+impl Value {
+    fn chain(&self) -> Option<&String> {
+        if let Self::Chain(chain) = self { Some(chain) } else { None }
+    }
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Set {
     key: Vec<Field>,
     kind: SetKind,
     elements: Elements,
+}
+
+impl Set {
+    /// Returns the elements that are not in `before`.
+    fn added_since(&self, before: &Elements) -> Vec<Element> {
+        let element = |(index, (key, value)): (usize, (&Vec<u8>, &Value))| Element {
+            key: key.clone(),
+            has_counter: self.kind == SetKind::WithCounters,
+            timeout: if let Value::Timeout(timeout) = value { Some(*timeout) } else { None },
+            chain: value.chain().cloned(),
+            ends_interval: self.kind == SetKind::Intervals && index % 2 == 1,
+        };
+        only_in(&self.elements, before).enumerate().map(element).collect()
+    }
 }
 
 impl Chain {
@@ -63,8 +89,13 @@ impl Layout {
     }
 
     pub(crate) fn base_chain(&mut self, name: &str, hook: Hook, priority: i32) -> &mut Chain {
+        self.attach(name, Attachment { hook, priority, device: None })
+    }
+
+    /// Like [`Self::base_chain`], but may name a device.
+    pub(crate) fn attach(&mut self, name: &str, attachment: Attachment) -> &mut Chain {
         let chain = self.chain(name);
-        chain.hook = Some((hook, priority));
+        chain.attachment = Some(attachment);
         chain
     }
 
@@ -73,221 +104,181 @@ impl Layout {
     }
 
     /// Adds a set, unless there is one of this name.
-    pub(crate) fn set(&mut self, name: &str, key: &[Field], keys: impl Iterator<Item = Vec<u8>>) {
-        let set = || Set {
-            key: key.to_vec(),
-            kind: SetKind::Plain,
-            elements: keys.map(|key| (key, None)).collect(),
-        };
+    fn add_set(
+        &mut self,
+        name: &str,
+        key: &[Field],
+        kind: SetKind,
+        elements: impl Iterator<Item = (Vec<u8>, Value)>,
+    ) {
+        let set = || Set { key: key.to_vec(), kind, elements: elements.collect() };
         self.sets.entry(name.to_owned()).or_insert_with(set);
     }
 
-    /// Adds a set of ranges, unless there is one of this name. In ascending order, the `boundaries` alternate
-    /// between the first key of a range and the first key after it. The set cannot be updated, so `name` must
-    /// change whenever the ranges do.
+    pub(crate) fn set(&mut self, name: &str, key: &[Field], keys: impl Iterator<Item = Vec<u8>>) {
+        self.add_set(name, key, SetKind::Plain, keys.map(|key| (key, Value::Nothing)));
+    }
+
+    /// Adds a set that counts the lookups of each key.
+    pub(crate) fn counting_set(&mut self, name: &str, key: Field, keys: impl Iterator<Item = Vec<u8>>) {
+        self.add_set(name, &[key], SetKind::WithCounters, keys.map(|key| (key, Value::Nothing)));
+    }
+
+    /// Adds a set from which the kernel removes each key after its timeout.
+    pub(crate) fn expiring_set(
+        &mut self,
+        name: &str,
+        key: &[Field],
+        keys: impl IntoIterator<Item = (Vec<u8>, Duration)>,
+    ) {
+        let elements = keys.into_iter().map(|(key, timeout)| (key, Value::Timeout(timeout)));
+        self.add_set(name, key, SetKind::WithTimeouts, elements);
+    }
+
+    /// Adds a set of ranges. In ascending order, the `boundaries` alternate between the first key of a range
+    /// and the first key after it. The set cannot be updated, so `name` must change whenever the ranges do.
     pub(crate) fn interval_set(&mut self, name: &str, key: Field, boundaries: impl Iterator<Item = Vec<u8>>) {
-        self.sets.entry(name.to_owned()).or_insert_with(|| Set {
-            key: vec![key],
-            kind: SetKind::Intervals,
-            elements: boundaries.map(|key| (key, None)).collect(),
-        });
+        self.add_set(name, &[key], SetKind::Intervals, boundaries.map(|key| (key, Value::Nothing)));
     }
 
     pub(crate) fn meter(&mut self, name: &str, key: Field) {
-        self.sets
-            .insert(name.to_owned(), Set { key: vec![key], kind: SetKind::Meter, elements: Elements::new() });
+        self.add_set(name, &[key], SetKind::Meter, std::iter::empty());
     }
 
     /// Adds a verdict map. `chains` pairs each key with its target chain.
     pub(crate) fn map(&mut self, name: &str, key: Field, chains: Vec<(Vec<u8>, String)>) {
-        let elements = chains.into_iter().map(|(key, chain)| (key, Some(chain))).collect();
+        let elements = chains.into_iter().map(|(key, chain)| (key, Value::Chain(chain))).collect();
         self.sets.insert(name.to_owned(), Set { key: vec![key], kind: SetKind::WithChains, elements });
     }
 
-    /// Adds those base chains of `old` that this layout lacks, without their rules. Deleting a base chain
-    /// would make the kernel drop all packets that wait in a netfilter queue.
-    fn keep_base_chains(&mut self, old: &Self) {
-        for (name, chain) in old.chains.iter().filter(|(_, chain)| chain.hook.is_some()) {
-            self.chains.entry(name.clone()).or_insert(Chain { hook: chain.hook, rules: Vec::new() });
-        }
+    /// Adds a policy of conntrack timeouts for TCP. Every write replaces the policy, after which its
+    /// connections follow the sysctls.
+    pub(crate) fn timeout_policy(&mut self, name: &str, timeouts: TcpTimeouts) {
+        self.timeout_policy = Some((name.to_owned(), timeouts));
     }
 
-    /// Returns the changes that turn `old` into this layout. Objects are created before anything refers to
-    /// them, and deleted after their last reference. Assumes that a chain never changes its hook, and that a
-    /// set never changes its key type.
-    fn changes_since<'a>(&'a self, old: &'a Self) -> Vec<TableChange<'a>> {
+    pub(super) fn base_chains(&self) -> impl Iterator<Item = (&String, &Attachment)> {
+        self.chains.iter().filter_map(|(name, chain)| Some((name, chain.attachment.as_ref()?)))
+    }
+
+    /// Yields the chain and the comment of each rule, ordered by the chains' names.
+    pub(super) fn comments(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.chains.iter().flat_map(|(name, chain)| chain.rules.iter().map(move |rule| (name, &rule.1)))
+    }
+
+    /// Yields the names of the sets that no rule fills.
+    pub(super) fn fixed_sets(&self) -> impl Iterator<Item = &String> {
+        self.sets.iter().filter(|(_, set)| set.kind != SetKind::Meter).map(|(name, _)| name)
+    }
+
+    /// Returns whether a set has exactly the `listed` keys, with their target chains.
+    pub(super) fn has_elements(&self, set: &str, listed: &BTreeMap<Vec<u8>, Option<String>>) -> bool {
+        let elements = self.sets[set].elements.iter().map(|(key, value)| (key, value.chain()));
+        elements.eq(listed.iter().map(|(key, chain)| (key, chain.as_ref())))
+    }
+
+    pub(super) fn has_rules_of(&self, other: &Self) -> bool {
+        self.chains == other.chains
+    }
+
+    /// Returns whether [`Self::changes_since`] applies. It cannot change a chain's hook, the type of a set,
+    /// or a timeout policy.
+    pub(super) fn can_follow(&self, old: &Self) -> bool {
+        let keeps_hook = |(name, chain): (&String, &Chain)| {
+            old.chains.get(name).is_none_or(|old| old.attachment == chain.attachment)
+        };
+        let keeps_type = |(name, set): (&String, &Set)| {
+            old.sets.get(name).is_none_or(|old| old.key == set.key && old.kind == set.kind)
+        };
+        old.timeout_policy.is_none() && self.chains.iter().all(keeps_hook) && self.sets.iter().all(keeps_type)
+    }
+
+    /// Returns the changes that turn `old` into this layout, except that unwanted base chains are only
+    /// emptied. Objects are created before anything refers to them, and deleted after their last reference.
+    pub(super) fn changes_since<'a>(&'a self, old: &'a Self) -> Vec<TableChange<'a>> {
         let mut changes = Vec::new();
         let none = Elements::new();
-        for (name, chain) in self.chains.iter().filter(|(name, _)| !old.chains.contains_key(*name)) {
-            changes.push(TableChange::Chain { name, hook: chain.hook });
+        changes.extend(self.timeout_policy.iter().map(|(name, own)| TableChange::TimeoutPolicy(name, own)));
+
+        // A replacement keeps the base chains. If they come first, `nft` lists the same table after it.
+        let mut new: Vec<_> = self.chains.iter().filter(|(name, _)| !old.has_chain(name)).collect();
+        new.sort_by_key(|(_, chain)| chain.attachment.is_none());
+        for (name, chain) in new {
+            changes.push(TableChange::Chain(name, chain.attachment.as_ref()));
         }
+
         for (name, set) in &self.sets {
             let before = old.sets.get(name).map(|old| &old.elements);
             if before.is_none() {
-                changes.push(TableChange::Set { name, key: set.key.clone(), kind: set.kind });
+                changes.push(TableChange::Set { name, key: &set.key, kind: set.kind });
             }
             let before = before.unwrap_or(&none);
             if *before != set.elements {
-                let removed =
-                    only_in(before, &set.elements).map(|element| Element { chain: None, ..element });
+                let removed = only_in(before, &set.elements)
+                    .map(|(key, _)| Element { key: key.clone(), ..Element::default() });
                 changes.push(TableChange::Remove(name, removed.collect()));
-                let added = only_in(&set.elements, before).enumerate().map(|(index, element)| Element {
-                    ends_interval: set.kind == SetKind::Intervals && index % 2 == 1,
-                    ..element
-                });
-                changes.push(TableChange::Add(name, added.collect()));
+                changes.push(TableChange::Add(name, set.added_since(before)));
             }
         }
+
         let mut changed: Vec<_> =
             self.chains.iter().filter(|(name, chain)| old.chains.get(*name) != Some(chain)).collect();
         // Fill base chains last: an oversized transaction is split, and packets must not reach a half-written
         // chain.
-        changed.sort_by_key(|(_, chain)| chain.hook.is_some());
+        changed.sort_by_key(|(_, chain)| chain.attachment.is_some());
         for (chain, Chain { rules, .. }) in changed {
-            changes.extend(old.chains.contains_key(chain).then_some(TableChange::DeleteRules(chain)));
-            changes.extend(rules.iter().map(|(code, comment)| TableChange::Rule {
-                chain,
-                expressions: vec![Expression::Encoded(code)],
-                comment,
-            }));
+            changes.extend(old.has_chain(chain).then_some(TableChange::DeleteRules(chain)));
+            changes.extend(rules.iter().map(|(code, comment)| TableChange::Rule { chain, code, comment }));
         }
-        let chains = || old.chains.keys().filter(|name| !self.chains.contains_key(*name));
+
+        let unwanted = || old.chains.iter().filter(|(name, _)| !self.has_chain(name));
+        let regular = unwanted().filter(|(_, chain)| chain.attachment.is_none());
         let sets = old.sets.keys().filter(|name| !self.sets.contains_key(*name));
-        changes.extend(chains().map(|name| TableChange::DeleteRules(name)));
+        changes.extend(unwanted().map(|(name, _)| TableChange::DeleteRules(name)));
         changes.extend(sets.map(|name| TableChange::DeleteSet(name)));
-        changes.extend(chains().map(|name| TableChange::DeleteChain(name)));
+        changes.extend(regular.map(|(name, _)| TableChange::DeleteChain(name)));
         changes
     }
-}
 
-fn only_in<'a>(one: &'a Elements, other: &'a Elements) -> impl Iterator<Item = Element> {
-    let only = one.iter().filter(|(key, chain)| other.get(*key) != Some(chain));
-    only.map(|(key, chain)| Element { key: key.clone(), chain: chain.clone(), ..Element::default() })
-}
+    /// Returns the changes that delete the table, if there is one, and create it with this layout.
+    pub(super) fn recreation(&self, is_owned: bool) -> Vec<TableChange<'_>> {
+        static EMPTY: Layout =
+            Layout { chains: BTreeMap::new(), sets: BTreeMap::new(), timeout_policy: None };
 
-/// Keeps a table in the kernel equal to a [`Layout`]. Dropping it does not delete the table.
-pub(crate) struct ManagedTable {
-    table: NetlinkTable,
-    /// The layout that was last written. `None` before the first write and after a failure.
-    written: Option<Layout>,
-    is_owned: bool,
-    /// Whether the socket stays open after this value is dropped, and so can remain the owner.
-    has_lasting_socket: bool,
-}
-
-impl ManagedTable {
-    pub(crate) fn open(family: u8, name: String) -> io::Result<Self> {
-        let table = NetlinkTable::open_in_family(family, name)?;
-        Ok(Self { table, written: None, is_owned: false, has_lasting_socket: false })
+        let create = if is_owned { TableChange::CreateOwned } else { TableChange::Create };
+        // The first `Create` keeps `Delete` from failing if the table does not exist.
+        let mut changes = vec![TableChange::Create, TableChange::Delete, create];
+        changes.extend(self.changes_since(&EMPTY));
+        changes
     }
 
-    pub(crate) fn with_lasting_socket(socket: Arc<Socket>, family: u8, name: String) -> Self {
-        let table = NetlinkTable::with_socket(socket, family, name);
-        Self { table, written: None, is_owned: false, has_lasting_socket: true }
-    }
-
-    /// Sets whether this process [owns](TableChange::CreateOwned) the table. An orphaned table is adopted at
-    /// once. Any other change takes effect with the next write, which replaces the table.
-    pub(crate) fn set_owned(&mut self, is_owned: bool) {
-        if std::mem::replace(&mut self.is_owned, is_owned) == is_owned {
-            return;
+    /// Returns the changes that add this layout's elements to existing sets. A set with timeouts is flushed
+    /// first, because older kernels do not reset the timeout of an element that is added again.
+    pub(super) fn additions(&self) -> Vec<TableChange<'_>> {
+        let mut changes = Vec::new();
+        for (name, set) in &self.sets {
+            if set.kind == SetKind::WithTimeouts {
+                changes.push(TableChange::FlushSet(name));
+            }
+            changes.push(TableChange::Add(name, set.added_since(&Elements::new())));
         }
-        self.written = None;
-        if is_owned && matches!(self.table.is_active(), Ok(Some(true))) {
-            // This fails for a table that has never had an owner.
-            self.table.change(&[TableChange::CreateOwned]).ok();
+        changes
+    }
+
+    /// Applies the [`Self::additions`] of another layout to this one.
+    pub(super) fn merge(&mut self, additions: Self) {
+        for (name, added) in additions.sets {
+            let Some(set) = self.sets.get_mut(&name) else { continue };
+            if set.kind == SetKind::WithTimeouts {
+                set.elements.clear();
+            }
+            set.elements.extend(added.elements);
         }
-    }
-
-    /// Returns whether the table exists or could not be queried.
-    pub(crate) fn may_exist(&self) -> bool {
-        self.table.may_exist()
-    }
-
-    pub(crate) fn is_written(&self) -> bool {
-        self.written.is_some()
-    }
-
-    /// Returns the ruleset's generation ID, which changes with every nftables transaction.
-    pub(crate) fn generation(&self) -> Option<u32> {
-        self.table.generation().ok()
-    }
-
-    /// Applies the difference from the last written layout. If there is no such layout or the update fails,
-    /// replaces the whole table. Returns whether the kernel was changed.
-    pub(crate) fn write(&mut self, mut wanted: Layout) -> io::Result<bool> {
-        let changed = self.written.take().and_then(|old| {
-            wanted.keep_base_chains(&old);
-            let changes = wanted.changes_since(&old);
-            (changes.is_empty() || self.table.change(&changes).is_ok()).then_some(!changes.is_empty())
-        });
-        if changed.is_none() {
-            let nothing = Layout::default();
-            let create = if self.is_owned { TableChange::CreateOwned } else { TableChange::Create };
-            // The first `Create` keeps `Delete` from failing if the table does not exist.
-            let mut changes = vec![TableChange::Create, TableChange::Delete, create];
-            changes.extend(wanted.changes_since(&nothing));
-            self.table.change(&changes)?;
-        }
-        self.written = Some(wanted);
-        Ok(changed.unwrap_or(true))
-    }
-
-    /// Reads the table back. Returns false if it differs from the last written layout, in which case the next
-    /// [`Self::write`] replaces it.
-    pub(crate) fn verify(&mut self) -> bool {
-        // Try twice, because a dump may skip elements while the kernel resizes a set.
-        let is_intact = self
-            .written
-            .as_ref()
-            .is_none_or(|written| (0..2).any(|_| self.matches_kernel(written).unwrap_or(false)));
-        self.written.take_if(|_| !is_intact);
-        is_intact
-    }
-
-    /// Returns whether the kernel's table matches `layout`. The kernel dumps rules in a different encoding
-    /// than it accepts, so rules are compared by position and comment.
-    fn matches_kernel(&self, layout: &Layout) -> io::Result<bool> {
-        let mut listed = self.table.rules()?;
-        listed.sort_by(|one, other| one.chain.cmp(&other.chain));
-        let wanted = layout
-            .chains
-            .iter()
-            .flat_map(|(name, chain)| chain.rules.iter().map(move |rule| (name, &rule.1)));
-        let mut is_equal = self.table.is_active()? == Some(true)
-            && listed.iter().map(|rule| (&rule.chain, &rule.comment)).eq(wanted);
-        for (name, set) in layout.sets.iter().filter(|(_, set)| set.kind != SetKind::Meter) {
-            is_equal = is_equal && self.table.chains_in(name)? == set.elements;
-        }
-        Ok(is_equal)
-    }
-
-    /// Returns, for each comment, the total packet count of the rules with that comment.
-    pub(crate) fn packet_counts<const N: usize>(&self, comments: [&str; N]) -> [u64; N] {
-        let rules = self.table.rules().unwrap_or_default();
-        comments.map(|comment| {
-            rules.iter().filter(|rule| rule.comment == comment).filter_map(|rule| rule.packets).sum()
-        })
-    }
-
-    pub(crate) fn remove(&mut self) -> io::Result<()> {
-        self.written = None;
-        self.table.remove()
     }
 }
 
-impl Drop for ManagedTable {
-    /// Replaces an owned table with an ordinary one, because `nft` before 1.1 cannot load its own listing of
-    /// an orphaned table. If that fails, the orphan remains in force.
-    fn drop(&mut self) {
-        if !self.is_owned || self.has_lasting_socket {
-            return;
-        }
-        if let Some(layout) = self.written.take() {
-            self.is_owned = false;
-            self.write(layout).ok();
-        }
-    }
+fn only_in<'a>(one: &'a Elements, other: &'a Elements) -> impl Iterator<Item = (&'a Vec<u8>, &'a Value)> {
+    one.iter().filter(|(key, value)| other.get(*key) != Some(value))
 }
 
 #[cfg(test)]
@@ -317,7 +308,7 @@ mod tests {
         assert!(matches!(
             other.changes_since(&old)[..],
             [
-                TableChange::Chain { name: "b", .. },
+                TableChange::Chain("b", None),
                 TableChange::Remove("map", _),
                 TableChange::Add("map", _),
                 TableChange::Rule { chain: "b", .. },

@@ -1,6 +1,6 @@
 //! Access to nftables over netlink, without running `nft`. This file has the shared constants and the
-//! queries. [`table`] reads and writes one of overlayd's tables, and [`layout`] reconciles a table with its
-//! desired contents. [`ruleset`] reads the tables of other programs.
+//! queries. A [`layout`] describes one of overlayd's tables, and the [`owner`] keeps the kernel equal to it.
+//! [`ruleset`] reads the tables of other programs.
 //!
 //! ```text
 //! request   nlmsghdr 16 | nfgenmsg: family u8, version u8, resource u16      NFT_MSG_GETRULE
@@ -13,6 +13,8 @@ pub(crate) mod expression;
 pub(crate) mod instruction;
 pub(crate) mod intervals;
 pub(crate) mod layout;
+pub(crate) mod managed;
+pub(crate) mod owner;
 pub(crate) mod ruleset;
 pub(crate) mod table;
 
@@ -43,7 +45,7 @@ pub(super) const TIMEOUT_POLICY: u32 = 7;
 /// `NFTA_TABLE_NAME`, which is also `NFTA_CHAIN_TABLE` and `NFTA_RULE_TABLE`.
 pub(super) const TABLE: u16 = 1;
 
-/// The name prefix of the tables that [`super::probe_table`] creates.
+/// The name prefix of the tables that [`super::trace`] creates.
 pub(super) const PROBE_TABLE_PREFIX: &str = "overlayd-probes-";
 /// The name prefix of the source check's tables.
 pub(crate) const SOURCES: &str = "overlayd-sources-";

@@ -1,9 +1,9 @@
-//! Reads and writes a persistent nftables table over netlink, for rules whose sets change too often to run
-//! `nft` each time. The message and attribute numbers are from `linux/netfilter/nf_tables.h`.
+//! Reads and writes an nftables table over netlink. Only the [owner](super::owner) changes tables. The
+//! message and attribute numbers are from `linux/netfilter/nf_tables.h`.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use netlink_sys::Socket;
@@ -15,16 +15,16 @@ use super::batch::{
     DELETE_CHAIN, DELETE_ELEMENTS, DELETE_OBJECT, DELETE_RULES, DELETE_SET, DELETE_TABLE, NEW_CHAIN,
     NEW_ELEMENTS, NEW_OBJECT, NEW_RULE, NEW_SET, NEW_TABLE, attribute, commit, message, nested, number, text,
 };
-use super::contents::Contents;
-use super::expression::{Expression, Field, GOTO, counter, encode_rule, key_type, user_data, verdict};
+use super::expression::{Expression, Field, GOTO, counter, key_type, user_data, verdict};
+use super::instruction::{Instruction, decode_all};
 use super::{
-    GET_ELEMENTS, GET_OBJECT, GET_RULE, GET_TABLE, INET, PROBE_TABLE_PREFIX, PROTOCOL, REQUEST_ACK,
-    REQUEST_DUMP, TABLE, TIMEOUT_POLICY, means_no_nftables, query,
+    GET_CHAIN, GET_ELEMENTS, GET_OBJECT, GET_RULE, GET_TABLE, INET, PROBE_TABLE_PREFIX, PROTOCOL,
+    REQUEST_ACK, REQUEST_DUMP, TABLE, TIMEOUT_POLICY, means_no_nftables, query,
 };
-use crate::host::kernel::packet_queue::has_waiting_packets;
 use crate::host::kernel::responses::{self, attributes};
 use crate::host::kernel::sysctl::{TcpTimeouts, Timeout};
 use crate::host::kernel::traced::TCP;
+use crate::host::system::mutex::lock;
 
 /// The number of set elements per message. The attribute that holds them must be smaller than 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 512;
@@ -34,9 +34,15 @@ const TRANSACTION_BYTES: usize = 64 << 20;
 /// The part of the send buffer that the kernel and the frame of a transaction need.
 const RESERVED_BYTES: usize = 128;
 
+/// `NFT_TABLE_F_OWNER` and `NFT_TABLE_F_PERSIST`.
+pub(super) const OWNED: u32 = 2 | 4;
+/// `NF_ACCEPT`.
+const ACCEPT: u32 = 1;
+
 /// The netfilter hook of a base chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Hook {
+    /// This is also the input hook of the family `arp`, and the ingress hook of `netdev`.
     Prerouting,
     Input,
     Forward,
@@ -50,10 +56,35 @@ pub(crate) enum Hook {
     OutputNat,
     /// The input hook in a chain of type `nat`.
     InputNat,
+    ArpOutput,
+}
+
+impl Hook {
+    /// Returns the hook's number, and the type of its chains.
+    fn encode(self) -> (u32, &'static str) {
+        let (hook, kind) = match self {
+            Self::SourceNat => (Self::Postrouting, "nat"),
+            Self::DestinationNat => (Self::Prerouting, "nat"),
+            Self::OutputNat => (Self::Output, "nat"),
+            Self::InputNat => (Self::Input, "nat"),
+            Self::ArpOutput => (Self::Input, "filter"),
+            hook => (hook, "filter"),
+        };
+        (hook as u32, kind)
+    }
+}
+
+/// The place where a base chain sees packets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Attachment {
+    pub hook: Hook,
+    pub priority: i32,
+    /// The device of a chain in the family `netdev`. It is not verified, so the chain's name must contain it.
+    pub device: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SetKind {
+pub(super) enum SetKind {
     Plain,
     WithCounters,
     WithTimeouts,
@@ -67,10 +98,9 @@ pub(crate) enum SetKind {
 
 /// An element of a set.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Element {
+pub(super) struct Element {
     pub key: Vec<u8>,
-    /// The initial value of the element's counter, if it has one.
-    pub packets: Option<u64>,
+    pub has_counter: bool,
     /// The time after which the kernel removes the element.
     pub timeout: Option<Duration>,
     /// The target chain, if the set is a verdict map.
@@ -81,27 +111,28 @@ pub(crate) struct Element {
 
 /// One operation in a transaction on a table.
 #[derive(Debug, Clone)]
-pub(crate) enum TableChange<'a> {
+pub(super) enum TableChange<'a> {
     /// Creates the table, unless it already exists.
     Create,
     /// Creates the table or adopts an orphaned one. While the socket is open, other processes can neither
     /// change nor flush the table. Afterwards it remains as an orphan. This requires Linux 6.9.
     CreateOwned,
-    /// Deletes the table, or [only its contents](super::contents) while packets wait in a queue.
     Delete,
-    /// Creates a chain. With a hook and a priority, it is a base chain.
-    Chain {
-        name: &'a str,
-        hook: Option<(Hook, i32)>,
-    },
+    /// Creates a chain. With an attachment, it is a base chain.
+    Chain(&'a str, Option<&'a Attachment>),
+    /// Renames the chain with this handle.
+    RenameChain(u64, String),
+    /// Sets the policy of a base chain to `accept`.
+    AcceptByDefault(&'a str),
     Set {
         name: &'a str,
-        key: Vec<Field>,
+        key: &'a [Field],
         kind: SetKind,
     },
     Rule {
         chain: &'a str,
-        expressions: Vec<Expression<'a>>,
+        /// The encoded expressions.
+        code: &'a [u8],
         comment: &'a str,
     },
     /// Adds elements to the named set.
@@ -110,12 +141,13 @@ pub(crate) enum TableChange<'a> {
     Remove(&'a str, Vec<Element>),
     FlushSet(&'a str),
     DeleteRules(&'a str),
+    DeleteAllRules,
     DeleteChain(&'a str),
     DeleteSet(&'a str),
     /// Creates a named policy of conntrack timeouts for TCP, unless it exists.
     TimeoutPolicy(&'a str, &'a TcpTimeouts),
-    /// Deletes a policy. Its connections then follow the sysctls.
-    DeleteTimeoutPolicy(&'a str),
+    /// Deletes a stateful object of this type, such as a policy.
+    DeleteObject(&'a str, u32),
 }
 
 /// A rule as the kernel lists it.
@@ -128,10 +160,44 @@ pub(crate) struct ListedRule {
     pub packets: Option<u64>,
 }
 
-/// A handle to a table, which need not exist. The socket is kept open, because closing it blocks on the
-/// kernel's clean-up.
+/// A chain as the kernel lists it.
+pub(crate) struct ListedChain {
+    pub(super) name: String,
+    pub(super) handle: u64,
+    /// The hook's number, the type and the priority of a base chain.
+    hook: Option<(u32, String, i32)>,
+    /// Whether the chain's policy is `accept`.
+    pub(super) accepts: bool,
+}
+
+impl ListedChain {
+    pub(super) fn decode(message: &[u8]) -> Option<Self> {
+        let field = |kind| responses::attribute(message, 4, kind);
+        let hook = field(4).and_then(|hook| {
+            Some((super::value(hook, 1)?, super::text(field(7)?), super::value(hook, 2)?.cast_signed()))
+        });
+        let handle = u64::from_be_bytes(*field(2)?.first_chunk()?);
+        let accepts = super::value(message.get(4..)?, 5) == Some(ACCEPT);
+        Some(Self { name: super::text(field(3)?), handle, hook, accepts })
+    }
+
+    pub(super) fn is_base(&self) -> bool {
+        self.hook.is_some()
+    }
+
+    pub(crate) fn is_at(&self, wanted: &Attachment) -> bool {
+        self.hook.as_ref().is_some_and(|(number, kind, priority)| {
+            (*number, kind.as_str()) == wanted.hook.encode() && *priority == wanted.priority
+        })
+    }
+}
+
+/// A table, which need not exist, with a socket through which to reach it.
+#[derive(Clone)]
 pub(crate) struct NetlinkTable {
-    socket: Arc<Socket>,
+    socket: Arc<Mutex<Socket>>,
+    /// Whether the socket stays open for the next process, and so can remain the table's owner.
+    pub(super) has_kept_socket: bool,
     family: u8,
     pub(super) name: String,
 }
@@ -159,20 +225,18 @@ pub(crate) fn supports_ownership() -> bool {
 ///
 /// # Errors
 /// Fails if the kernel does not support the rule.
-pub(crate) fn try_rule(family: u8, expressions: Vec<Expression<'_>>) -> io::Result<()> {
-    scratch_table(family)?.change(&[
-        TableChange::Create,
-        TableChange::Chain { name: "trial", hook: None },
-        TableChange::Rule { chain: "trial", expressions, comment: "" },
-        TableChange::Delete,
-    ])
+pub(crate) fn try_rule(family: u8, expressions: &[Expression<'_>]) -> io::Result<()> {
+    let code: Vec<u8> = expressions.iter().flat_map(Expression::encode).collect();
+    let rule = TableChange::Rule { chain: "trial", code: &code, comment: "" };
+    let changes = [TableChange::Create, TableChange::Chain("trial", None), rule, TableChange::Delete];
+    scratch_table(family)?.change(&changes).map(drop)
 }
 
 fn scratch_table(family: u8) -> io::Result<NetlinkTable> {
     NetlinkTable::open_in_family(family, format!("{PROBE_TABLE_PREFIX}trial"))
 }
 
-pub(crate) fn open_socket() -> io::Result<Socket> {
+pub(super) fn open_socket() -> io::Result<Socket> {
     let socket = Socket::new(PROTOCOL)?;
     socket.bind_auto()?;
     // The kernel responds synchronously during the system call, so there is never a need to block.
@@ -190,31 +254,21 @@ impl NetlinkTable {
     }
 
     /// Opens a table in any nftables family, given as an `NFPROTO_*` number.
-    pub(crate) fn open_in_family(family: u8, name: String) -> io::Result<Self> {
-        Ok(Self::with_socket(Arc::new(open_socket()?), family, name))
+    pub(super) fn open_in_family(family: u8, name: String) -> io::Result<Self> {
+        Ok(Self { socket: Arc::new(open_socket()?.into()), has_kept_socket: false, family, name })
     }
 
-    pub(super) fn with_socket(socket: Arc<Socket>, family: u8, name: String) -> Self {
-        Self { socket, family, name }
+    pub(super) fn with_kept_socket(socket: Arc<Mutex<Socket>>, family: u8, name: String) -> Self {
+        Self { socket, has_kept_socket: true, family, name }
     }
 
-    /// Applies the changes in order, and in one transaction unless they exceed the socket's buffer.
-    pub(crate) fn change(&self, changes: &[TableChange<'_>]) -> io::Result<()> {
-        // If the old base chains do not suit the new rules, the rules matter more than the packets.
-        if changes.iter().any(|change| matches!(change, TableChange::Delete))
-            && has_waiting_packets()
-            && let Ok(Some(contents)) = Contents::read(self)
-            && let Some(sparing) = contents.spare_base_chains(changes)
-            && self.apply(&sparing).is_ok()
-        {
-            return Ok(());
-        }
-        self.apply(changes)
-    }
-
-    fn apply(&self, changes: &[TableChange<'_>]) -> io::Result<()> {
-        let limit = getsockopt(&self.socket, sockopt::SndBuf)?.saturating_sub(RESERVED_BYTES);
-        self.transactions(changes, limit).iter().try_for_each(|batch| commit(&self.socket, batch))
+    /// Applies the changes in order, and in one transaction unless they exceed the socket's buffer. Returns
+    /// the number of transactions.
+    pub(super) fn change(&self, changes: &[TableChange<'_>]) -> io::Result<u32> {
+        let socket = lock(&self.socket);
+        let limit = getsockopt(&*socket, sockopt::SndBuf)?.saturating_sub(RESERVED_BYTES);
+        let transactions = self.transactions(changes, limit);
+        transactions.iter().try_fold(0, |count, batch| commit(&socket, batch).map(|()| count + 1))
     }
 
     /// Splits the changes into transactions of at most `limit` bytes. If they fit, new rules and elements
@@ -252,21 +306,19 @@ impl NetlinkTable {
         };
         vec![match change {
             TableChange::Create => encode(NEW_TABLE, &[]),
-            // The flags are `NFT_TABLE_F_OWNER` and `NFT_TABLE_F_PERSIST`.
-            TableChange::CreateOwned => encode(NEW_TABLE, &[number(2, 2 | 4)]),
+            TableChange::CreateOwned => encode(NEW_TABLE, &[number(2, OWNED)]),
             TableChange::Delete => encode(DELETE_TABLE, &[]),
-            TableChange::Chain { name, hook: None } => encode(NEW_CHAIN, &[text(3, name)]),
-            TableChange::Chain { name, hook: Some((hook, priority)) } => {
-                let (hook, kind) = match *hook {
-                    Hook::SourceNat => (Hook::Postrouting, "nat"),
-                    Hook::DestinationNat => (Hook::Prerouting, "nat"),
-                    Hook::OutputNat => (Hook::Output, "nat"),
-                    Hook::InputNat => (Hook::Input, "nat"),
-                    hook => (hook, "filter"),
-                };
-                let hook = nested(4, &[number(1, hook as u32), number(2, priority.cast_unsigned())]);
+            TableChange::Chain(name, None) => encode(NEW_CHAIN, &[text(3, name)]),
+            TableChange::Chain(name, Some(Attachment { hook, priority, device })) => {
+                let (hook, kind) = hook.encode();
+                let device = device.as_deref().map_or_default(|device| text(3, device));
+                let hook = nested(4, &[number(1, hook), number(2, priority.cast_unsigned()), device]);
                 encode(NEW_CHAIN, &[text(3, name), hook, text(7, kind)])
             }
+            TableChange::RenameChain(handle, name) => {
+                encode(NEW_CHAIN, &[attribute(2, &handle.to_be_bytes()), text(3, name)])
+            }
+            TableChange::AcceptByDefault(name) => encode(NEW_CHAIN, &[text(3, name), number(5, ACCEPT)]),
             TableChange::Set { name, key, kind } => {
                 let kind = match kind {
                     SetKind::Plain => Vec::new(),
@@ -282,15 +334,16 @@ impl NetlinkTable {
                 // The kernel demands an id, but finds the set by its name.
                 encode(NEW_SET, &[text(2, name), kind, key_type(key), number(10, 1)])
             }
-            TableChange::Rule { chain, expressions, comment } => {
+            TableChange::Rule { chain, code, comment } => {
                 let comment = (!comment.is_empty())
                     .then(|| attribute(7, &user_data(0, &[comment.as_bytes(), &[0]].concat())));
-                encode(NEW_RULE, &[text(2, chain), encode_rule(expressions), comment.unwrap_or_default()])
+                encode(NEW_RULE, &[text(2, chain), nested(4, &[code.to_vec()]), comment.unwrap_or_default()])
             }
             TableChange::Add(set, elements) => return encode_elements(NEW_ELEMENTS, set, elements),
             TableChange::Remove(set, elements) => return encode_elements(DELETE_ELEMENTS, set, elements),
             TableChange::FlushSet(set) => encode(DELETE_ELEMENTS, &[text(2, set)]),
             TableChange::DeleteRules(chain) => encode(DELETE_RULES, &[text(2, chain)]),
+            TableChange::DeleteAllRules => encode(DELETE_RULES, &[]),
             TableChange::DeleteChain(chain) => encode(DELETE_CHAIN, &[text(3, chain)]),
             TableChange::DeleteSet(set) => encode(DELETE_SET, &[text(2, set)]),
             TableChange::TimeoutPolicy(name, timeouts) => {
@@ -302,60 +355,50 @@ impl NetlinkTable {
                 let policy = [attribute(1, &[0, self.family]), attribute(2, &[TCP]), nested(3, &values)];
                 encode(NEW_OBJECT, &[text(2, name), number(3, TIMEOUT_POLICY), nested(4, &policy)])
             }
-            TableChange::DeleteTimeoutPolicy(name) => {
-                encode(DELETE_OBJECT, &[text(2, name), number(3, TIMEOUT_POLICY)])
+            TableChange::DeleteObject(name, kind) => {
+                encode(DELETE_OBJECT, &[text(2, name), number(3, *kind)])
             }
         }]
     }
 
-    /// Queries the table or one of its sets. Returns an empty list if the table or the set is missing.
+    /// Queries the table, or the part that the attributes in `part` name. Returns an empty list if that is
+    /// missing.
     pub(super) fn query<T>(
         &self,
         request: [u16; 2],
-        set: Option<&str>,
+        part: &[u8],
         read: impl Fn(&[u8]) -> Option<T>,
     ) -> io::Result<Vec<T>> {
-        let names = [text(TABLE, &self.name), set.map_or_default(|set| text(2, set))].concat();
-        match query(&self.socket, request, self.family, &names, read) {
+        let names = [&text(TABLE, &self.name)[..], part].concat();
+        match query(&lock(&self.socket), request, self.family, &names, read) {
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(Vec::new()),
             found => found,
         }
     }
 
     /// Returns the ruleset's generation ID, which changes with every transaction on any table.
-    pub(crate) fn generation(&self) -> io::Result<u32> {
-        super::generation(&self.socket)
+    pub(super) fn generation(&self) -> io::Result<u32> {
+        super::generation(&lock(&self.socket))
     }
 
     /// Returns whether the table is active, that is, not `dormant`. Returns `None` if it does not exist.
     pub(crate) fn is_active(&self) -> io::Result<Option<bool>> {
         let read = |table: &[u8]| Some(responses::attribute(table, 4, 2)?.last()? & 1 == 0);
-        Ok(self.query([GET_TABLE, REQUEST_ACK], None, read)?.pop())
+        Ok(self.query([GET_TABLE, REQUEST_ACK], &[], read)?.pop())
     }
 
     /// Returns whether the table exists or could not be queried.
-    pub(crate) fn may_exist(&self) -> bool {
+    pub(super) fn may_exist(&self) -> bool {
         !means_missing(&self.is_active())
     }
 
-    /// Deletes the table, if there is one. While packets wait, its empty base chains stay until the next
-    /// call.
-    pub(crate) fn remove(&self) -> io::Result<()> {
-        // With the creation first, the transaction also succeeds if there was no table.
-        if self.may_exist() { self.change(&[TableChange::Create, TableChange::Delete]) } else { Ok(()) }
+    pub(crate) fn chain(&self, name: &str) -> io::Result<Option<ListedChain>> {
+        Ok(self.query([GET_CHAIN, REQUEST_ACK], &text(3, name), ListedChain::decode)?.pop())
     }
 
-    /// Removes the table with this name, if there is one. A kernel without nftables has none.
-    pub(crate) fn remove_named(family: Family, name: String) -> io::Result<()> {
-        match Self::open(family, name) {
-            Err(error) if super::means_no_nftables(&error) => Ok(()),
-            table => table?.remove(),
-        }
-    }
-
-    /// Lists the rules of all chains.
+    /// Lists the rules of all chains, ordered by the chains' names.
     pub(crate) fn rules(&self) -> io::Result<Vec<ListedRule>> {
-        self.query([GET_RULE, REQUEST_DUMP], None, |rule| {
+        let mut rules = self.query([GET_RULE, REQUEST_DUMP], &[], |rule| {
             let list = responses::attribute(rule, 4, 4)?;
             let expressions = || attributes(list, 0).map(|(_, expression)| expression);
             let code = expressions()
@@ -368,6 +411,15 @@ impl NetlinkTable {
             let comment = responses::attribute(rule, 4, 7).and_then(|notes| notes.get(2..));
             let comment = comment.map_or_default(super::text);
             Some(ListedRule { chain, comment, code, packets: expressions().find_map(packet_count) })
+        })?;
+        rules.sort_by(|one, other| one.chain.cmp(&other.chain));
+        Ok(rules)
+    }
+
+    /// Returns the expressions of each rule in a chain.
+    pub(crate) fn instructions(&self, chain: &str) -> io::Result<Vec<Vec<Instruction>>> {
+        self.query([GET_RULE, REQUEST_DUMP], &text(2, chain), |rule| {
+            responses::attribute(rule, 4, 4).map(decode_all)
         })
     }
 
@@ -378,7 +430,7 @@ impl NetlinkTable {
             let seconds = |timeout| Some((timeout, super::value(values, timeout as u16)?));
             Timeout::ALL.into_iter().map(seconds).collect()
         };
-        Ok(self.query([GET_OBJECT, REQUEST_DUMP], None, read)?.pop())
+        Ok(self.query([GET_OBJECT, REQUEST_DUMP], &[], read)?.pop())
     }
 
     /// Lists the keys of a set, each with its packet count.
@@ -412,7 +464,7 @@ impl NetlinkTable {
             let key = responses::attribute(responses::attribute(element, 0, 1)?, 0, 1)?;
             Some((key.to_vec(), value(element)))
         };
-        let lists = self.query([GET_ELEMENTS, REQUEST_DUMP], Some(set), |body| {
+        let lists = self.query([GET_ELEMENTS, REQUEST_DUMP], &text(2, set), |body| {
             Some(attributes(responses::attribute(body, 4, 3)?, 0).filter_map(read).collect::<Vec<_>>())
         });
         Ok(lists?.into_iter().flatten().collect())
@@ -425,7 +477,7 @@ impl Element {
         // `NFT_SET_ELEM_INTERVAL_END`.
         parts.extend(self.ends_interval.then(|| number(3, 1)));
         parts.extend(self.timeout.map(|timeout| attribute(4, &timeout_ms(timeout).to_be_bytes())));
-        parts.extend(self.packets.map(|packets| counter(7, packets)));
+        parts.extend(self.has_counter.then(|| counter(7, 0)));
         parts.extend(self.chain.as_deref().map(|chain| verdict(GOTO, Some(chain))));
         nested(1, &parts)
     }
@@ -459,10 +511,11 @@ mod tests {
 
     #[test]
     fn chain_is_refilled_in_the_transaction_that_empties_it() -> io::Result<()> {
-        let socket = Arc::new(Socket::new(nix::libc::NETLINK_ROUTE)?);
-        let table = NetlinkTable::with_socket(socket, INET, "t".to_owned());
+        let socket = Arc::new(Mutex::new(Socket::new(nix::libc::NETLINK_ROUTE)?));
+        let table = NetlinkTable::with_kept_socket(socket, INET, "t".to_owned());
+        let code = &Expression::Drop.encode()[..];
         let refill = |chain| {
-            let rule = move |_| TableChange::Rule { chain, expressions: vec![Expression::Drop], comment: "" };
+            let rule = move |_| TableChange::Rule { chain, code, comment: "" };
             std::iter::once(TableChange::DeleteRules(chain)).chain((0..3).map(rule))
         };
         let changes: Vec<_> = ["a", "b", "c"].into_iter().flat_map(refill).collect();
