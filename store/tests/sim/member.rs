@@ -606,7 +606,7 @@ impl MemberState {
         let keyspace = &self.machine.keyspace;
         let prev_kv = |change: &V3Change, max_bytes| keyspace.prev_kv_within(change, max_bytes);
         self.watches.dispatch(changes, prev_kv).map_err(|error| error.to_string())?;
-        self.watches.catch_up(keyspace, READ_BATCH_SIZE).map_err(|error| error.to_string())
+        self.watches.catch_up(|| keyspace, READ_BATCH_SIZE).map_err(|error| error.to_string())
     }
 
     /// Replaces the state with a snapshot, and then the checkpoint, as the server's checkpoint thread does.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockReadGuard};
 
 use crate::keyspace::v3::records::ArchiveError;
 use crate::keyspace::v3::request::V3Change;
@@ -72,7 +72,8 @@ pub(in crate::server) fn run(inbox: &WatchInbox, machine: &RwLock<Machine>) -> R
 
         dispatch_changes(&mut watches, changes, machine)?;
         if watches.needs_catch_up() {
-            watches.catch_up(&machine.read().keyspace, MAX_HISTORY_BATCH)?;
+            let lock = || RwLockReadGuard::map(machine.read(), |machine| &machine.keyspace);
+            watches.catch_up(lock, MAX_HISTORY_BATCH)?;
         }
 
         inbox.totals().watches.store(watches.len(), Ordering::Relaxed);

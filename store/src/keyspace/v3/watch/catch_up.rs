@@ -1,5 +1,6 @@
 //! Serves the watches that are behind, by reading the keyspace's history.
 
+use std::ops::Deref;
 use std::sync::atomic::Ordering;
 
 use super::large::LargeRead;
@@ -23,21 +24,27 @@ impl<S: NotificationSink> Watches<S> {
     }
 
     /// Reads history for the watch whose turn it is, and for all watches that can share the read. It reads
-    /// at most `limit` changes, plus the rest of the last revision unless that is large.
+    /// at most `limit` changes, plus the rest of the last revision unless that is large. `lock` gives access
+    /// to the keyspace, which is never held for longer than such a read.
     ///
     /// # Errors
     /// Fails if the archive cannot be read.
-    pub fn catch_up(&mut self, keyspace: &Keyspace, limit: usize) -> Result<(), ArchiveError> {
+    pub fn catch_up<K: Deref<Target = Keyspace>>(
+        &mut self,
+        lock: impl Fn() -> K,
+        limit: usize,
+    ) -> Result<(), ArchiveError> {
         let limit = ReadLimit { changes: limit, bytes: READ_BYTES };
         if let Some(read) = self.large_read.take() {
-            return self.continue_large_read(read, keyspace, limit);
+            return self.continue_large_read(read, lock, limit);
         }
 
         let Some(slot) = self.catching_up.next_turn() else { return Ok(()) };
         let from = self.all[slot].next;
+        let keyspace = lock();
         match keyspace.read_revisions(from, limit, self.large_revision_bytes) {
             Ok(HistoryRead::Revisions { changes, has_more }) => {
-                self.send_revisions(keyspace, from, changes, has_more)?;
+                self.send_revisions(&keyspace, from, changes, has_more)?;
             }
             Ok(HistoryRead::Large(revision)) => {
                 let slots = self.catching_up.waiting_for(from..revision + 1);
@@ -76,26 +83,29 @@ impl<S: NotificationSink> Watches<S> {
 
         for slot in self.catching_up.waiting_for(from..until + 1) {
             if !matches.is_postponed(slot) {
-                self.advance(slot, until, keyspace);
+                self.advance(slot, until, keyspace.revision());
             }
         }
         Ok(())
     }
 
     /// Reads the next piece of a large revision, and sends its events after the last one.
-    fn continue_large_read(
+    fn continue_large_read<K: Deref<Target = Keyspace>>(
         &mut self,
         mut read: LargeRead,
-        keyspace: &Keyspace,
+        lock: impl Fn() -> K,
         limit: ReadLimit,
     ) -> Result<(), ArchiveError> {
         let revision = read.next.main;
+        let keyspace = lock();
         // After a compaction, the next turn of these watches cancels them.
         if revision < keyspace.compacted() || !read.has_readers() {
             return Ok(());
         }
 
         let piece = keyspace.read_piece(read.next, limit)?;
+        // The rest can take time in proportion to the whole revision, and must not block writes.
+        drop(keyspace);
         if !piece.is_empty() {
             let wants = |slot: usize, change: &V3Change| self.all[slot].wants(change);
             for slot in read.add(piece, self.large_read_limit(), &self.catching_up_ranges, wants) {
@@ -112,12 +122,13 @@ impl<S: NotificationSink> Watches<S> {
             is_reader(slot) && self.all[slot].wants(change)
         });
         self.send_events(&matches, changes, EventSource::LargeRevision(revision), |change, max_bytes| {
-            keyspace.prev_kv_within(change, max_bytes)
+            lock().prev_kv_within(change, max_bytes)
         })?;
 
+        let current = lock().revision();
         for slot in self.catching_up.waiting_for(0..revision + 1) {
             if is_reader(slot) && !matches.is_postponed(slot) {
-                self.advance(slot, revision, keyspace);
+                self.advance(slot, revision, current);
             }
         }
         Ok(())
@@ -132,9 +143,10 @@ impl<S: NotificationSink> Watches<S> {
     }
 
     /// Records that a watch which is catching up has got all changes up to the revision `until`.
-    fn advance(&mut self, slot: usize, until: i64, keyspace: &Keyspace) {
+    /// `current` is the revision of the keyspace.
+    fn advance(&mut self, slot: usize, until: i64, current: i64) {
         let next = until + 1;
-        if until >= keyspace.revision() {
+        if until >= current {
             self.set_state(slot, WatchState::Synced, next);
         } else {
             let previous = std::mem::replace(&mut self.all[slot].next, next);

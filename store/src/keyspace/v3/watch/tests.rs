@@ -98,7 +98,7 @@ impl WatchedKeyspace {
     fn finish(&mut self) {
         self.drain();
         while self.watches.needs_catch_up() {
-            self.watches.catch_up(&self.keyspace, 3).unwrap();
+            self.watches.catch_up(|| &self.keyspace, 3).unwrap();
             self.drain();
         }
     }
@@ -219,7 +219,7 @@ proptest! {
                 }
                 WatchStep::Create { .. } => {}
                 WatchStep::Drain => world.drain(),
-                WatchStep::Read => world.watches.catch_up(&world.keyspace, 4).unwrap(),
+                WatchStep::Read => world.watches.catch_up(|| &world.keyspace, 4).unwrap(),
             }
         }
         world.finish();
@@ -256,7 +256,7 @@ fn clients_that_do_not_read_hold_a_bounded_share_of_large_revisions() {
     for _ in 0..4 {
         world.create(&request("a", "z", revision));
         while world.watches.needs_catch_up() {
-            world.watches.catch_up(&world.keyspace, 3).unwrap();
+            world.watches.catch_up(|| &world.keyspace, 3).unwrap();
         }
     }
     world.drain();
@@ -267,6 +267,29 @@ fn clients_that_do_not_read_hold_a_bounded_share_of_large_revisions() {
     assert_eq!(events, [10, 10, 0, 0, 10]);
     assert_eq!([2, 3].map(|id| world.too_large_revision(id)), [Some(revision); 2]);
     assert_eq!(world.watches.unsent_large_bytes.load(Ordering::Relaxed), 0);
+}
+
+#[test]
+fn writes_can_interleave_with_sending_a_large_revision() {
+    let mut world = WatchedKeyspace::new(usize::MAX);
+    world.watches.large_revision_bytes = 1000;
+    ('a'..='j').for_each(|key| world.put(&key.to_string()));
+    let delete = DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: false };
+    world.apply(V3Op::DeleteRange(delete), false);
+    world.create(&WatchCreateRequest { prev_kv: true, ..request("a", "z", world.keyspace.revision()) });
+
+    let locks_of_last_step = std::cell::Cell::new(0);
+    while world.watches.needs_catch_up() {
+        locks_of_last_step.set(0);
+        let lock = || {
+            locks_of_last_step.update(|locks| locks + 1);
+            &world.keyspace
+        };
+        world.watches.catch_up(lock, 3).unwrap();
+    }
+    world.drain();
+    assert_eq!(world.received_events(0).len(), 10);
+    assert!(locks_of_last_step.get() >= 10, "one lock was held for several previous values");
 }
 
 /// Returns a keyspace in which the key `a` has changed `changes` times, and whose client is never too slow.
@@ -294,7 +317,7 @@ proptest! {
             for other_start in &other_starts {
                 world.watches.create(stream, &request("quiet", "", *other_start), 101);
             }
-            world.watches.catch_up(&world.keyspace, 5).unwrap();
+            world.watches.catch_up(|| &world.keyspace, 5).unwrap();
         }
         world.drain();
         prop_assert_eq!(world.received_events(0).len(), missed);
@@ -305,7 +328,7 @@ proptest! {
 fn watches_at_scattered_revisions_share_a_pass_over_the_history() {
     let mut world = with_history(500);
     (2..500).step_by(7).for_each(|start| world.create(&request("quiet", "", start)));
-    (0..2 * 500 / 5).for_each(|_| world.watches.catch_up(&world.keyspace, 5).unwrap());
+    (0..2 * 500 / 5).for_each(|_| world.watches.catch_up(|| &world.keyspace, 5).unwrap());
     assert_eq!(world.watches.unsynced(), 0);
 }
 
@@ -316,7 +339,7 @@ fn a_read_from_the_history_is_limited_in_bytes_and_in_events() {
         let put = PutRequest { key: "a".into(), value: vec![0; value_bytes].into(), ..PutRequest::default() };
         (0..first_read + 3).for_each(|_| world.apply(V3Op::Put(put.clone()), true));
         (0..watches).for_each(|_| world.create(&request("a", "", 1)));
-        world.watches.catch_up(&world.keyspace, 256).unwrap();
+        world.watches.catch_up(|| &world.keyspace, 256).unwrap();
         world.drain();
         assert_eq!(world.received_events(0).len(), first_read);
         world.finish();
