@@ -11,6 +11,7 @@
 //! | `overlay` | TCP between containers over Weft's overlay, over a manually configured kernel VXLAN device, and over the underlay |
 //! | `leases` | Route installation for thousands of subnet leases: overlayd versus raw netlink requests |
 //! | `hosts` | `cli ping-mesh --all` versus `--sample` on 100 daemons; also times 1,000 hosts that acquire subnet leases concurrently |
+//! | `flows` | 10,000 new connections a second with and without `cli flows`; also times its first row with 100 daemons |
 //! | `names` | overlayd's DNS latency versus Docker's; also measures the overhead of DNS records for 10,000 containers |
 //! | `discovery` | None: it times listing and inspecting 10,000 containers through the discovery API |
 //! | `nodes` | The time to install routes for thousands of Kubernetes Nodes versus the time that the API server needs to list them |
@@ -38,6 +39,7 @@ mod discovery;
 mod dns;
 mod entries;
 mod failover;
+mod flows;
 mod grpc;
 mod hosts;
 mod idle;
@@ -113,6 +115,8 @@ enum Benchmark {
     ///
     /// ping-mesh must find the one host whose firewall blocks VXLAN.
     Hosts(hosts::HostsArgs),
+    /// Measure what `cli flows` costs a busy host, and time it on many hosts (needs root).
+    Flows(flows::FlowsArgs),
     /// Measure DNS overhead and latency in a large cluster (needs root and dockerd).
     ///
     /// The latency is compared with Docker's embedded DNS server.
@@ -175,6 +179,7 @@ pub fn main() -> anyhow::Result<()> {
         Benchmark::Overlay(args) => overlay::run(&args)?,
         Benchmark::Leases(args) => leases::run(&args)?,
         Benchmark::Hosts(args) => hosts::run(&args)?,
+        Benchmark::Flows(args) => flows::run(&args)?,
         Benchmark::Names(args) => dns::run(&args)?,
         Benchmark::Discovery(args) => discovery::run(&args)?,
         Benchmark::Nodes(args) => nodes::run(&args)?,

@@ -11,7 +11,7 @@ use cli_common::{
     connect::StoreArgs,
     output::{OutputFormat, TextOrJson},
 };
-use cli_diagnose::{containers, datapath, health, ping_mesh, reach};
+use cli_diagnose::{containers, datapath, flows, health, ping_mesh, reach};
 use cli_etcdctl::{
     data::{backup, migrate, store},
     v2, v3,
@@ -35,6 +35,7 @@ pub(crate) enum Command {
     #[command(visible_alias = "cluster-health")]
     Health(health::HealthArgs),
     PingMesh(ping_mesh::PingMeshArgs),
+    Flows(flows::FlowsArgs),
     Containers(containers::ContainersArgs),
     Reach(reach::ReachArgs),
     Service(containers::service::ServiceArgs),
@@ -128,6 +129,7 @@ impl Command {
         match self {
             Command::Health(args) => Some(&mut args.store),
             Command::PingMesh(args) => Some(&mut args.store),
+            Command::Flows(args) => Some(&mut args.store),
             Command::Containers(args) => Some(&mut args.store),
             Command::Reach(args) => Some(&mut args.store),
             Command::Service(args) => Some(&mut args.store),

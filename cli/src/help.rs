@@ -16,7 +16,7 @@ const FIRST_GROUPS: [Group; 2] = [
 
 const OTHER_GROUPS: [Group; 9] = [
     ("services", &["run", "stop", "start", "restart", "port-forward"]),
-    ("containers", &["containers", "reach", "service", "drain"]),
+    ("containers", &["containers", "flows", "reach", "service", "drain"]),
     ("Kubernetes", &["kube"]),
     ("the network", &["overlay", "network", "docker-opts"]),
     (

@@ -7,7 +7,7 @@
 //! | [`cli_agent`] | the commands that systemd units, container runtimes and `cli cluster` run on a host |
 //! | [`cli_install`] | `cluster` and `kube` |
 //! | [`cli_deploy`] | `deploy`, `undeploy`, `ps`, `logs`, `exec`, `run`, `stop`, `start`, `restart`, `port-forward`, `volume` and `ingress` |
-//! | [`cli_diagnose`] | `health`, `ping-mesh`, `containers`, `reach`, `service`, `drain` and `overlay datapath` |
+//! | [`cli_diagnose`] | `health`, `ping-mesh`, `flows`, `containers`, `reach`, `service`, `drain` and `overlay datapath` |
 //! | [`cli_etcdctl`] | the commands of etcdctl, `backup`, `migrate` and `store` |
 //! | [`cli_common`] | none: it contains the code that the others share |
 
@@ -42,7 +42,7 @@ use cli_common::{
     highlight, output,
     runtime::with_runtime,
 };
-use cli_diagnose::{containers, datapath, health, ping_mesh, reach};
+use cli_diagnose::{containers, datapath, flows, health, ping_mesh, reach};
 use cli_etcdctl::{
     data::{backup, migrate, store},
     v2, v3,
@@ -242,6 +242,7 @@ fn dispatch(
     let exit = match command {
         Command::Health(args) => health::run(&args, &mut out)?,
         Command::PingMesh(args) => ping_mesh::run(&args, &mut out)?,
+        Command::Flows(args) => flows::run(&args, &mut out)?,
         Command::Containers(args) => containers::run(&args, &mut out)?,
         Command::Reach(args) => reach::run(&args, &mut out)?,
         Command::Service(args) => containers::service::run(&args, &mut out)?,

@@ -54,7 +54,7 @@ const PAGES: [(&str, &str); 28] = [
     ("security", pages!("concepts/security.md", "reference/access-control.md")),
     ("services", pages!("guides/services.md", "reference/services.md")),
     ("sites", pages!("guides/sites.md")),
-    ("troubleshooting", pages!("troubleshooting/network.md")),
+    ("troubleshooting", pages!("troubleshooting/network.md", "troubleshooting/flows.md")),
     ("upgrading", pages!("guides/upgrading.md")),
     ("volumes", pages!("guides/volumes.md", "reference/volumes.md")),
 ];

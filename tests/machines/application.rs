@@ -186,7 +186,7 @@ fn projects_are_isolated(app: &mut Application<'_>) -> Result<()> {
         let isolate = block("docs/start/application.md#isolating-the-application", 1)?.command()?;
         expect_stdout(
             &app.run(&format!("{isolate} --yes"))?,
-            "sink would refuse source at port 7000; to allow that",
+            "to allow that, give sink the label weft.allow=\"source:7000\"",
         )
     })?;
     expect_blog_access(app, false)?;

@@ -651,7 +651,9 @@ fn isolate_previews_blocked_connections_and_blocks_unknown_containers() -> Resul
         open_port.min(closed_port),
         open_port.max(closed_port)
     );
-    fixture.wait_cli_prints("reach --if-isolated", 0, &label)?;
+    for command in ["flows", "reach"] {
+        fixture.wait_cli_prints(&format!("{command} --if-isolated"), 0, &label)?;
+    }
 
     fixture.fabric.cli("overlay config Isolate=true")?.ok()?;
     fixture.wait_cli_prints("health --strict", 1, "[config-differs]")?;

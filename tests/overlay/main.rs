@@ -32,6 +32,7 @@ mod fast_path_services;
 mod fast_path_spoofing;
 mod fast_path_underlay;
 mod firewall;
+mod flows;
 mod handshakes;
 mod health;
 mod ingress_recipes;

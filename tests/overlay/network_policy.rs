@@ -1069,6 +1069,7 @@ impl<'f> Cluster<'f> {
             deny_all("edge"),
         ])?;
         self.becomes("web db TCP 81, web db SCTP 82", "web db UDP 81, proxy tool, tool db")?;
+        self.flows_name_pods_and_policies()?;
         let ns = &self.fabric.hosts[A].ns;
         for (direction, refused) in [("ingress", "tool db"), ("egress", "proxy tool")] {
             let count = || -> Result<u64> {
@@ -1108,6 +1109,36 @@ impl<'f> Cluster<'f> {
             ("shop/web shop/nobody:80", 1, "nobody"),
         ] {
             self.wait_cli_prints(&format!("reach {args}"), Some(code), text)?;
+        }
+        Ok(())
+    }
+
+    fn flows_name_pods_and_policies(&mut self) -> Result<()> {
+        let mut command = self.fabric.outside.command(programs::ours("cli")?)?;
+        command.args(["flows", "--follow", "--kubeconfig"]).arg(self.api.admin_kubeconfig()?);
+        let log = tempfile::NamedTempFile::new()?;
+        let mut cli = Process::spawn("cli flows", command, log.path())?;
+        cli.wait_for_log("Watching", SOON)?;
+
+        self.stays("web db TCP 81", "proxy tool, tool db")?;
+        for parts in [
+            ["shop/web", "shop/db", "connected"],
+            ["/tool", "shop/db", "refused by the NetworkPolicy shop/from-web"],
+            ["edge/proxy", "/tool", "egress refused by the NetworkPolicy edge/deny-all"],
+        ] {
+            cli.wait_until(parts[2], SOON, |cli| {
+                ensure!(cli.log().lines().any(|line| parts.iter().all(|part| line.contains(part))));
+                Ok(())
+            })?;
+        }
+        cli.signal(nix::sys::signal::SIGINT)?;
+        ensure!(cli.wait_exit(SOON)?.success(), "{}", cli.log_tail());
+
+        // The packet queue counts these refusals.
+        let metrics =
+            self.fabric.hosts[A].ns.run("curl", "--silent --noproxy * http://127.0.0.1:8081/metrics")?;
+        for series in ["shop/from-web\",server=\"shop/db\"}", "edge/deny-all\",client=\"edge/proxy\"}"] {
+            ensure!(metrics.ok()?.contains(series), "no {series} in {metrics}");
         }
         Ok(())
     }

@@ -110,6 +110,7 @@ fn worker_hosts_run_a_network_with_v2_keys() -> Result<()> {
             Ok(())
         })?;
     }
+    cli(&fabric, certs, "admin", &["flows", "--duration", "1ms"])?.ok()?;
     second.stop()?;
     let log = overlay.store.members[0].process()?.log();
     ensure!(!log.contains(REFUSED), "{log}");
@@ -120,6 +121,7 @@ fn worker_hosts_run_a_network_with_v2_keys() -> Result<()> {
         &["set", CONFIG_KEY, config],
         &["ls", "--recursive", "/"],
         &["kv", "get", "/secret"],
+        &["flows"],
     ] {
         let out = cli(&fabric, certs, "b", args)?;
         ensure!(out.ok().is_err() && out.stderr.contains("a node's certificate may only"), "{out}");

@@ -46,6 +46,7 @@ fn the_demo_succeeds_and_leaves_nothing() -> Result<()> {
     ensure!(status.success(), "cli demo: {status}\n{}", demo.log());
     let log = demo.log();
     ensure!(log.contains("refused by the label weft.allow="), "no refusal shown:\n{log}");
+    ensure!(log.contains("nothing listens"), "no flows shown:\n{log}");
     ensure!(log.contains("cluster is healthy"), "no health shown:\n{log}");
     for address in ["192.168.31.65", "192.168.31.66"] {
         ensure!(log.contains(address), "no {address} shown:\n{log}");

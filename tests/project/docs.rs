@@ -196,6 +196,7 @@ const READ_ONLY: &[(&str, usize)] = &[
     ("docs/reference/pki.md#renewing-certificates", 0),
     ("docs/reference/pki.md#using-cfssl-configuration-files", 0),
     ("docs/troubleshooting/network.md#troubleshooting-networking-and-dns", 0),
+    ("docs/troubleshooting/network.md#troubleshooting-networking-and-dns", 1),
 ];
 
 /// Shell blocks that the script `tests/by-hand/kubernetes` extracts from the page. That script is run

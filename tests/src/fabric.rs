@@ -172,8 +172,17 @@ impl Fabric {
     /// # Errors
     /// Fails if `cli` cannot be started, or times out.
     pub fn cli(&self, args: &str) -> Result<Output> {
+        command::run(&mut self.cli_command(args)?)
+    }
+
+    /// Returns the command that [`Self::cli`] runs.
+    ///
+    /// # Errors
+    /// Fails if `cli` cannot be found.
+    pub fn cli_command(&self, args: &str) -> Result<std::process::Command> {
         let mut cli = self.outside.command(programs::ours("cli")?)?;
-        command::run(cli.env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")).args(args.split_whitespace()))
+        cli.env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")).args(args.split_whitespace());
+        Ok(cli)
     }
 
     /// Adds an IPv6 address to every host. For example, 192.168.31.63 gets `fd99::63`. The router gets

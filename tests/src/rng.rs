@@ -16,6 +16,16 @@ impl Rng {
         Self((x ^ (x >> 31)) | 1)
     }
 
+    /// Creates a generator with the seed in `WEFT_FAULT_SEED`, or else 1, and prints that seed.
+    ///
+    /// # Errors
+    /// Fails if the variable is not a number.
+    pub fn from_environment() -> anyhow::Result<Self> {
+        let seed: u64 = std::env::var("WEFT_FAULT_SEED").map_or(Ok(1), |text| text.parse())?;
+        eprintln!("WEFT_FAULT_SEED={seed}");
+        Ok(Self::new(seed))
+    }
+
     /// Returns a number below `bound`, which must not be 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 >> 12;

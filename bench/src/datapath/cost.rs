@@ -111,7 +111,7 @@ fn repeat(path: Path<'_>, exchange: Exchange, timer: Timer) -> Result<f64> {
     }
 }
 
-fn round_trip((client, server): &mut (TcpStream, TcpStream), bytes: &mut [u8]) -> io::Result<()> {
+pub(crate) fn round_trip((client, server): &mut (TcpStream, TcpStream), bytes: &mut [u8]) -> io::Result<()> {
     client.write_all(bytes)?;
     server.read_exact(bytes)?;
     server.write_all(bytes)?;

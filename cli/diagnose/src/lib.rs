@@ -1,5 +1,5 @@
 //! The commands that show the state of a cluster and explain its faults: [`health`], [`ping_mesh`],
-//! [`reach`], [`datapath`] and [`containers`].
+//! [`flows`], [`reach`], [`datapath`] and [`containers`].
 //!
 //! Only `cli drain`, `cli service` and `cli containers --forget` make persistent changes. They are in the
 //! [`containers`] module, because they look up their targets in the container inventory.
@@ -10,6 +10,7 @@
 mod collect;
 pub mod containers;
 pub mod datapath;
+pub mod flows;
 pub mod health;
 pub(crate) mod host_names;
 pub(crate) mod kube;

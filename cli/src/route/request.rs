@@ -6,8 +6,8 @@ use cli_common::hosts::locate::Scope;
 
 /// Weft's commands for a running cluster. Like those below, they read neither files nor standard input,
 /// and end by themselves or when their output is closed.
-const CLUSTER_COMMANDS: [&str; 8] =
-    ["health", "ping-mesh", "containers", "reach", "service", "drain", "overlay", "store"];
+const CLUSTER_COMMANDS: [&str; 9] =
+    ["health", "ping-mesh", "flows", "containers", "reach", "service", "drain", "overlay", "store"];
 /// etcdctl's commands that maintain a store. They keep their default endpoint, whichever cluster is selected.
 const ETCDCTL_COMMANDS: [&str; 8] =
     ["cluster-health", "member", "endpoint", "alarm", "defrag", "move-leader", "compact", "compaction"];

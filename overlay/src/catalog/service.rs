@@ -11,10 +11,11 @@ use overlay_api::dns::records;
 use overlay_api::services::hosts::BalancerFacts;
 use overlay_api::wire::lease::LeaseName;
 use overlay_api::wire::mesh::ProbeTarget;
+use overlay_api::wire::mesh::flows::Observation;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use store_client::v3::Client;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, broadcast, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use weft_common::host::hostname;
@@ -28,6 +29,9 @@ use super::table::{InstalledReplicas, Table};
 use crate::host::saved_subnet;
 use crate::host::system::state_file;
 
+/// The number of failed lookups that wait for `cli flows` at most.
+const MAX_FAILED_LOOKUPS: usize = 64;
+
 /// The table of all containers, and its background tasks.
 #[derive(Debug)]
 pub(crate) struct Catalog {
@@ -36,6 +40,7 @@ pub(crate) struct Catalog {
     list: watch::Receiver<LocalList>,
     poll_trigger: Arc<Notify>,
     facts: watch::Sender<BalancerFacts>,
+    failed_lookups: broadcast::Sender<Observation>,
     tasks: JoinSet<()>,
 }
 
@@ -91,7 +96,8 @@ impl Catalog {
         let metrics_port =
             config.healthz.filter(|address| !address.ip().is_loopback()).map(|address| address.port());
         let facts = watch::Sender::new(BalancerFacts { metrics_port, ..BalancerFacts::default() });
-        Some(Self { table, checker, list, poll_trigger, facts, tasks })
+        let failed_lookups = broadcast::Sender::new(MAX_FAILED_LOOKUPS);
+        Some(Self { table, checker, list, poll_trigger, facts, failed_lookups, tasks })
     }
 
     /// Returns a future that publishes this host's containers and watches those of its peers. Run it for as
@@ -151,6 +157,11 @@ impl Catalog {
     /// Subscribes to this host's container list, and to the table of all hosts' containers.
     pub(crate) fn subscribe(&self) -> (watch::Receiver<LocalList>, watch::Receiver<Table>) {
         (self.list.clone(), self.table.subscribe())
+    }
+
+    /// Returns the channel through which the DNS server reports failed lookups, while it has receivers.
+    pub(crate) fn failed_lookups(&self) -> broadcast::Sender<Observation> {
+        self.failed_lookups.clone()
     }
 
     pub(crate) fn checker(&self) -> Arc<LivenessChecker> {

@@ -29,6 +29,7 @@ use crate::backend::DualStack;
 use crate::catalog::Catalog;
 use crate::daemon::leftovers;
 use crate::diagnosis::Reporter;
+use crate::diagnosis::flows::{Flows, Sources};
 use crate::diagnosis::probe::{self, Identity, ProbeContext, Prober};
 use crate::host::CloudRoute;
 use crate::host::cni;
@@ -217,7 +218,6 @@ impl Startup<'_> {
                 identity.clone(),
                 context,
                 Arc::clone(&source),
-                self.isolation.clone(),
                 probers.first().map(Arc::as_ref),
             ));
             tasks.spawn(probe::respond(Arc::clone(&prober)).boxed());
@@ -240,9 +240,9 @@ impl Startup<'_> {
             tasks.spawn(stale_neighbours::keep_deleting(stack.own_subnet()).boxed());
         }
         let (requests_tx, requests_rx) = watch::channel(0);
-        tasks.spawn(
-            probe::serve(self.exchange.clone(), probers.clone(), self.isolation.clone(), requests_tx).boxed(),
-        );
+        let flows = self.start_flows(&identities, tasks);
+        let (exchange, isolation) = (self.exchange.clone(), self.isolation.clone());
+        tasks.spawn(probe::serve(exchange, probers.clone(), isolation, flows, requests_tx).boxed());
         let reporter = Reporter {
             exchange: self.exchange.clone(),
             me: identities[0].clone(),
@@ -287,6 +287,21 @@ impl Startup<'_> {
             is_current,
             is_listed: false,
         })
+    }
+
+    /// Starts the task that serves `cli flows`.
+    fn start_flows(&self, identities: &[Identity], tasks: &mut JoinSet<()>) -> Flows {
+        let sources = Sources {
+            vni: self.network.backend.vni(),
+            networks: identities.iter().map(|identity| identity.network).collect(),
+            own: identities.iter().map(|identity| identity.subnet).collect(),
+            nftables: self.kernel.nftables.clone(),
+            isolation: self.isolation.clone(),
+            failed_lookups: self.records.as_ref().map(|(catalog, _)| catalog.failed_lookups()),
+        };
+        let (flows, task) = Flows::new(sources, self.exchange.clone());
+        tasks.spawn(task.boxed());
+        flows
     }
 
     /// Renders `subnet.env`, including the DNS server's address if DNS is enabled.

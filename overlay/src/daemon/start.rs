@@ -100,7 +100,7 @@ pub(super) struct Startup<'a> {
     pub(super) isolation: Isolation,
     services: &'a Services,
     /// The catalog, and the store in which it publishes this host's containers.
-    records: Option<(&'a Catalog, Client)>,
+    pub(super) records: Option<(&'a Catalog, Client)>,
     pub(super) leases: Box<dyn Leases>,
     pub(super) network: NetworkConfig,
     pub(super) backend: Box<dyn Backend>,

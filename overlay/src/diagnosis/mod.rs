@@ -7,6 +7,7 @@
 //! | [`rounds`] | decides which probes to send, and evaluates the replies | yes |
 //! | `explain` | explains why probes were lost | yes |
 //! | [`probe`] | sends and answers the probes of `cli ping-mesh` and of the path monitor, and keepalives | |
+//! | [`flows`] | watches connections for `cli flows` | |
 //! | `reporter`, [`last_report`] | writes the report for `cli health`; records why overlayd exited | |
 //! | [`crash_loop`] | reports repeated crashes of overlayd | |
 //! | [`duplicate_addresses`] | finds containers that have the same address | |
@@ -19,6 +20,7 @@ mod docker;
 pub(crate) mod duplicate_addresses;
 pub(crate) mod exchange;
 mod explain;
+pub(crate) mod flows;
 mod health;
 pub(crate) mod last_report;
 pub(crate) mod log;

@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | [`answer`] | decides whether a query is answered locally or forwarded | yes |
 //! | `searches` | stops the name of a stopped service from resolving through a search domain | yes |
+//! | `failures` | recognizes failed lookups, for `cli flows` | yes |
 //! | `service` | starts the other parts, and polls `resolv.conf` | |
 //! | `listener` | opens the sockets | |
 //! | `server`, `admission`, `forward` | serves queries; controls access; queries the upstream servers | |
@@ -15,6 +16,7 @@ pub(crate) mod answer;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod edns_tests;
+mod failures;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod format_tests;

@@ -16,10 +16,11 @@ use nix::libc::MSG_DONTWAIT;
 use overlay_api::dns::message::{Query, Transport};
 use overlay_api::dns::resolvers::Resolvers;
 use overlay_api::wire::dns::PORT;
+use overlay_api::wire::mesh::flows::Observation;
 use simple_dns::RCODE;
 use socket2::{SockRef, Socket};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{broadcast, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
@@ -30,6 +31,7 @@ use super::answer::{
     Decision, Fallback, answer_liveness_check, claims, decide, should_wait_for_address, should_wait_for_list,
     would_be_a_guess,
 };
+use super::failures::failure;
 use super::forward::{Forwarder, OwnForwarders, read_message, write_message};
 use super::searches::SearchTracker;
 use crate::catalog::Catalog;
@@ -94,11 +96,13 @@ pub(super) struct Server {
     unknown_clients: Quota,
     /// The file that the first lookup of a service's replicas creates.
     lookups_file: Mutex<Option<PathBuf>>,
+    failed_lookups: Option<broadcast::Sender<Observation>>,
 }
 
 impl Server {
     pub(super) fn new(catalog: &Catalog, lookups_file: PathBuf) -> Self {
-        Self::with_table(catalog.subscribe().1, catalog.checker(), Some(lookups_file))
+        let server = Self::with_table(catalog.subscribe().1, catalog.checker(), Some(lookups_file));
+        Self { failed_lookups: Some(catalog.failed_lookups()), ..server }
     }
 
     pub(super) fn with_table(
@@ -125,6 +129,7 @@ impl Server {
             connections,
             unknown_clients,
             lookups_file: Mutex::new(lookups_file),
+            failed_lookups: None,
         }
     }
 
@@ -286,12 +291,31 @@ impl Server {
         drop(table);
 
         match self.decide(query, client) {
-            Decision::Reply(reply) => Some(reply),
+            Decision::Reply(reply) => {
+                self.report_failure(query, &reply, client);
+                Some(reply)
+            }
             Decision::Forward(_) => None,
         }
     }
 
+    /// Tells `cli flows` if this reply is a failure. It does nothing while nobody watches.
+    fn report_failure(&self, query: &Query, reply: &[u8], client: IpAddr) {
+        if let Some(watchers) = &self.failed_lookups
+            && watchers.receiver_count() > 0
+            && let Some(failure) = failure(query, reply, client, &self.table.borrow())
+        {
+            let _ = watchers.send(failure);
+        }
+    }
+
     pub(super) async fn answer(&self, query: &Query, client: IpAddr) -> Vec<u8> {
+        let reply = self.resolve(query, client).await;
+        self.report_failure(query, &reply, client);
+        reply
+    }
+
+    async fn resolve(&self, query: &Query, client: IpAddr) -> Vec<u8> {
         if let Some(_permit) = self.waiting.try_acquire(client) {
             self.wait_until(LIST_TIMEOUT, |table| !should_wait_for_list(query, client, table)).await;
             self.wait_until(ADDRESS_TIMEOUT, |table| !should_wait_for_address(query, client, table)).await;

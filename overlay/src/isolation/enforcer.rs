@@ -7,9 +7,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_api::wire::cni::NewPod;
+use overlay_api::wire::mesh::flows::ObservedFlow;
 use overlay_api::wire::mesh::node_report::IsolationStatus;
 use overlay_api::wire::mesh::probe_address;
-use overlay_api::wire::mesh::reach::{Flow, ReachQuery, Reply};
+use overlay_api::wire::mesh::reach::{ReachQuery, Reply, Side};
 use overlay_api::wire::problem::Code;
 use overlay_datapath::status::Source as Datapath;
 use overlay_types::{Encapsulation, Subnet, Vni};
@@ -24,15 +25,18 @@ use super::pods::Pods;
 use super::policies::Cluster;
 use super::port_table::BridgedTraffic;
 use super::queue::Queue;
+use super::refusals::{ByAddress, Refusals, Series};
 use super::rules::{Kind, Rewriting, Rules};
-use super::stale_flows::{StaleFlows, flow_of, is_published};
+use super::stale_flows::StaleFlows;
 use super::{port_table, tables};
 use crate::host::kernel::bridge_endpoints::{BridgeEndpoints, has_bridge_filter, load_bridge_filter};
-use crate::host::kernel::conntrack;
 use crate::host::kernel::nftables::ISOLATION;
 use crate::host::kernel::nftables::owner::Nftables;
+use crate::host::kernel::responses::address;
 use crate::netfilter::reconciler::{Outcome, OutcomeReporter};
 use crate::problem::Problems;
+
+const WITHOUT_DNS: &str = "overlayd runs there without -dns, so it knows no containers";
 
 /// Where the rules come from.
 pub(super) enum Source {
@@ -40,6 +44,33 @@ pub(super) enum Source {
     Disabled,
     Containers(Box<Containers>),
     Pods(Pods),
+}
+
+impl Source {
+    /// Returns the Compose service, or else the container or the pod, that has each address.
+    fn names(&self) -> BTreeMap<IpAddr, String> {
+        let mut names = BTreeMap::new();
+        match self {
+            Self::Disabled => {}
+            Self::Containers(containers) => {
+                for container in containers.inventory.entries().map(|entry| &entry.container) {
+                    let name = match &container.compose {
+                        Some(compose) => format!("{}.{}", compose.service, compose.project),
+                        None => container.name.as_ref().unwrap_or(&container.id).to_string(),
+                    };
+                    names.extend(container.addresses().map(|address| (address, name.clone())));
+                }
+            }
+            Self::Pods(pods) => {
+                for ((namespace, name), pod) in pods.watcher.cluster.blocking_lock().pods.iter().flatten() {
+                    names.extend(
+                        pod.addresses.iter().map(|address| (*address, format!("{namespace}/{name}"))),
+                    );
+                }
+            }
+        }
+        names
+    }
 }
 
 /// This host's part of a network.
@@ -86,6 +117,7 @@ pub(super) struct Enforcer {
     reporter: OutcomeReporter,
     /// The problems that leave gaps in the enforcement.
     gaps: Problems,
+    refusals: Refusals,
 }
 
 impl Enforcer {
@@ -116,6 +148,7 @@ impl Enforcer {
             caveat: None,
             reporter: OutcomeReporter::new(Code::Isolation),
             gaps: Problems::new(Code::Isolation),
+            refusals: Refusals::default(),
         }
     }
 
@@ -428,6 +461,32 @@ impl Enforcer {
         [0, 1].map(|side| by_rules[side] + by_queue[side])
     }
 
+    /// Returns the numbers of refused connections.
+    pub(super) fn refused_connections(&mut self) -> BTreeMap<Series, u64> {
+        let queued = self.queue.as_mut().map_or_default(|queue| std::mem::take(&mut queue.pending.refused));
+        // Counters that cannot be read now would look new at the next update.
+        let counted = self.read_refusals().unwrap_or_else(|_| self.refusals.counted.clone());
+        if let Some(rules) = &self.rules {
+            let names =
+                if counted.is_empty() && queued.is_empty() { BTreeMap::new() } else { self.source.names() };
+            self.refusals.update(counted, queued, |key| Series::new(rules, key, names.get(&key.1)));
+        }
+        self.refusals.totals.clone()
+    }
+
+    fn read_refusals(&self) -> io::Result<ByAddress> {
+        let mut counted = ByAddress::new();
+        let Some((tables, rules)) = self.tables.as_ref().zip(self.rules.as_ref()) else { return Ok(counted) };
+        let table = tables.connections.read()?;
+        for own in &rules.own {
+            for side in [Side::Ingress, Side::Egress] {
+                let elements = table.elements(&tables::refusals_meter(side, own.family()))?.into_iter();
+                counted.extend(elements.filter_map(|(key, count)| Some(((side, address(&key)?), count))));
+            }
+        }
+        Ok(counted)
+    }
+
     pub(super) fn answer(&mut self, query: ReachQuery) -> Reply {
         let mut reply = Reply::default();
         match (query, &self.source) {
@@ -445,31 +504,32 @@ impl Enforcer {
                 reply.decisions = flows.into_iter().map(evaluate).collect();
                 reply.doubt.clone_from(&self.caveat);
             }
-            (ReachQuery::IfIsolated, Source::Containers(_)) => match self.flows_blocked_if_isolated() {
-                Ok(blocked) => reply = Reply::from_blocked_flows(blocked, self.endpoints.are_filtered()),
-                Err(error) => reply.doubt = Some(format!("its connections cannot be listed: {error}")),
-            },
-            _ => {
-                reply.doubt = Some("overlayd runs there without -dns, so it knows no containers".to_owned());
-            }
+            (ReachQuery::Resolve { .. }, _) => reply.doubt = Some(WITHOUT_DNS.to_owned()),
         }
         reply
     }
 
-    /// Returns the existing flows to local containers that enabling `Isolate` would block.
-    fn flows_blocked_if_isolated(&mut self) -> io::Result<BTreeSet<Flow>> {
-        let Some(scope) = self.scope.clone() else { return Ok(BTreeSet::new()) };
+    /// Returns those of the flows to local containers that only enabling `Isolate` would refuse.
+    pub(super) fn refused_if_isolated(
+        &mut self,
+        mut flows: BTreeSet<ObservedFlow>,
+    ) -> Result<BTreeSet<ObservedFlow>, String> {
+        let (Source::Containers(_), Some(scope)) = (&self.source, self.scope.clone()) else {
+            return Err(WITHOUT_DNS.to_owned());
+        };
         self.links_changed = true;
         let (isolated, scanned) = self.compile(&Scope { is_isolated: true, ..scope }, None);
-        scanned?;
-        let entries = conntrack::list(|entry| entry.has_worked && !is_published(entry, &isolated))?;
-        let flows = entries.iter().filter_map(flow_of);
-        let is_host = |address| self.endpoints.host_addresses.contains(&address);
-        let inbound =
-            flows.filter(|flow| self.endpoints.holder(flow.server).is_some() && !is_host(flow.client));
-        let blocked = inbound.filter(|flow| {
-            !isolated.allows(*flow) && self.rules.as_ref().is_none_or(|current| current.allows(*flow))
+        scanned.map_err(|error| format!("its containers cannot be listed: {error}"))?;
+
+        flows.retain(|&ObservedFlow { flow, dialled, .. }| {
+            let is_exempt = self.endpoints.host_addresses.contains(&flow.client)
+                || dialled.is_some_and(|dialled| isolated.is_published(dialled.ip()));
+            let is_allowed_now = self.rules.as_ref().is_none_or(|current| current.allows(flow));
+            self.endpoints.holder(flow.server).is_some()
+                && !is_exempt
+                && is_allowed_now
+                && !isolated.allows(flow)
         });
-        Ok(blocked.collect())
+        Ok(flows)
     }
 }

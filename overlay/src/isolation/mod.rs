@@ -10,6 +10,7 @@
 //! | `announcements` | tracks the addresses that the CNI plugin has assigned to pods | yes |
 //! | `tables`, `port_table` | translates the rules into nftables tables | yes |
 //! | `pending` | decides on the packets of containers that are not identified yet | yes |
+//! | `refusals` | sums up the refused connections for the metrics | yes |
 //! | `containers` | watches the container lists | |
 //! | `pods`, `watching`, `nodes`, `node_annotation` | watches the API server, and exchanges announcements | |
 //! | `enforcer`, `installed` | passes the tables to their owner | |
@@ -37,6 +38,7 @@ mod pods;
 mod policies;
 mod port_table;
 mod queue;
+mod refusals;
 mod rules;
 mod stale_flows;
 mod tables;
@@ -46,6 +48,7 @@ pub(crate) mod tests;
 pub(crate) mod vacated;
 mod watching;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -57,6 +60,7 @@ use overlay_api::config::network::NetworkConfig;
 use overlay_api::wire::cni::NewPod;
 use overlay_api::wire::env::Previous;
 use overlay_api::wire::mesh::ProbeTarget;
+use overlay_api::wire::mesh::flows::ObservedFlow;
 use overlay_api::wire::mesh::node_report::IsolationStatus;
 use overlay_api::wire::mesh::reach::{ReachQuery, Reply};
 use overlay_datapath::status::Source as Datapath;
@@ -73,7 +77,9 @@ use self::enforcer::{Enforcer, Scope, Source};
 use self::installed::Ownership;
 use self::pods::Pods;
 use self::queue::Queue;
+pub(crate) use self::refusals::Series as RefusalSeries;
 use self::stale_flows::StaleFlows;
+pub(crate) use self::tables::{is_family, named};
 use self::watching::ClusterWatcher;
 use crate::catalog::Catalog;
 use crate::host::kernel::nftables::owner::Nftables;
@@ -273,6 +279,20 @@ impl Isolation {
     /// Returns the numbers of packets that the ingress rules and the egress rules have rejected.
     pub(crate) async fn refused(&self) -> [u64; 2] {
         self.with_enforcer(|enforcer| enforcer.refused()).await
+    }
+
+    pub(crate) async fn refused_connections(&self) -> BTreeMap<RefusalSeries, u64> {
+        self.with_enforcer(Enforcer::refused_connections).await
+    }
+
+    /// Returns those of the flows to local containers that only enabling `Isolate` would refuse, or the
+    /// reason why that is unknown.
+    pub(crate) async fn refused_if_isolated(
+        &self,
+        flows: BTreeSet<ObservedFlow>,
+    ) -> Result<BTreeSet<ObservedFlow>, String> {
+        let refused = self.with_enforcer(|enforcer| Some(enforcer.refused_if_isolated(flows))).await;
+        refused.unwrap_or_else(|| Err("the rules cannot be evaluated".to_owned()))
     }
 
     /// Returns the status for this host's report, or `None` if the flags do not enable isolation.

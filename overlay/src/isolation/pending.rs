@@ -9,6 +9,7 @@ use etherparse::{LaxNetSlice, LaxSlicedPacket};
 use overlay_api::wire::mesh::reach::{Port, Protocol, Side};
 use overlay_types::Subnet;
 
+use super::refusals::ByAddress;
 use super::rules::{Id, Rules};
 use super::stale_flows::StaleFlows;
 use crate::host::kernel::bridge_endpoints::BridgeEndpoints;
@@ -22,6 +23,9 @@ const MAX_ARRIVAL_DELAY: Duration = Duration::from_secs(1);
 const MAX_PACKETS: usize = 1024;
 /// The maximum number of waiting packets from one client, so that it cannot crowd out the others.
 const MAX_PACKETS_PER_CLIENT: usize = 128;
+
+/// The maximum number of addresses whose refusals are counted until the metrics are read.
+const MAX_COUNTED_ADDRESSES: usize = 4096;
 
 /// What this host currently knows about addresses.
 pub(super) struct Knowledge<'a> {
@@ -51,6 +55,8 @@ struct Packet {
     server: IpAddr,
     /// The destination port, or `None` for a protocol such as ICMP.
     port: Option<Port>,
+    /// Whether it is a TCP segment with the ACK flag, which belongs to an older connection.
+    is_acknowledgement: bool,
     /// The first known owners of the client's and the server's address.
     owners: [Option<Id>; 2],
     /// The end of the wait, or `None` for a packet that has just arrived.
@@ -70,13 +76,24 @@ impl Packet {
             LaxNetSlice::Arp(_) => return None,
         };
         let transport = net.ip_payload_ref()?;
-        let protocol = Protocol::ALL.into_iter().find(|protocol| *protocol as u8 == transport.ip_number.0);
+        let protocol = Protocol::from_number(transport.ip_number.0);
         // TCP, UDP and SCTP all have the destination port at this offset.
         let number =
             transport.payload.first_chunk().map(|&[_, _, high, low]| u16::from_be_bytes([high, low]));
         let port = protocol.zip(number).map(|(protocol, number)| Port { protocol, number });
+        let has_ack = transport.payload.get(13).is_some_and(|flags| flags & 0x10 != 0);
+        let is_acknowledgement = protocol == Some(Protocol::Tcp) && has_ack;
         let QueuedPacket { id, bridge_port, .. } = *queued;
-        Some(Self { id, bridge_port, client, server, port, owners: [None; 2], deadline: None })
+        Some(Self {
+            id,
+            bridge_port,
+            client,
+            server,
+            port,
+            is_acknowledgement,
+            owners: [None; 2],
+            deadline: None,
+        })
     }
 
     fn denying_side(&self, rules: &Rules) -> Option<Side> {
@@ -130,6 +147,8 @@ pub(super) struct PendingPackets {
     pub rules_changed_at: Option<Instant>,
     /// The numbers of dropped packets that the ingress rules and the egress rules have denied.
     pub dropped: [u64; 2],
+    /// The attempts to connect among them, since the metrics were last read.
+    pub refused: ByAddress,
 }
 
 impl PendingPackets {
@@ -175,10 +194,21 @@ impl PendingPackets {
             if verdict == Verdict::Drop {
                 let side = known.and_then(|known| packet.denying_side(known.rules));
                 self.dropped[usize::from(side == Some(Side::Egress))] += 1;
+                if let Some(side) = side {
+                    self.count_refusal(&packet, side);
+                }
             }
             verdicts.push((packet.id, verdict));
         }
         verdicts
+    }
+
+    fn count_refusal(&mut self, packet: &Packet, side: Side) {
+        let key = (side, if side == Side::Ingress { packet.server } else { packet.client });
+        let has_room = self.refused.len() < MAX_COUNTED_ADDRESSES || self.refused.contains_key(&key);
+        if has_room && !packet.is_acknowledgement {
+            *self.refused.entry(key).or_default() += 1;
+        }
     }
 
     fn has_room_for(&self, new: &Packet) -> bool {

@@ -130,6 +130,11 @@ impl Rules {
             && !self.host_addresses.contains(&address)
     }
 
+    /// Returns whether a translated connection to `address` is exempt from the rules, as a published port.
+    pub(super) fn is_published(&self, address: IpAddr) -> bool {
+        self.kind == Kind::Containers && !self.is_service_address(address)
+    }
+
     /// Sets the aliases, and admits each wherever its container is admitted. A container reaches service
     /// addresses through its default route, so even a replica on its own bridge may see an alias.
     pub(super) fn set_aliases(&mut self, aliases: BTreeMap<IpAddr, IpAddr>) {

@@ -16,7 +16,7 @@ use overlay_api::wire::mesh::reach::{Flow, Port, Protocol};
 use overlay_api::wire::problem::Code;
 use serde::{Deserialize, Serialize};
 
-use super::rules::{Id, Kind, Rules, id};
+use super::rules::{Id, Rules, id};
 use crate::host::kernel::conntrack::{self, Entry};
 use crate::host::system::file;
 use crate::problem::Problems;
@@ -166,15 +166,13 @@ impl StaleFlows {
 }
 
 /// Returns whether the entry is exempt from the rules, because its client has connected to a published port.
-pub(super) fn is_published(entry: &Entry, rules: &Rules) -> bool {
-    entry.is_translated
-        && rules.kind == Kind::Containers
-        && entry.destination().is_some_and(|destination| !rules.is_service_address(destination.ip()))
+fn is_published(entry: &Entry, rules: &Rules) -> bool {
+    entry.is_translated && entry.destination().is_some_and(|destination| rules.is_published(destination.ip()))
 }
 
 /// Converts a conntrack entry into a flow. Returns `None` for a protocol that rules cannot refer to.
-pub(super) fn flow_of(entry: &Entry) -> Option<Flow> {
-    let protocol = Protocol::ALL.into_iter().find(|protocol| *protocol as u8 == entry.protocol)?;
+fn flow_of(entry: &Entry) -> Option<Flow> {
+    let protocol = Protocol::from_number(entry.protocol)?;
     let port = Port { protocol, number: entry.server.port() };
     Some(Flow { client: entry.client.ip(), server: entry.server.ip(), port })
 }

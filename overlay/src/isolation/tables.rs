@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use overlay_api::containers::allow::Ports;
 use overlay_api::wire::mesh::PORT as PROBE_PORT;
@@ -14,10 +15,12 @@ use overlay_types::{Encapsulation, Family, Subnet};
 
 use super::rules::{Egress, Kind, Peers, Policy, Rewriting, Rules, id};
 use crate::host::kernel::nftables::expression::Expression::{
-    self, Accept, Between, Count, Drop, Goto, GotoBy, Has, In, Is, IsUdp, Jump, Limit, LimitBy, NotIn, Reset,
-    RestoreDestination, Return, SourceNat,
+    self, Accept, Between, Count, CountBy, Drop, Goto, GotoBy, Has, In, Is, IsUdp, Jump, Limit, LimitBy,
+    NotIn, Reset, RestoreDestination, Return, SourceNat,
 };
-use crate::host::kernel::nftables::expression::{Field, Rate, bytes, has_destination_nat, is_in, is_outside};
+use crate::host::kernel::nftables::expression::{
+    Field, Rate, bytes, has_destination_nat, is_in, is_new, is_outside,
+};
 use crate::host::kernel::nftables::intervals;
 use crate::host::kernel::nftables::layout::{Chain, Layout};
 use crate::host::kernel::nftables::table::Hook;
@@ -35,6 +38,9 @@ const NAT_PRIORITY: i32 = 90;
 const QUEUE_RATE: Rate = Rate { per_second: 1000, burst: 1000 };
 /// The share of one client, so that a denied client that keeps sending does not use up [`QUEUE_RATE`].
 const QUEUE_RATE_PER_CLIENT: Rate = Rate { per_second: 32, burst: 128 };
+
+/// How long the kernel keeps the count of an address's refusals. The metrics must be read more often.
+const REFUSALS_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The `related` bit of `ct state`.
 const IS_RELATED: u32 = 4;
@@ -77,11 +83,11 @@ pub(super) fn keys(family: Family, addresses: impl Iterator<Item = IpAddr>) -> i
 }
 
 /// Appends the address family to the name of a set or chain.
-pub(super) fn named(name: &str, family: Family) -> String {
+pub(crate) fn named(name: &str, family: Family) -> String {
     format!("{name}_{}", if family == Family::V4 { "v4" } else { "v6" })
 }
 
-pub(super) fn is_family(family: Family) -> Expression<'static> {
+pub(crate) fn is_family(family: Family) -> Expression<'static> {
     // These are `NFPROTO_IPV4` and `NFPROTO_IPV6`.
     Is(Field::Family, vec![if family == Family::V4 { 2 } else { 10 }])
 }
@@ -298,6 +304,17 @@ fn add_hooks(layout: &mut Layout, rules: &Rules) {
     }
 }
 
+/// Returns the name of the meter that counts one side's refused connections.
+pub(super) fn refusals_meter(side: Side, family: Family) -> String {
+    named(&format!("refused_{side}"), family)
+}
+
+/// Counts a refused connection for the address that this side's rules guard.
+fn count_refusal(meter: &str, side: Side, family: Family) -> Expression<'_> {
+    let [subject, _] = View { side, is_reply: false }.subject_and_peer(family);
+    CountBy(subject, meter, REFUSALS_TIMEOUT)
+}
+
 /// Adds the chains that reject packets which no rule allows. The exemptions are checked only in these chains,
 /// so that allowed packets do not pay for them.
 fn add_refusals(layout: &mut Layout, rules: &Rules, side: Side) {
@@ -321,6 +338,8 @@ fn add_refusals(layout: &mut Layout, rules: &Rules, side: Side) {
         // With `br_netfilter`, the kernel sends the reset without NAT. The client expects it from the address
         // that it has connected to.
         let restore = [has_destination_nat(), Is(Field::Direction, vec![0]), RestoreDestination(family)];
+        let meter = refusals_meter(side, family);
+        refuse.rule([&is_known[..], &is_syn, &[is_new(), count_refusal(&meter, side, family)]].concat());
         if rules.rewriting == Rewriting::Allowed {
             refuse.rule([&is_known[..], &is_syn, &restore].concat());
         }
@@ -339,14 +358,14 @@ fn add_drops(layout: &mut Layout, networks: &[Subnet], side: Side, queue: Option
         for network in networks {
             let client = Field::Source(network.family());
             let meter = named("queued", network.family());
-            layout.meter(&meter, client);
+            layout.meter(&meter, &[client]);
 
             let mut rule = vec![
                 is_family(network.family()),
                 is_in(client, *network),
                 // A first packet need not be `new`: it can match a flow of its address's previous owner.
                 Is(Field::Direction, vec![0]),
-                LimitBy(client, &meter, QUEUE_RATE_PER_CLIENT),
+                LimitBy(vec![client], &meter, QUEUE_RATE_PER_CLIENT),
                 Limit(QUEUE_RATE),
             ];
             if matches!(queue, Expression::XtablesQueue(_)) {
@@ -357,6 +376,12 @@ fn add_drops(layout: &mut Layout, networks: &[Subnet], side: Side, queue: Option
             // A copy that has lost its action has lost this comment too, so it is noticed and replaced.
             layout.chain(&chain).rule(rule).comment("a packet that may be from a new container");
         }
+    }
+    for family in networks.iter().map(|network| network.family()) {
+        // The count has its own rule, because a full meter ends a rule.
+        let meter = refusals_meter(side, family);
+        layout.meter(&meter, &[Field::Source(family)]);
+        layout.chain(&chain).rule([is_family(family), is_new(), count_refusal(&meter, side, family)]);
     }
     layout.chain(&chain).rule([Count(0), Drop]).comment(&side.to_string());
 }

@@ -8,7 +8,7 @@ use overlay_api::containers::allow::{self, InvalidLabel};
 use overlay_api::containers::{Container, Label, List, Runtime, Text};
 use overlay_api::dns::records::HostContainers;
 use overlay_api::wire::cni::NewPod;
-use overlay_api::wire::mesh::reach::{Flow, Reply};
+use overlay_api::wire::mesh::reach::Flow;
 use overlay_types::Subnet;
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -339,21 +339,6 @@ fn containers_in_one_network_namespace_share_labels_and_permissions() {
         assert_eq!(is_allowed, [web, monitor], "{db:?} {exporter:?} {is_isolated}");
         assert!(passes(&rules, "1.2", "2.3", "80") && !passes(&rules, "2.2", "2.3", "80"));
     }
-}
-
-#[test]
-fn truncated_list_of_blocked_flows_names_each_server_and_counts_the_rest() {
-    let flow = |client: u32, server| Flow {
-        client: IpAddr::from(client.to_be_bytes()),
-        server: ip(server),
-        port: "80".parse().unwrap(),
-    };
-    let reply = Reply::from_blocked_flows(
-        (0..2500).map(|client| flow(client, "1.2")).chain([flow(9000, "1.3")]).collect(),
-        true,
-    );
-    assert!(reply.cut.len() == 2000 && reply.cut.contains(&flow(9000, "1.3")));
-    assert!(reply.doubt.unwrap().starts_with("501 more connections"));
 }
 
 pub(super) fn listed<T: CachedKind>(objects: impl IntoIterator<Item = Value>) -> BTreeMap<Key, T::Value> {

@@ -13,6 +13,8 @@
 //! | `mesh/requests/ID` | write it, and delete it with its results |
 //! | `refused/ADDRESS` | write it for an address of its own |
 //!
+//! `mesh/flows/KEY` must stay closed to them, because it permits a client to see all hosts' connections.
+//!
 //! The IDs of a worker host's v3 leases begin with bits of its host ID. The host therefore still owns its
 //! subnet after its address changes, and ownership needs no state that members of earlier releases lack. A
 //! subnet also belongs to the host whose certificate contains the subnet's advertised address, so that a

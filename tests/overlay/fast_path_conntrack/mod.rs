@@ -90,7 +90,7 @@ struct Comparison<'f> {
 #[test]
 fn life_cycles_are_as_safe_with_the_fast_path_as_without() -> Result<()> {
     let fabrics = [Fabric::new(&HOSTS[..2])?, Fabric::new(&HOSTS[..2])?];
-    let mut comparison = Comparison::new(&fabrics, RUST, &mut seeded_rng()?)?;
+    let mut comparison = Comparison::new(&fabrics, RUST, &mut Rng::from_environment()?)?;
 
     comparison.play(0)?;
     comparison.on_fast_hosts(Node::kill9)?;
@@ -112,7 +112,7 @@ fn life_cycles_are_as_safe_with_the_fast_path_as_without() -> Result<()> {
 #[test]
 fn life_cycles_are_safe_with_a_full_cache_while_overlayd_is_paused_and_killed() -> Result<()> {
     let fabrics = [Fabric::new(&HOSTS[..2])?, Fabric::new(&HOSTS[..2])?];
-    let mut rng = seeded_rng()?;
+    let mut rng = Rng::from_environment()?;
     let mut comparison = Comparison::new(&fabrics, TINY_CACHE, &mut rng)?;
 
     for phase in 0..4 {
@@ -125,12 +125,6 @@ fn life_cycles_are_safe_with_a_full_cache_while_overlayd_is_paused_and_killed() 
         comparison.on_fast_hosts(Node::start)?;
     }
     Ok(())
-}
-
-fn seeded_rng() -> Result<Rng> {
-    let seed: u64 = std::env::var("WEFT_FAULT_SEED").map_or(Ok(1), |text| text.parse())?;
-    eprintln!("WEFT_FAULT_SEED={seed}");
-    Ok(Rng::new(seed))
 }
 
 impl<'f> Comparison<'f> {

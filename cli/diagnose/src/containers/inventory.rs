@@ -77,9 +77,7 @@ impl Inventory {
         let names = host_names::resolve(leases, roster, |lease| {
             Some(published.get(&lease.subnet)?.hostname.as_str())
         });
-        // Skip unclaimed reservations, which have no TTL and no backend type.
-        let claimed =
-            leases.iter().filter(|lease| lease.ttl_s.is_some() || !lease.value.backend_type.is_empty());
+        let claimed = leases.iter().filter(|lease| !lease.is_unclaimed());
         let host = |lease: &Lease| {
             let address = lease.value.lost_address().unwrap_or(lease.value.public_ip);
             let name = names.get(&lease.subnet).cloned().unwrap_or_else(|| address.to_string());

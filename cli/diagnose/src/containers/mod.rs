@@ -13,6 +13,7 @@
 //! - [`ineffective`] finds labels and options that have no effect.
 //! - [`forget`] selects the services that `--forget` removes.
 //! - [`show`] prints the result.
+//! - [`names`] provides the names for `cli flows`.
 //! - [`service`] implements `cli service`.
 //! - [`drain`] implements `cli drain`, and [`reach`] implements `cli reach` for containers.
 
@@ -27,6 +28,7 @@ mod findings_tests;
 mod forget;
 mod ineffective;
 mod inventory;
+pub(crate) mod names;
 pub(crate) mod reach;
 mod replicas;
 pub mod service;

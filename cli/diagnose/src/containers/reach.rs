@@ -1,7 +1,5 @@
 //! Implements [`cli reach`](crate::reach) for containers: looks up both endpoints in the inventory, and
 //! queries their hosts through the store.
-//!
-//! It also implements `--if-isolated`, which lists the recent connections that network isolation would block.
 
 use std::{
     collections::{
@@ -19,7 +17,6 @@ use overlay_api::{
     wire::mesh::reach::{Port, ReachQuery, ReachRequest},
 };
 use overlay_types::Subnet;
-use serde::Serialize;
 
 use super::{
     inventory::{Entry, Host, Inventory},
@@ -67,48 +64,9 @@ impl Destination {
     }
 }
 
-/// The recently seen connections that enabling `Isolate` in the network config would block.
-#[derive(Debug, Default, Serialize)]
-pub(crate) struct IsolationImpact {
-    servers: BTreeMap<String, AffectedServer>,
-    /// The hosts whose results are missing or incomplete, each with the reason.
-    unseen: Vec<String>,
-}
-
-/// A server that would refuse some of its current clients.
-#[derive(Debug, Default, Serialize)]
-struct AffectedServer {
-    /// The clients that would be blocked, formatted like `web.shop at port 80`.
-    clients: BTreeSet<String>,
-    /// The `weft.allow` label that would allow these clients, as far as a label can refer to them.
-    label: Option<String>,
-}
-
-impl IsolationImpact {
-    pub(crate) fn lines(&self) -> Vec<String> {
-        let line = |(server, AffectedServer { clients, label }): (&String, &AffectedServer)| {
-            let fix = label.as_ref().map(|label| format!("; to allow that, give it the label {label}"));
-            format!(
-                "  {server} would refuse {}{}",
-                english_list(clients.iter().map(String::as_str)),
-                fix.unwrap_or_default()
-            )
-        };
-        let what = match (self.servers.is_empty(), self.unseen.is_empty()) {
-            (true, true) => "blocks none of the",
-            (true, false) => "may block, on the hosts below,",
-            (false, true) => "blocks these",
-            (false, false) => "blocks at least these",
-        };
-        let heading =
-            format!("isolation {what} connections of the last minute or two; rarer ones are not known");
-        [heading].into_iter().chain(self.servers.iter().map(line)).chain(self.unseen.clone()).collect()
-    }
-}
-
 /// Returns the name by which a `weft.allow` label refers to a container: `service.project` for a Compose
 /// service, or else the container's name.
-fn label_name(entry: &Entry<'_>) -> String {
+pub(super) fn label_name(entry: &Entry<'_>) -> String {
     entry
         .container
         .compose
@@ -116,19 +74,25 @@ fn label_name(entry: &Entry<'_>) -> String {
         .map_or_else(|| entry.name().to_owned(), |compose| format!("{}.{}", compose.service, compose.project))
 }
 
-/// Returns the `weft.allow` label of `server`, extended by the `added` entries. Unparsable entries of the
-/// current label are dropped, because they allow no client.
-fn extended_label(server: &Entry<'_>, added: impl IntoIterator<Item = String>) -> String {
+/// Returns the entries of the `weft.allow` label of `server`, or else its project. Unparsable entries are
+/// dropped, because they allow no client.
+pub(super) fn admitted_clients(server: &Entry<'_>) -> Vec<String> {
     let project = server.container.compose.as_ref().map(|compose| compose.project.as_str());
     let current_label = server.container.allow.as_ref().map(Label::as_str).or(project).unwrap_or_default();
     let entries = current_label.split(',').map(|entry| entry.trim().to_owned());
-    let kept = entries.filter(|entry| !entry.is_empty() && is_valid(&entry.clone().into()));
-    format!("{ALLOW}=\"{}\"", kept.chain(added).collect::<Vec<_>>().join(", "))
+    entries.filter(|entry| !entry.is_empty() && is_valid(&entry.clone().into())).collect()
+}
+
+/// Returns the `weft.allow` label of `server`, extended by the `added` entry.
+fn extended_label(server: &Entry<'_>, added: String) -> String {
+    format!("{ALLOW}=\"{}\"", [admitted_clients(server), vec![added]].concat().join(", "))
 }
 
 /// Maps each address to the container whose label should be changed. If several containers share an address,
 /// this prefers one that already has a label, and a pod's member over podman's infra container.
-fn label_owners<'a, 'b>(containers: &'a [(Entry<'b>, Vec<IpAddr>)]) -> BTreeMap<IpAddr, &'a Entry<'b>> {
+pub(super) fn label_owners<'a, 'b>(
+    containers: &'a [(Entry<'b>, Vec<IpAddr>)],
+) -> BTreeMap<IpAddr, &'a Entry<'b>> {
     let mut containers = Vec::from_iter(containers);
     containers.sort_by_key(|(entry, _)| {
         (entry.container.allow.is_some(), !entry.name().ends_with("-infra"), entry.inside.is_some())
@@ -139,30 +103,27 @@ fn label_owners<'a, 'b>(containers: &'a [(Entry<'b>, Vec<IpAddr>)]) -> BTreeMap<
         .collect()
 }
 
-impl Containers {
-    /// Returns the containers in the overlay with their addresses, including those that share another
-    /// container's network namespace.
-    fn with_addresses(&self) -> Vec<(Entry<'_>, Vec<IpAddr>)> {
-        let entries = self.inventory.entries();
-        let own_addresses: BTreeMap<_, _> = entries
-            .iter()
-            .map(|entry| ((entry.host.subnet, &entry.container.id), entry.addresses()))
-            .collect();
-        let guests = self.inventory.hosts.iter().flat_map(|host| {
-            let guests = host.list().into_iter().flat_map(List::guests);
-            guests.map(|(owner, guest)| ((host.subnet, &guest.id), (host.subnet, &owner.id)))
-        });
-        let owners: BTreeMap<_, _> = guests.collect();
-        let with_addresses = entries.into_iter().filter_map(|entry| {
-            let key = (entry.host.subnet, &entry.container.id);
-            let addresses = own_addresses
-                .get(owners.get(&key).unwrap_or(&key))
-                .filter(|addresses| !addresses.is_empty())?;
-            Some((entry, addresses.clone()))
-        });
-        with_addresses.collect()
-    }
+/// Returns the containers in the overlay with their addresses, including those that share another
+/// container's network namespace.
+pub(super) fn with_addresses(inventory: &Inventory) -> Vec<(Entry<'_>, Vec<IpAddr>)> {
+    let entries = inventory.entries();
+    let own_addresses: BTreeMap<_, _> =
+        entries.iter().map(|entry| ((entry.host.subnet, &entry.container.id), entry.addresses())).collect();
+    let guests = inventory.hosts.iter().flat_map(|host| {
+        let guests = host.list().into_iter().flat_map(List::guests);
+        guests.map(|(owner, guest)| ((host.subnet, &guest.id), (host.subnet, &owner.id)))
+    });
+    let owners: BTreeMap<_, _> = guests.collect();
+    let with_addresses = entries.into_iter().filter_map(|entry| {
+        let key = (entry.host.subnet, &entry.container.id);
+        let addresses =
+            own_addresses.get(owners.get(&key).unwrap_or(&key)).filter(|addresses| !addresses.is_empty())?;
+        Some((entry, addresses.clone()))
+    });
+    with_addresses.collect()
+}
 
+impl Containers {
     fn endpoint(&self, address: IpAddr, holder: Option<&Entry<'_>>) -> Endpoint {
         let owns_address = |host: &&Host| {
             host.lease.ipv6().into_iter().chain([host.subnet]).any(|subnet| subnet.contains(address))
@@ -226,56 +187,6 @@ impl Containers {
             )
         })
     }
-
-    /// Queries all hosts for the recent connections that network isolation would block.
-    pub(crate) async fn isolation_impact(&self) -> Result<IsolationImpact> {
-        let all = self.inventory.hosts.iter().map(|host| host.subnet).collect();
-        let mut replies = self.query(&ReachRequest::new(Vec::new(), ReachQuery::IfIsolated), &all).await?;
-        let mut impact = IsolationImpact::default();
-        let mut label_entries = BTreeMap::<String, BTreeSet<String>>::new();
-        let mut hosts_by_caveat = BTreeMap::<String, Vec<&str>>::new();
-        let containers = self.with_addresses();
-        let holders = label_owners(&containers);
-        let is_host = |address| {
-            self.inventory
-                .hosts
-                .iter()
-                .any(|host| [host.address, host.subnet.base(), host.subnet.first_host()].contains(&address))
-        };
-        for host in &self.inventory.hosts {
-            let (flows, caveat) = match replies.remove(&host.subnet) {
-                Some(Ok(reply)) => (reply.cut, reply.doubt),
-                other => (Vec::new(), other.and_then(Result::err).map(|why| why.to_string())),
-            };
-            if let Some(why) = caveat {
-                hosts_by_caveat.entry(why).or_default().push(&host.name);
-            }
-            for flow in flows {
-                let client = holders.get(&flow.client);
-                let server = holders.get(&flow.server);
-                let from = client
-                    .map(|entry| label_name(entry))
-                    .or_else(|| is_host(flow.client).then(|| "hosts".to_owned()));
-                let to = server.map_or_else(|| flow.server.to_string(), |entry| label_name(entry));
-                let entries = label_entries.entry(to.clone()).or_default();
-                let affected = impact.servers.entry(to).or_default();
-                entries.extend(from.as_ref().map(|from| format!("{from}:{}", flow.port)));
-                affected.label = server
-                    .filter(|_| !entries.is_empty())
-                    .map(|entry| extended_label(entry, entries.iter().cloned()));
-                affected.clients.insert(format!(
-                    "{} at port {}",
-                    from.unwrap_or_else(|| flow.client.to_string()),
-                    flow.port
-                ));
-            }
-        }
-        impact.unseen = hosts_by_caveat
-            .into_iter()
-            .map(|(why, hosts)| format!("{}: {why}", english_list(hosts)))
-            .collect();
-        Ok(impact)
-    }
 }
 
 impl ReachSource for Containers {
@@ -289,7 +200,7 @@ impl ReachSource for Containers {
                 .chain(entry.addresses().iter().map(IpAddr::to_string))
                 .any(|identifier| identifier.eq_ignore_ascii_case(from))
         };
-        let containers = self.with_addresses();
+        let containers = with_addresses(&self.inventory);
         let holders = label_owners(&containers);
         let mut resolutions = BTreeSet::new();
         let mut connections = Vec::new();
@@ -311,7 +222,7 @@ impl ReachSource for Containers {
                     format!(
                         "recreate {} with the label {}",
                         label_name(entry),
-                        extended_label(entry, [format!("{}:{port}", label_name(client))])
+                        extended_label(entry, format!("{}:{port}", label_name(client)))
                     )
                 });
                 let egress_fix = format!(

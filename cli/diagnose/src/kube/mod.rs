@@ -32,7 +32,7 @@ use crate::network_state::NetworkState;
 const NAMESPACES: [&str; 2] = ["kube-flannel", "kube-system"];
 
 /// The options for connecting to Kubernetes.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Kubernetes options")]
 #[group(id = "kubernetes", conflicts_with_all = ["endpoints", "prefix"])]
 pub(crate) struct KubeArgs {

@@ -28,7 +28,7 @@ pub(crate) async fn open(args: &KubeArgs, store: &StoreArgs) -> Result<Cluster> 
 /// A destination address and port, with the pod that has the address, if any.
 type Server = (IpAddr, Port, Option<Value>);
 
-fn addresses(pod: &Value) -> impl Iterator<Item = IpAddr> {
+pub(crate) fn addresses(pod: &Value) -> impl Iterator<Item = IpAddr> {
     items(&pod["status"]["podIPs"]).iter().filter_map(|entry| text(&entry["ip"]).parse().ok())
 }
 

@@ -35,7 +35,7 @@ const STARTED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the latest health report of each host. Errors are ignored, because the reports only add details
 /// such as host names.
-pub(super) async fn last_reports(keys: &Keys, prefix: &str) -> Vec<NodeReport> {
+pub(crate) async fn last_reports(keys: &Keys, prefix: &str) -> Vec<NodeReport> {
     let listing = keys.list(&reports_dir(prefix), false).await;
     let nodes = listing.ok().and_then(|listing| listing.node).unwrap_or_default().nodes;
     nodes.into_iter().filter_map(|node| read_json(&node.value?, "certificate").ok()).collect()

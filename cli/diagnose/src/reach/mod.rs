@@ -23,7 +23,7 @@ use cli_common::{
     section::english_list,
     shortfall::{AcceptArgs, Shortfall, Shortfalls},
 };
-use overlay_api::wire::mesh::reach::{Decision, Flow, Port, ReachQuery, ReachRequest, Side, Trace};
+use overlay_api::wire::mesh::reach::{Decision, Flow, Port, ReachQuery, ReachRequest, Side, Trace, accepts};
 use overlay_types::{Family, Subnet};
 use serde::Serialize;
 use store_client::Printable;
@@ -31,6 +31,7 @@ use store_client::Printable;
 use self::source::{Connection, Endpoint, ReachSource, Replies};
 use crate::{
     containers,
+    flows::{self, FlowsArgs},
     kube::{self, KubeArgs},
 };
 
@@ -44,7 +45,6 @@ Examples:
   cli reach web.shop db:5432
   cli reach traefik-1 dns.infra:53/udp
   cli reach --kube shop/web-0 db:5432
-  cli reach --if-isolated
 
 The hosts read their rules, and the sockets of containers, from the kernel. If labels and policies allow \
 the connection, they also trace a few TCP SYNs or empty UDP datagrams through their firewalls. \
@@ -59,8 +59,8 @@ pub struct ReachArgs {
     /// A name or an address as FROM would use it, or NAMESPACE/POD, with a port such as 80 or 53/udp
     #[arg(value_name = "TO:PORT", value_parser = destination, required_unless_present = "if_isolated")]
     to: Option<(String, Port)>,
-    /// List the recent connections that `cli cluster up --isolate` would block
-    #[arg(long, conflicts_with_all = ["from", "kubernetes"])]
+    /// The same as `cli flows --if-isolated`
+    #[arg(long, hide = true, conflicts_with_all = ["from", "kubernetes"])]
     if_isolated: bool,
     /// Key prefix of the overlay network in the store [default: the local overlayd's, or /coreos.com/network]
     #[arg(long, value_name = "KEY")]
@@ -103,30 +103,28 @@ struct Verdict {
 }
 
 pub fn run(args: &ReachArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
-    with_runtime(args.store.debug, run_async(args, out))?
+    let Some(endpoints) = args.from.as_deref().zip(args.to.as_ref()) else {
+        // `cli cluster up` shows this output only after a success, and it names the missing hosts itself.
+        let exit = flows::run(&FlowsArgs::for_isolation(args.prefix.clone(), args.store.clone()), out)?;
+        return Ok(if exit == Exit::Failure { Exit::Success } else { exit });
+    };
+    with_runtime(args.store.debug, run_async(args, endpoints, out))?
 }
 
-async fn run_async(args: &ReachArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
+async fn run_async(
+    args: &ReachArgs,
+    endpoints: (&str, &(String, Port)),
+    out: &mut (dyn Write + Send),
+) -> Result<Exit> {
     let out = &mut Printable::lines(out);
-    let is_json = args.store.output == OutputFormat::Json;
-    let endpoints = args.from.as_deref().zip(args.to.as_ref());
-    if let Some(endpoints) = endpoints.filter(|_| args.kube.is_given()) {
+    if args.kube.is_given() {
         return Box::pin(explain(&kube::reach::open(&args.kube, &args.store).await?, endpoints, args, out))
             .await;
     }
     let Some(hosts) = Box::pin(containers::reach::open(&args.store, args.prefix.as_deref())).await? else {
         return Ok(Exit::Usage);
     };
-    if let Some(endpoints) = endpoints {
-        return Box::pin(explain(&hosts, endpoints, args, out)).await;
-    }
-    let impact = Box::pin(hosts.isolation_impact()).await?;
-    if is_json {
-        print_json(out, &impact)?;
-    } else {
-        impact.lines().iter().try_for_each(|line| writeln!(out, "{line}"))?;
-    }
-    Ok(Exit::Success)
+    Box::pin(explain(&hosts, endpoints, args, out)).await
 }
 
 /// Resolves the source and destination to connections, queries their hosts in batches, and prints the
@@ -324,10 +322,7 @@ fn missing_listener(
     Connection { to, port, .. }: &Connection,
     listeners: &BTreeSet<IpAddr>,
 ) -> Option<String> {
-    // By default, a socket at `::` accepts IPv4 too.
-    let is_wildcard =
-        |listener: &IpAddr| listener.is_unspecified() && (listener.is_ipv6() || to.address.is_ipv4());
-    if listeners.contains(&to.address) || listeners.iter().any(is_wildcard) {
+    if accepts(listeners, to.address) {
         return None;
     }
 

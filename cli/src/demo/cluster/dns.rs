@@ -53,7 +53,7 @@ impl DemoCluster {
         List::new(vec![container], Vec::new())
     }
 
-    /// Temporarily labels the third container to allow only the first, and shows that the second is blocked.
+    /// Labels the third container to allow only the first, and shows that the second is blocked.
     pub(super) fn demonstrate_isolation(&mut self, bridges: &[DockerBridge]) -> Result<()> {
         let [allowed, blocked, server] = [0, 1, 2].map(|index| self.network.hosts[index].host.container);
         let address = bridges[2].container().address;
@@ -78,6 +78,12 @@ impl DemoCluster {
         retry_for(TRAFFIC_TIMEOUT, || connect(0))?;
         // Without nftables the kernel blocks nothing, and the output of `cli reach` explains that.
         self.progress.detail(&format!("{allowed} connects. cli {reach} says:\n{output}"));
+        Ok(())
+    }
+
+    /// Removes the third container's label, and waits until the second can connect again.
+    pub(super) fn remove_label(&mut self, bridges: &[DockerBridge]) -> Result<()> {
+        let address = bridges[2].container().address;
         let unlabelled = self.list(2, bridges, None);
         self.lists[2].write(&unlabelled)?;
         let hosts = &self.network.hosts;

@@ -2,8 +2,8 @@
 //! overlay and containers, followed by checks that everything works.
 //!
 //! [`DemoCluster::run`] lists the steps. [`setup`] builds the cluster, [`checks`] tests its connectivity,
-//! [`dns`] demonstrates DNS and network isolation, and [`fast_path`] benchmarks the eBPF fast path. A failed
-//! step quotes the logs of the daemons that may have caused it.
+//! [`dns`] demonstrates DNS and network isolation, [`flows`] shows `cli flows`, and [`fast_path`] benchmarks
+//! the eBPF fast path. A failed step quotes the logs of the daemons that may have caused it.
 
 mod checks;
 mod command;
@@ -11,6 +11,7 @@ pub(super) mod command_lines;
 mod daemon;
 mod dns;
 mod fast_path;
+mod flows;
 mod setup;
 
 use std::net::Ipv4Addr;
@@ -99,6 +100,10 @@ impl DemoCluster {
         })?;
         progress.step("`weft.allow` blocks a container that it does not list", || {
             let outcome = self.demonstrate_isolation(&bridges);
+            with_logs(outcome, &self.overlayds)
+        })?;
+        progress.step("cli flows: who talks to whom, and what is refused", || {
+            let outcome = self.show_flows(&bridges).and_then(|()| self.remove_label(&bridges));
             with_logs(outcome, &self.overlayds)
         })?;
         Ok((bridges.iter().map(|bridge| bridge.container().address).collect(), measured))

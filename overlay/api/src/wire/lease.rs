@@ -242,6 +242,11 @@ pub struct Lease {
 }
 
 impl Lease {
+    /// Returns whether this is a reservation that no host has claimed.
+    pub fn is_unclaimed(&self) -> bool {
+        self.ttl_s.is_none() && self.value.backend_type.is_empty()
+    }
+
     /// Returns the lease's name, which is the last component of its key.
     pub fn name(&self) -> LeaseName {
         LeaseName { subnet: self.subnet, rest: self.rest.clone() }

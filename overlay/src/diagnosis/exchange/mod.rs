@@ -8,6 +8,7 @@
 pub(crate) mod kube;
 mod store;
 
+use overlay_api::wire::mesh::flows::PublicKey;
 use overlay_types::Subnet;
 use store_client::ClientError;
 use tokio::sync::mpsc;
@@ -60,6 +61,18 @@ impl Exchange {
         match self {
             Self::Store(store) => store.fix(),
             Self::Kube(_) => String::new(),
+        }
+    }
+
+    /// Checks that an administrator has asked for the flows that will be encrypted for `key`.
+    ///
+    /// # Errors
+    /// Returns the reason for refusing the request.
+    pub(crate) async fn check_permit(&self, key: PublicKey) -> Result<(), String> {
+        match self {
+            Self::Store(store) => store.check_permit(key).await,
+            // The API server has checked that the requester may change a Node.
+            Self::Kube(_) => Ok(()),
         }
     }
 

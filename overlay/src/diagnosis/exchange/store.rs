@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use overlay_api::keys::{Changes, Condition, Keys, is_gap};
 use overlay_api::wire::mesh;
+use overlay_api::wire::mesh::flows::{PublicKey, permit_key};
 use overlay_api::wire::mesh::node_report::{REPORT_TTL_S, report_key, request_key};
 use overlay_types::Subnet;
 use store_client::{ClientError, Node};
@@ -17,6 +18,8 @@ use super::Request;
 use crate::problem::log_warn;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long the check of a permit may delay the running watches of `cli flows`.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a watch may be idle before the requests, which expire after a minute, are listed again. The
 /// listing is a quorum read, so it also detects a member that hangs or is partitioned.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
@@ -75,6 +78,16 @@ impl StoreKeys {
             Keys::V3(_) => format!("cli role grant-permission overlay readwrite {prefix}/ --prefix"),
         };
         format!("; if overlayd's role there is `overlay`, run: {command}")
+    }
+
+    /// Any host may write a request, but no worker host may write a permit.
+    pub(super) async fn check_permit(&self, key: PublicKey) -> Result<(), String> {
+        match timeout(PERMIT_TIMEOUT, self.keys.value(&permit_key(&self.prefix, key))).await {
+            Ok(Ok((Some(_), _))) => Ok(()),
+            Ok(Ok((None, _))) => Err("no administrator has permitted this watch".to_owned()),
+            Ok(Err(error)) => Err(format!("the permit cannot be read from the store: {error}")),
+            Err(_) => Err("the store does not respond".to_owned()),
+        }
     }
 
     pub(super) async fn started(&self, id: u64, subnet: Subnet) {

@@ -7,6 +7,7 @@ use overlay_api::wire::dns;
 use overlay_api::wire::mesh::PORT;
 use overlay_types::{Encapsulation, Family, Subnet};
 
+use crate::diagnosis::flows::is_sample;
 use crate::host::kernel::traced::{IP_IN_IP, RuleId, TCP, TraceEvent, TracedPacket, icmp};
 
 /// A kind of dropped traffic. The variants are ordered so that the most fundamental for containers comes
@@ -88,14 +89,23 @@ impl ProbingHost {
 /// Returns the rules that dropped probes, each with the kinds of traffic that it dropped.
 pub(crate) fn drops(host: &ProbingHost, events: &[TraceEvent]) -> BTreeMap<RuleId, BTreeSet<TrafficKind>> {
     let mut packets = BTreeMap::new();
+    let mut watched = BTreeSet::new();
     let mut drops: BTreeMap<RuleId, BTreeSet<TrafficKind>> = BTreeMap::new();
     for event in events {
         if let Some(packet) = event.packet {
             packets.insert(event.id, packet);
         }
-        let kind =
-            packets.get(&event.id).filter(|_| event.is_dropped).and_then(|packet| host.classify(packet));
-        if let Some(kind) = kind {
+        let Some(packet) = packets.get(&event.id) else { continue };
+
+        // `cli flows` traces the containers' own packets, which a rule may drop on purpose.
+        let sender = packet.ends().map(|[from, _]| from);
+        if is_sample(&event.rule) {
+            watched.extend(sender.filter(|sender| Some(sender.ip()) != host.endpoint));
+        }
+        if event.is_dropped
+            && !sender.is_some_and(|sender| watched.contains(&sender))
+            && let Some(kind) = host.classify(packet)
+        {
             drops.entry(event.rule.clone()).or_default().insert(kind);
         }
     }

@@ -248,6 +248,15 @@ fn accept(rule: &Rule, kinds: &BTreeSet<TrafficKind>, config: &FirewallConfig, t
 }
 
 impl Rule {
+    /// Names the rule and its place in a phrase.
+    pub(crate) fn describe(&self) -> String {
+        let Self { program, family, table, chain, text, .. } = self;
+        if *program == "nft" {
+            return format!("the nftables rule `{text}` in table {family} {table}, chain {chain}");
+        }
+        format!("the {program} rule `{chain} {text}` in table {table}")
+    }
+
     /// Returns the tool that can accept packets before this rule.
     fn firewall(&self, is_ip_in_ip: bool) -> Firewall {
         let Self { program, family, table, chain, number, handle, file, .. } = self.clone();

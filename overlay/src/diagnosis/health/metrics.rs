@@ -10,10 +10,12 @@ use overlay_api::containers::Name;
 use overlay_api::services::availability::Availability;
 use overlay_api::wire::mesh::monitor::FailingPath;
 use overlay_api::wire::mesh::node_report::TIME_METRIC;
+use overlay_api::wire::mesh::reach::Side;
 use overlay_api::wire::problem::Code;
 use overlay_datapath::status::{FastPathReport, PeerReport, Report};
 use weft_common::metrics::Page;
 
+use crate::isolation::RefusalSeries;
 use crate::problem::stats::{REPAIRS, Stats};
 
 /// A per-peer metric: its name, help text and accessor.
@@ -90,6 +92,17 @@ pub(crate) fn add_refusals(page: &mut Page, packets: [u64; 2]) {
     let samples =
         ["ingress", "egress"].map(|direction| label("direction", direction)).into_iter().zip(packets);
     page.add("refused_packets_total", "Packets that labels or NetworkPolicies have refused.", samples);
+}
+
+/// Appends the numbers of attempts to connect that each label or policy has refused.
+pub(crate) fn add_refused_connections(page: &mut Page, counts: &BTreeMap<RefusalSeries, u64>) {
+    let escape = |text: &str| text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+    let samples = counts.iter().map(|(RefusalSeries { side, rule, workload }, count)| {
+        let end = if *side == Side::Ingress { "server" } else { "client" };
+        (format!("{{rule=\"{}\",{end}=\"{}\"}}", escape(rule), escape(workload)), count)
+    });
+    let help = "Attempts to connect that labels or NetworkPolicies have refused.";
+    page.add("refused_connections_total", help, samples);
 }
 
 /// Appends the number of current problems for each problem code.

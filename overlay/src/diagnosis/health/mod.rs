@@ -30,7 +30,7 @@ use tracing::debug;
 
 use self::metrics::{
     add_backup_problems, add_certificate, add_failing_paths, add_problems, add_refusals,
-    add_unavailable_replicas, render, render_times,
+    add_refused_connections, add_unavailable_replicas, render, render_times,
 };
 use super::Reporter;
 use crate::catalog::table::{Origin, Table};
@@ -114,6 +114,7 @@ async fn metrics(
     }
     if let Some(reporter) = &reporter {
         add_refusals(&mut page, reporter.isolation.refused().await);
+        add_refused_connections(&mut page, &reporter.isolation.refused_connections().await);
     }
     if let Some(table) = table {
         let projects = spawn_blocking(move || check_projects(&table)).await.unwrap_or_default();

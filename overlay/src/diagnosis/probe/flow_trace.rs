@@ -74,7 +74,7 @@ impl Prober {
         let legacy_before = rule_lookup::legacy_counters(network.family()).await;
         let ((), events) = self.trace_events(send, None).await;
         let by_legacy = match legacy_before {
-            Ok(before) => self.legacy_suspect(&before).await.map(|rule| Trace::Suspected(describe(&rule))),
+            Ok(before) => self.legacy_suspect(&before).await.map(|rule| Trace::Suspected(rule.describe())),
             Err(_) => Some(Trace::Untested("overlayd cannot read the rules of iptables-legacy".to_owned())),
         };
 
@@ -162,7 +162,7 @@ fn events_of<'a>(flow: &Flow, events: &'a [TraceEvent]) -> Vec<&'a TraceEvent> {
             if sees_new_packets(&event.rule) {
                 own_ids.remove(&event.id);
             }
-            match ends_of(packet).filter(|_| packet.protocol == flow.port.protocol as u8) {
+            match packet.ends().filter(|_| packet.protocol == flow.port.protocol as u8) {
                 Some([from, to])
                     if from == client && (servers.contains(&to) || own_ids.contains(&event.id)) =>
                 {
@@ -180,14 +180,8 @@ fn events_of<'a>(flow: &Flow, events: &'a [TraceEvent]) -> Vec<&'a TraceEvent> {
     own_events
 }
 
-/// Returns the source and the destination of a packet.
-fn ends_of(packet: TracedPacket) -> Option<[SocketAddr; 2]> {
-    let addresses = packet.ip?;
-    Some([0, 1].map(|end| SocketAddr::new(addresses[end], packet.ports[end])))
-}
-
 fn is_reply(flow: &Flow, event: &TraceEvent) -> bool {
-    event.packet.and_then(ends_of).is_some_and(|[_, to]| to == SocketAddr::new(flow.client, PORT))
+    event.packet.and_then(TracedPacket::ends).is_some_and(|[_, to]| to == SocketAddr::new(flow.client, PORT))
 }
 
 /// Returns the rule that has dropped the first of these packets. Network isolation is evaluated separately.
@@ -200,15 +194,8 @@ fn dropping_rule<'a>(events: &[&'a TraceEvent]) -> Option<&'a RuleId> {
 fn verdict_of(rule: &Rule) -> Trace {
     // The program behind a queue may accept the packet.
     if rule.text.to_ascii_lowercase().contains("queue") {
-        Trace::Suspected(describe(rule))
+        Trace::Suspected(rule.describe())
     } else {
-        Trace::Dropped(describe(rule))
+        Trace::Dropped(rule.describe())
     }
-}
-
-fn describe(Rule { program, family, table, chain, text, .. }: &Rule) -> String {
-    if *program == "nft" {
-        return format!("the nftables rule `{text}` in table {family} {table}, chain {chain}");
-    }
-    format!("the {program} rule `{chain} {text}` in table {table}")
 }

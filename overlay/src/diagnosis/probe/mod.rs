@@ -27,7 +27,7 @@ mod port_check;
 mod prober;
 mod redirect;
 mod refusals;
-mod rule_lookup;
+pub(super) mod rule_lookup;
 mod tcp_check;
 mod tracer;
 mod underlay;
@@ -42,6 +42,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use overlay_api::host_networks::is_overlay_device;
+use overlay_api::wire::mesh::flows::FlowsRequest;
 use overlay_api::wire::mesh::reach::{ReachQuery, ReachRequest};
 use overlay_api::wire::mesh::step::Step;
 use overlay_api::wire::mesh::{
@@ -64,6 +65,7 @@ use self::participation::Participation;
 pub(crate) use self::prober::Prober;
 pub(crate) use self::watch::watch;
 use super::exchange::{Exchange, Request};
+use super::flows::Flows;
 use super::rounds::round::ProbeRound;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::kernel::nftables::owner::Nftables;
@@ -228,6 +230,7 @@ pub(crate) async fn serve(
     exchange: Exchange,
     probers: Vec<Arc<Prober>>,
     isolation: Isolation,
+    flows: Flows,
     report_requests: Sender<u64>,
 ) {
     // Before the leases are known a report would be empty.
@@ -240,8 +243,14 @@ pub(crate) async fn serve(
     let mut known: VecDeque<u64> = VecDeque::new();
     let mut running = JoinSet::new();
     let slots = Semaphore::new(MAX_CONCURRENT_REQUESTS);
-    let server =
-        Arc::new(Server { exchange, probers, isolation, participation: Participation::default(), slots });
+    let server = Arc::new(Server {
+        exchange,
+        probers,
+        isolation,
+        flows,
+        participation: Participation::default(),
+        slots,
+    });
     let performing = async {
         while let Some(request) = requests.recv().await {
             let (id, text) = match request {
@@ -274,16 +283,23 @@ struct Server {
     exchange: Exchange,
     probers: Vec<Arc<Prober>>,
     isolation: Isolation,
+    flows: Flows,
     participation: Participation,
     slots: Semaphore,
 }
 
-/// Runs one request from `cli reach` or `cli ping-mesh`, and publishes the result.
+/// Runs one request from `cli flows`, `cli reach` or `cli ping-mesh`, and publishes the result.
 async fn handle_request(server: Arc<Server>, id: u64, text: String) {
-    let Server { exchange, probers, isolation, participation, slots } = &*server;
+    let Server { exchange, probers, isolation, flows, participation, slots } = &*server;
     let name = mesh::format_id(id);
     let Some(first) = probers.first() else { return };
     let me = &first.me;
+    if let Ok(FlowsRequest { watch, .. }) = serde_json::from_str(&text) {
+        if let Some(reply) = flows.answer(watch).await {
+            exchange.result(id, me.subnet, serde_json::to_string(&reply).unwrap_or_default()).await;
+        }
+        return;
+    }
     if let Ok(ReachRequest { hosts, question, is_trace, .. }) = serde_json::from_str(&text) {
         if hosts.is_empty() || hosts.contains(&me.subnet) {
             let reply = match question {

@@ -20,7 +20,6 @@ use super::{Identity, ProbeContext};
 use crate::diagnosis::rounds::heard::EchoCounts;
 use crate::diagnosis::rounds::keepalive::Keepalives;
 use crate::diagnosis::rounds::monitor::{PathMonitor, SavedPath};
-use crate::isolation::Isolation;
 
 /// How many peers [`sample_peers`] selects.
 const SAMPLE_SIZE: usize = 3;
@@ -31,7 +30,6 @@ pub(crate) struct Prober {
     pub(super) context: ProbeContext,
     /// The data path's status, which includes the state of the fast path.
     pub(super) status: Arc<dyn Source>,
-    pub(super) isolation: Isolation,
     /// The main probe endpoint, which emulates a container.
     pub(super) endpoint: EndpointSlot,
     /// A second probe endpoint on docker0, used if the main one is on the bridge of the `weft` network.
@@ -60,7 +58,6 @@ impl Prober {
         me: Identity,
         context: ProbeContext,
         status: Arc<dyn Source>,
-        isolation: Isolation,
         other_family: Option<&Self>,
     ) -> Self {
         let shares_tunnel = other_family.is_some_and(|other_family| {
@@ -82,7 +79,6 @@ impl Prober {
             me,
             context,
             status,
-            isolation,
             shares_tunnel,
         }
     }

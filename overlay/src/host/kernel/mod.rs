@@ -11,6 +11,7 @@
 //! | [`traffic_control`], [`conntrack`], [`tcp_sockets`], [`offloads`], [`rule_effects`] | support for the eBPF fast path |
 //! | [`captures`], [`packet_filter`], [`ipsets`] | the programs and sets that observe packets |
 //! | [`nftables`], [`trace`] | nftables access, and tracing which rule drops a probe |
+//! | [`flow_events`] | the events that `cli flows` shows |
 //! | [`bridge_endpoints`], [`packet_queue`], [`container_sockets`] | support for network isolation |
 //! | [`service_routes`], [`listeners`], [`challenge`] | support for service addresses and published ports |
 
@@ -28,6 +29,7 @@ pub(crate) mod conntrack;
 pub(crate) mod container_sockets;
 mod decode;
 pub(crate) mod device_counts;
+pub(crate) mod flow_events;
 mod host;
 pub(crate) mod icmp;
 mod ipsets;
@@ -41,7 +43,7 @@ pub(crate) mod own_routes;
 mod packet_filter;
 pub(crate) mod packet_queue;
 mod requests;
-mod responses;
+pub(crate) mod responses;
 mod route_tags;
 pub(crate) mod rule_effects;
 mod ruleset_watch;

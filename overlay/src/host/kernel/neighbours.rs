@@ -1,19 +1,19 @@
 //! Reads and follows the MAC addresses of other machines in the host's LAN. The numbers are from
 //! `linux/neighbour.h`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 
 use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, Socket, SocketAddr, TokioSocket};
 use nix::libc::NETLINK_ROUTE;
-use nix::libc::{NDA_DST, NTF_USE, RTM_GETNEIGH, RTM_NEWNEIGH, RTMGRP_NEIGH};
+use nix::libc::{NDA_DST, NTF_USE, NUD_FAILED, NUD_INCOMPLETE, RTM_GETNEIGH, RTM_NEWNEIGH, RTMGRP_NEIGH};
 use overlay_types::{Family, Octets};
 
 use super::bulk::{REQUEST_ACK, REQUEST_DUMP, query};
 use super::nftables::batch;
 use super::requests::family_code;
-use super::responses::{any_neighbour, messages};
+use super::responses::{address, any_neighbour, attribute, messages};
 
 /// `NLM_F_CREATE`.
 const CREATE: u16 = 0x400;
@@ -38,6 +38,17 @@ pub(crate) fn resolve(family: Family, device: u32, hosts: &[IpAddr]) -> io::Resu
         query(&socket, [RTM_NEWNEIGH, REQUEST_ACK | CREATE], family, &request, |_| Some(()))?;
     }
     Ok(known)
+}
+
+/// Returns the addresses for which the kernel has asked a network, and has got no answer.
+pub(crate) fn unresolved() -> io::Result<BTreeSet<IpAddr>> {
+    let read = |body: &[u8]| {
+        // The state is at offset 8 of `struct ndmsg`, which has 12 bytes.
+        let state = u16::from_ne_bytes(*body.get(8..)?.first_chunk()?);
+        if state & (NUD_INCOMPLETE | NUD_FAILED) == 0 { None } else { address(attribute(body, 12, NDA_DST)?) }
+    };
+    let addresses = query(&Socket::new(NETLINK_ROUTE)?, [RTM_GETNEIGH, REQUEST_DUMP], 0, &[0; 8], read)?;
+    Ok(addresses.into_iter().collect())
 }
 
 /// A subscription to changes of the neighbour table.

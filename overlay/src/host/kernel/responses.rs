@@ -139,7 +139,7 @@ pub(super) fn attributes(body: &[u8], head: usize) -> impl Iterator<Item = (u16,
     })
 }
 
-pub(super) fn address(value: &[u8]) -> Option<IpAddr> {
+pub(crate) fn address(value: &[u8]) -> Option<IpAddr> {
     let ipv6 = || <[u8; 16]>::try_from(value).ok().map(IpAddr::from);
     <[u8; 4]>::try_from(value).ok().map(IpAddr::from).or_else(ipv6)
 }

@@ -29,14 +29,14 @@ use super::nftables::layout::{Chain, Layout};
 use super::nftables::managed::ManagedTable;
 use super::nftables::owner::Nftables;
 use super::nftables::table::{Attachment, Hook};
-use super::nftables::{ARP, BRIDGE, INET, NETDEV, PROBE_TABLE_PREFIX, PROTOCOL};
+use super::nftables::{ARP, BRIDGE, FLOWS, INET, NETDEV, PROBE_TABLE_PREFIX, PROTOCOL};
 use super::responses::messages;
 use super::rule_effects;
 use super::trace_events::{NEIGHBOUR_DISCOVERY, parse_event};
 use super::traced::{IP_IN_IP, RuleId, TCP, TraceEvent, UDP, icmp};
 
 /// `NFNLGRP_NFTRACE`.
-const GROUP: u32 = 9;
+pub(super) const GROUP: u32 = 9;
 /// The receive buffer size. An event takes about 1 KiB. A packet produces a burst of events, one per matching
 /// rule, and the drop comes last. With firewalld's chains, a few packets would fill a buffer of the default
 /// size.
@@ -66,7 +66,7 @@ pub(crate) struct TraceScope {
 
 /// Returns whether this rule sees packets as they arrive or are created, before any address is translated.
 pub(crate) fn sees_new_packets(rule: &RuleId) -> bool {
-    rule.table.starts_with(PROBE_TABLE_PREFIX) && rule.chain != AFTER_DNAT.0
+    rule.table.starts_with(PROBE_TABLE_PREFIX) && !rule.table.starts_with(FLOWS) && rule.chain != AFTER_DNAT.0
 }
 
 /// An active trace. Dropping it removes the tracing rules. Both starting and dropping it block the thread for

@@ -1,7 +1,7 @@
 //! Data types for the events of an nftables trace, which show the rule that drops a probe. [`super::trace`]
 //! receives the events.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use overlay_types::Family;
 
@@ -41,6 +41,14 @@ pub(crate) struct TracedPacket {
     pub(crate) protocol: u8,
     /// The source and destination ports, or zeros if there are none.
     pub(crate) ports: [u16; 2],
+}
+
+impl TracedPacket {
+    /// Returns the source and the destination.
+    pub(crate) fn ends(self) -> Option<[SocketAddr; 2]> {
+        let addresses = self.ip?;
+        Some([0, 1].map(|end| SocketAddr::new(addresses[end], self.ports[end])))
+    }
 }
 
 /// The verdict of one rule or chain policy on a packet.

@@ -1,6 +1,6 @@
 //! The messages that `cli ping-mesh` exchanges with the overlayd daemons through the store. The messages of
-//! `cli health` are in [`node_report`], and those of `cli reach` are in [`reach`]. This module performs no
-//! I/O.
+//! `cli health` are in [`node_report`], those of `cli reach` in [`reach`], and those of `cli flows` in
+//! [`flows`]. This module performs no I/O.
 //!
 //! 1. `cli` writes a [`ProbeRequest`] to `<prefix>/mesh/requests/<id>` (id: 16 hex digits; TTL [`TTL_S`]).
 //! 2. Every daemon sees it, sends an [`Echo`] over the overlay to the device address (the subnet base) of
@@ -23,6 +23,7 @@
 mod echo;
 mod firewall_fix;
 mod fix;
+pub mod flows;
 mod group;
 mod host;
 pub mod keepalive;

@@ -27,6 +27,11 @@ pub enum Protocol {
 
 impl Protocol {
     pub const ALL: [Self; 3] = [Self::Tcp, Self::Udp, Self::Sctp];
+
+    /// Returns the protocol with this number in an IP header.
+    pub fn from_number(number: u8) -> Option<Self> {
+        Self::ALL.into_iter().find(|protocol| *protocol as u8 == number)
+    }
 }
 
 impl fmt::Display for Protocol {
@@ -110,8 +115,6 @@ pub enum ReachQuery {
     Resolve { client: IpAddr, name: String },
     /// Evaluate each flow against the rules in this host's kernel.
     Judge(Vec<Flow>),
-    /// List the open connections to this host's containers that enabling `Isolate` would block.
-    IfIsolated,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -164,37 +167,14 @@ pub struct Reply {
     /// The result for each flow of a trace.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub traces: Vec<Trace>,
-    /// The connections that enabling `Isolate` would block.
-    pub cut: Vec<Flow>,
     /// Why the reply cannot be relied on.
     pub doubt: Option<String>,
 }
 
-impl Reply {
-    /// The maximum number of flows that fit into one value in the store.
-    const MAX_BLOCKED_FLOWS: usize = 2000;
-
-    /// Builds the reply to [`ReachQuery::IfIsolated`]. One flow for each server and port is listed first, so
-    /// that truncation drops repetitions first.
-    pub fn from_blocked_flows(all: BTreeSet<Flow>, are_bridges_tracked: bool) -> Self {
-        let mut seen = BTreeSet::new();
-        let (mut cut, repeated): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(|flow| seen.insert((flow.server, flow.port)));
-        cut.extend(repeated);
-        let omitted = cut.len().saturating_sub(Self::MAX_BLOCKED_FLOWS);
-        cut.truncate(Self::MAX_BLOCKED_FLOWS);
-        let untracked =
-            "connections between containers on one bridge are not tracked there, and may be cut too";
-        let doubts = [
-            (omitted > 0).then(|| {
-                format!(
-                    "{omitted} more connections would be cut there than the {} that are listed",
-                    Self::MAX_BLOCKED_FLOWS
-                )
-            }),
-            (!are_bridges_tracked).then(|| untracked.to_owned()),
-        ];
-        let doubt = doubts.into_iter().flatten().reduce(|first, second| format!("{first}; {second}"));
-        Self { cut, doubt, ..Self::default() }
-    }
+/// Returns whether a socket at one of the addresses `listeners` accepts connections to `server`.
+pub fn accepts(listeners: &BTreeSet<IpAddr>, server: IpAddr) -> bool {
+    // By default, a socket at `::` accepts IPv4 too.
+    let is_wildcard =
+        |listener: &IpAddr| listener.is_unspecified() && (listener.is_ipv6() || server.is_ipv4());
+    listeners.contains(&server) || listeners.iter().any(is_wildcard)
 }

@@ -1,6 +1,7 @@
 //! Lists, closes, recreates and deletes conntrack entries over netlink. The message and attribute numbers are
 //! from `linux/netfilter/nfnetlink_conntrack.h`.
 
+pub(crate) mod events;
 pub(crate) mod tcp;
 
 use std::io;
@@ -210,13 +211,20 @@ fn parse_tuple(tuple: &[u8]) -> Option<[SocketAddr; 2]> {
     Some([end(2)?, end(3)?])
 }
 
-/// Encodes a TCP tuple: the addresses in `CTA_TUPLE_IP` (1), and the protocol and ports in `CTA_TUPLE_PROTO`
-/// (2).
+/// Encodes a TCP tuple.
 fn tuple(kind: u16, from: SocketAddr, to: SocketAddr) -> Vec<u8> {
+    protocol_tuple(kind, TCP, from, to)
+}
+
+/// Encodes the addresses in `CTA_TUPLE_IP` (1), and the protocol and ports in `CTA_TUPLE_PROTO` (2).
+fn protocol_tuple(kind: u16, protocol: u8, from: SocketAddr, to: SocketAddr) -> Vec<u8> {
     // `CTA_IP_V4_SRC` or `CTA_IP_V6_SRC`. The destination attribute has the next number.
     let source = if from.is_ipv4() { 1 } else { 3 };
     let addresses = [attribute(source, &Octets::of(from.ip())), attribute(source + 1, &Octets::of(to.ip()))];
-    nested(kind, &[nested(1, &addresses), nested(2, &[attribute(1, &[TCP]), port(2, from), port(3, to)])])
+    nested(
+        kind,
+        &[nested(1, &addresses), nested(2, &[attribute(1, &[protocol]), port(2, from), port(3, to)])],
+    )
 }
 
 /// Encodes a NAT range that consists of one address and one port.

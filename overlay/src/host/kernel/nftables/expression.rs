@@ -2,6 +2,7 @@
 //! so that `nft list` can display them. This module performs no I/O.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use nix::libc::IFNAMSIZ;
 use overlay_types::{Family, Octets, Subnet};
@@ -142,8 +143,11 @@ pub(crate) enum Expression<'a> {
     Count(u64),
     /// Matches packets up to this rate.
     Limit(Rate),
-    /// Matches packets up to this rate for each value of the field. The named meter holds the buckets.
-    LimitBy(Field, &'a str, Rate),
+    /// Matches packets up to this rate for each value of the fields. The named meter holds the buckets.
+    LimitBy(Vec<Field>, &'a str, Rate),
+    /// Counts the packet for its value of the field, in the named meter. An idle counter expires after this
+    /// time.
+    CountBy(Field, &'a str, Duration),
     /// Passes the packet to this [queue](crate::host::kernel::packet_queue).
     Queue(u16),
     /// Does the same with the `NFQUEUE` target of iptables, for kernels without `nft_queue`.
@@ -341,17 +345,13 @@ impl Expression<'_> {
                     .concat()
             }
             Self::Limit(rate) => rate.encode(1),
-            Self::LimitBy(field, meter, rate) => {
-                // Operation 1 is `NFT_DYNSET_OP_UPDATE`. An idle bucket expires when it would be full again.
-                let timeout_ms = (u64::from(rate.burst) * 1000).div_ceil(rate.per_second).to_be_bytes();
-                let update = [
-                    text(1, meter),
-                    number(3, 1),
-                    number(4, REGISTER),
-                    attribute(6, &timeout_ms),
-                    rate.encode(7),
-                ];
-                [load(&[*field]), expression("dynset", &update)].concat()
+            Self::LimitBy(fields, meter, rate) => {
+                // An idle bucket expires when it would be full again.
+                let timeout_ms = (u64::from(rate.burst) * 1000).div_ceil(rate.per_second);
+                update_meter(fields, meter, timeout_ms, rate.encode(7))
+            }
+            Self::CountBy(field, meter, timeout) => {
+                update_meter(&[*field], meter, timeout.as_secs() * 1000, counter(7, 0))
             }
             Self::Queue(queue) => expression("queue", &[attribute(1, &queue.to_be_bytes())]),
             Self::XtablesQueue(queue) => {
@@ -397,6 +397,14 @@ impl Expression<'_> {
 
 fn expression(name: &str, data: &[Vec<u8>]) -> Vec<u8> {
     nested(1, &[text(1, name), nested(2, data)])
+}
+
+/// Applies the encoded `state` of the fields' element in a meter, and creates that element if it is missing.
+fn update_meter(fields: &[Field], meter: &str, timeout_ms: u64, state: Vec<u8>) -> Vec<u8> {
+    // Operation 1 is `NFT_DYNSET_OP_UPDATE`.
+    let update =
+        [text(1, meter), number(3, 1), number(4, REGISTER), attribute(6, &timeout_ms.to_be_bytes()), state];
+    [load(fields), expression("dynset", &update)].concat()
 }
 
 /// Stores a constant in a register.

@@ -141,8 +141,8 @@ impl Layout {
         self.add_set(name, &[key], SetKind::Intervals, boundaries.map(|key| (key, Value::Nothing)));
     }
 
-    pub(crate) fn meter(&mut self, name: &str, key: Field) {
-        self.add_set(name, &[key], SetKind::Meter, std::iter::empty());
+    pub(crate) fn meter(&mut self, name: &str, key: &[Field]) {
+        self.add_set(name, key, SetKind::Meter, std::iter::empty());
     }
 
     /// Adds a verdict map. `chains` pairs each key with its target chain.

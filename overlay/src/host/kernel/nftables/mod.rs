@@ -47,6 +47,8 @@ pub(super) const TABLE: u16 = 1;
 
 /// The name prefix of the tables that [`super::trace`] creates.
 pub(super) const PROBE_TABLE_PREFIX: &str = "overlayd-probes-";
+/// The name prefix of the table of `cli flows`. It only traces too, so it begins like those.
+pub(crate) const FLOWS: &str = "overlayd-probes-flows-";
 /// The name prefix of the source check's tables.
 pub(crate) const SOURCES: &str = "overlayd-sources-";
 /// The name prefix of the tables of `StrictDirectRouting`.

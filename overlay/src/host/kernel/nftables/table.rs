@@ -88,7 +88,7 @@ pub(super) enum SetKind {
     Plain,
     WithCounters,
     WithTimeouts,
-    /// A set that rules fill, for [`Expression::LimitBy`].
+    /// A set that rules fill, for [`Expression::LimitBy`] and [`Expression::CountBy`].
     Meter,
     /// A verdict map whose values are chains.
     WithChains,
