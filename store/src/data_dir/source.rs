@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::BufWriter;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use anyhow::{Context, bail};
@@ -13,7 +14,7 @@ use nix::errno::Errno;
 use nix::fcntl::Flock;
 
 use super::offline;
-use crate::etcd_files::bolt::Bolt;
+use crate::etcd_files::bolt::{Bolt, BoltError};
 use crate::etcd_files::etcd_dir::newest::LogSummary;
 use crate::etcd_files::etcd_dir::{self, Contents, EtcdV3Request, Replay};
 use crate::keyspace::v2::Tree;
@@ -36,6 +37,8 @@ pub(crate) const SECTOR: u64 = 512;
 /// The data that a member is restored from.
 pub(crate) struct RestoreSource {
     database: Option<Bolt>,
+    /// The requests in etcd's log that are applied after the database has been read.
+    changes: Vec<EtcdV3Request>,
     /// The v2 keys, if they are stored outside the database.
     tree: Option<Tree>,
     /// The thread that verifies a backup's checksum while the backup is read.
@@ -64,17 +67,30 @@ impl RestoreSource {
         let locks = lock_etcd_dir(path)?;
         let Contents { tree, database, v3_changes, .. } = etcd_dir::read_with_tail(path, tail)?;
         let Some(database_path) = database else {
-            return Ok(RestoreSource { database: None, tree: Some(tree), checksum: None, _locks: locks });
+            return Ok(RestoreSource {
+                database: None,
+                changes: Vec::new(),
+                tree: Some(tree),
+                checksum: None,
+                _locks: locks,
+            });
         };
         let mut database =
             open(&database_path, false).with_context(|| database_path.display().to_string())?;
         let applied_index = etcd_dir::applied_index(&database)?;
-        let missing: Vec<EtcdV3Request> =
+        let mut changes: Vec<EtcdV3Request> =
             v3_changes.into_iter().filter(|logged| logged.index > applied_index).collect();
-        if !missing.is_empty() {
-            database = with_changes(&database, missing).context("the last changes in its log")?;
+        if !changes.is_empty() && !can_append(&database, &changes)? {
+            let changes = std::mem::take(&mut changes);
+            database = with_changes(&database, changes).context("the last changes in its log")?;
         }
-        Ok(RestoreSource { database: Some(database), tree: Some(tree), checksum: None, _locks: locks })
+        Ok(RestoreSource {
+            database: Some(database),
+            changes,
+            tree: Some(tree),
+            checksum: None,
+            _locks: locks,
+        })
     }
 
     fn open_file(path: &Path, verify: bool) -> anyhow::Result<RestoreSource> {
@@ -108,7 +124,13 @@ impl RestoreSource {
             checksum.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         }
 
-        let restored = restored?;
+        let mut restored = restored?;
+        if let Some(database) = &self.database
+            && !self.changes.is_empty()
+        {
+            append(database, self.changes, &mut restored.keyspace, sink)
+                .context("the last changes in its log")?;
+        }
         Ok(Restored { tree: self.tree.or(restored.tree), ..restored })
     }
 
@@ -126,7 +148,13 @@ impl RestoreSource {
 
 impl From<Bolt> for RestoreSource {
     fn from(database: Bolt) -> RestoreSource {
-        RestoreSource { database: Some(database), tree: None, checksum: None, _locks: Vec::new() }
+        RestoreSource {
+            database: Some(database),
+            changes: Vec::new(),
+            tree: None,
+            checksum: None,
+            _locks: Vec::new(),
+        }
     }
 }
 
@@ -185,17 +213,48 @@ fn archived(
     Ok(restored)
 }
 
-/// Returns a copy of etcd's `database` with the `changes` from its log applied.
+/// Applies the `changes` from etcd's log to the keyspace of its `database`.
 ///
 /// etcd 3.4 updates the database's applied index when a key changes, but not when a lease is granted. Such a
 /// grant is then replayed a second time, which has no effect.
+fn replay(database: &Bolt, changes: Vec<EtcdV3Request>, keyspace: &mut Keyspace) -> anyhow::Result<()> {
+    let mut replay = Replay::from_database(database)?;
+    Ok(changes.into_iter().try_for_each(|change| replay.apply(change, keyspace))?)
+}
+
+/// Returns whether [`append`] has the same result as [`with_changes`], which takes three times as long.
+fn can_append(database: &Bolt, changes: &[EtcdV3Request]) -> Result<bool, BoltError> {
+    // The record of the users gets the database's last revision, which differs between the members.
+    let mut has_users = false;
+    for bucket in ["authUsers", "authRoles"] {
+        database.for_each(bucket, &mut |_, _| {
+            has_users = true;
+            Ok::<_, BoltError>(())
+        })?;
+    }
+    Ok(!has_users && changes.iter().all(|change| change.is_plain(backup::holds_container_addresses)))
+}
+
+/// Applies the `changes` to a keyspace whose records have gone to `sink`, and passes the new ones there too.
+fn append(
+    database: &Bolt,
+    changes: Vec<EtcdV3Request>,
+    keyspace: &mut Keyspace,
+    sink: &mut RecordSink<'_>,
+) -> anyhow::Result<()> {
+    replay(database, changes, keyspace)?;
+    for (at, record) in keyspace.take_changes(0).records.added.iter() {
+        sink(at, Arc::unwrap_or_clone(record))?;
+    }
+    keyspace.records_mut().forget_written();
+    Ok(())
+}
+
+/// Returns a copy of etcd's `database` with the `changes` from its log applied.
 fn with_changes(database: &Bolt, changes: Vec<EtcdV3Request>) -> anyhow::Result<Bolt> {
     let dir = tempfile::tempdir().context(TEMP_FILE_ERROR)?;
     let Restored { mut keyspace, .. } = archived(dir.path(), |sink| Ok(backup::read(database, sink)?))?;
-    let mut replay = Replay::from_database(database)?;
-    for change in changes {
-        replay.apply(change, &mut keyspace)?;
-    }
+    replay(database, changes, &mut keyspace)?;
     let mut machine = Machine::bootstrap(Membership::bootstrap(Vec::new()));
     machine.set_keyspace(keyspace, 0);
     temporary_backup(&machine)
@@ -261,7 +320,11 @@ impl Checksum {
 mod tests {
     use std::fs;
 
-    use etcd_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
+    use etcd_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
+    use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
+    use etcd_proto::etcdserverpb::{
+        Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
+    };
     use nix::fcntl::FlockArg;
 
     use super::super::mark::Marker;
@@ -272,6 +335,7 @@ mod tests {
     use crate::state_machine::membership::Member;
     use crate::storage::checkpoint::sled::SledState;
     use crate::storage::checkpoint::{MemberIdentity, StateStore as _};
+    use crate::testing::random::SeededRng;
 
     fn put(key: &'static str, lease: i64) -> PutRequest {
         PutRequest { key: key.into(), value: "x".into(), lease, ..PutRequest::default() }
@@ -328,6 +392,61 @@ mod tests {
         assert_eq!((keyspace.revision(), records), (4, 3));
         assert!(keyspace.leases().get(7).is_none());
         assert_eq!(keyspace.leases().get(8).unwrap().keys().count(), 1);
+    }
+
+    fn random_change(random: &mut SeededRng) -> EtcdV3Request {
+        let keys = ["a", "a", "b", "b", "c", "/coreos.com/network/names/a/1"];
+        let key = keys[usize::try_from(random.below(6)).unwrap()];
+        let id = random.below(3).cast_signed();
+        let value = random.below(2).to_string().into();
+        let put = PutRequest { value, prev_kv: true, ..put(key, id) };
+        let when = |target: CompareTarget, target_union: TargetUnion, put: PutRequest| {
+            let (target, target_union) = (target.into(), Some(target_union));
+            let compare = vec![Compare { key: key.into(), target, target_union, ..Compare::default() }];
+            let success = vec![RequestOp { request: Some(TxnOp::RequestPut(put)) }];
+            EtcdV3Op::Txn(TxnRequest { compare, success, failure: Vec::new() })
+        };
+
+        EtcdV3Request::anonymous(match random.below(10) {
+            0 => EtcdV3Op::GrantLease(LeaseGrantRequest { id: id + 1, ttl: 60 }),
+            1 => EtcdV3Op::RevokeLease(LeaseRevokeRequest { id }),
+            2 => EtcdV3Op::DeleteRange(DeleteRangeRequest {
+                key: key.into(),
+                range_end: "c".into(),
+                prev_kv: true,
+            }),
+            3 => when(CompareTarget::Value, TargetUnion::Value("1".into()), put),
+            4 => when(CompareTarget::Version, TargetUnion::Version(id), put),
+            5 => EtcdV3Op::Put(PutRequest { value: "".into(), ignore_value: true, ..put }),
+            _ => EtcdV3Op::Put(put),
+        })
+    }
+
+    #[test]
+    fn appended_changes_give_the_same_keyspace_as_a_rewritten_database() {
+        let read = |source: RestoreSource| {
+            let mut records = Vec::new();
+            let restored = source.read(&mut |at, record| {
+                records.push((at, record));
+                Ok(())
+            });
+            (restored.unwrap().keyspace.digest(), records)
+        };
+        let empty = temporary_backup(&Machine::bootstrap(Membership::bootstrap(Vec::new()))).unwrap();
+
+        let mut appended = 0;
+        for seed in 0..100 {
+            let mut random = SeededRng(seed);
+            let [applied, changes]: [Vec<_>; 2] =
+                [20, 3].map(|count| (0..count).map(|_| random_change(&mut random)).collect());
+            let database = with_changes(&empty, applied).unwrap();
+            if can_append(&database, &changes).unwrap() {
+                let expected = read(with_changes(&database, changes.clone()).unwrap().into());
+                assert_eq!(read(RestoreSource { changes, ..database.into() }), expected, "seed {seed}");
+                appended += 1;
+            }
+        }
+        assert!(appended > 20, "{appended}");
     }
 
     #[test]

@@ -287,7 +287,7 @@ pub enum BackupError {
 /// Returns whether `key` holds the DNS records of a host's containers. A restore skips such keys, because
 /// other containers may have the addresses by then, and a restored lease would keep the stale key alive. Each
 /// host rewrites its own keys.
-fn holds_container_addresses(key: &[u8]) -> bool {
+pub(crate) fn holds_container_addresses(key: &[u8]) -> bool {
     let suffix = key.strip_prefix(NETWORK.as_bytes()).and_then(|rest| rest.strip_prefix(b"/names/"));
     // A key with a `+`, such as `+services`, holds no container addresses.
     suffix.is_some_and(|key| !key.contains(&b'+'))

@@ -20,7 +20,7 @@ mod wal;
 pub mod write;
 
 use std::fs;
-use std::io;
+use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
 
 use prost::Message;
@@ -54,7 +54,7 @@ pub struct Contents {
     pub tree: Tree,
     /// The path of etcd's database, which holds the v3 keys, if it exists.
     pub database: Option<PathBuf>,
-    /// The logged requests that may change v3 keys or users. Some of them are already applied to the
+    /// The logged requests that may change v3 keys or users. Some of them may already be applied to the
     /// database.
     pub v3_changes: Vec<EtcdV3Request>,
     /// How far this member's log reaches.
@@ -236,7 +236,7 @@ pub fn restored_members(dir: &Path, wal_dir: &Path) -> Option<Vec<RestoredMember
     let member = member_dir(dir);
     let [file] = <[PathBuf; 1]>::try_from(files(wal_dir, "wal").ok()?).ok()?;
     let mut log = WalContent::default();
-    log.read(&fs::read(file).ok()?, true).ok()?;
+    log.read(BufReader::new(fs::File::open(file).ok()?), true).ok()?;
     let applied = match snapshot_in_file(&member.join("snap")).ok()? {
         Some((_, last)) => last.index,
         None => log.last_snapshot()?.index,
@@ -254,18 +254,26 @@ pub fn restored_members(dir: &Path, wal_dir: &Path) -> Option<Vec<RestoredMember
     log.entries.iter().map(added).collect()
 }
 
-/// Reads a member's snapshot and log. Returns the snapshot's v2 tree and last entry, and the log.
-fn read_files(dir: &Path) -> Result<(Tree, EntryId, WalContent), EtcdDirError> {
+/// Returns an index up to which each of the member's databases has the v3 requests.
+fn applied_to_databases(member: &Path) -> u64 {
+    let applied = |path: PathBuf| applied_index(&Bolt::open(fs::File::open(path).ok()?).ok()?).ok();
+    let received = files(&member.join("snap"), "db").unwrap_or_default();
+    received.into_iter().chain(database(member)).map(applied).min().flatten().unwrap_or_default()
+}
+
+/// Reads a member's snapshot and log. Returns the snapshot's v2 tree and last entry, and the log, whose v3
+/// requests have data only after the index `v3_after`.
+fn read_files(dir: &Path, v3_after: u64) -> Result<(Tree, EntryId, WalContent), EtcdDirError> {
     let member = member_dir(dir);
     let logs = files(&member.join("wal"), "wal")?;
     if logs.is_empty() {
         return Err(EtcdDirError::NotADataDir(dir.to_owned()));
     }
-    let mut log = WalContent::default();
+    let mut log = WalContent::with_v3_after(v3_after);
     for (number, path) in logs.iter().enumerate() {
-        let bytes = fs::read(path).map_err(file_error(path))?;
+        let file = fs::File::open(path).map_err(file_error(path))?;
         // Only the last file can end in the middle of a record.
-        let read = log.read(&bytes, number + 1 == logs.len());
+        let read = log.read(BufReader::with_capacity(1 << 18, file), number + 1 == logs.len());
         read.map_err(|why| EtcdDirError::File(path.clone(), why.to_owned()))?;
     }
 
@@ -287,7 +295,7 @@ fn read_files(dir: &Path) -> Result<(Tree, EntryId, WalContent), EtcdDirError> {
 /// # Errors
 /// Returns [`EtcdDirError`].
 pub fn tail_after(dir: &Path, index: u64) -> Result<Option<Vec<u8>>, EtcdDirError> {
-    let (_, snapshot, log) = read_files(dir)?;
+    let (_, snapshot, log) = read_files(dir, index)?;
     if index < snapshot.index {
         return Ok(None);
     }
@@ -314,7 +322,7 @@ pub fn read(dir: &Path) -> Result<Contents, EtcdDirError> {
 /// Returns [`EtcdDirError`].
 pub fn read_with_tail(dir: &Path, tail: &[u8]) -> Result<Contents, EtcdDirError> {
     let member = member_dir(dir);
-    let (mut tree, snapshot, mut log) = read_files(dir)?;
+    let (mut tree, snapshot, mut log) = read_files(dir, applied_to_databases(&member))?;
     let applied = snapshot.index;
 
     let damaged = |_| EtcdDirError::File(dir.to_owned(), "the other member's entries are damaged".to_owned());
@@ -358,7 +366,7 @@ pub fn read_with_tail(dir: &Path, tail: &[u8]) -> Result<Contents, EtcdDirError>
         member: log.identity.member,
         last: unapplied.last().map_or(snapshot, id),
         committed,
-        checksums: unapplied.iter().map(|entry| (entry.index, crc32c::crc32c(&entry.data))).collect(),
+        checksums: unapplied.iter().map(|entry| (entry.index, log.checksums[&entry.index])).collect(),
         voter_sets,
     };
     Ok(Contents { tree, database: database_at(&member, applied), v3_changes, log: summary })

@@ -64,6 +64,19 @@ fn log_spans_files_and_only_the_last_may_be_torn() {
 }
 
 #[test]
+fn only_the_v3_requests_that_are_not_needed_lose_their_data() {
+    // A `PutRequest` of the key `a`, in an `InternalRaftRequest`.
+    const PUT_A: &[u8] = b"\x22\x03\x0a\x01a";
+    let (file, _) = file(0, &[entry(1, PUT_A), entry(2, SET_A), entry(3, PUT_A)]);
+    let mut log = WalContent::with_v3_after(2);
+    log.read(&file[..], true).unwrap();
+
+    let kept: Vec<&[u8]> = log.entries.iter().map(|entry| &entry.data[..]).collect();
+    assert_eq!(kept, [&[][..], SET_A, PUT_A]);
+    assert_eq!(log.checksums[&1], log.checksums[&3]);
+}
+
+#[test]
 fn directory_without_a_log_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let error = read(dir.path()).unwrap_err().to_string();

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use aws_lc_rs::digest::{Context, SHA256};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use etcd_proto::etcdserverpb::alarm_request::AlarmAction;
+use etcd_proto::etcdserverpb::compare::CompareTarget;
 use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
 use etcd_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, AuthRoleAddRequest, AuthRoleDeleteRequest,
@@ -179,7 +180,30 @@ impl Replay {
     }
 }
 
+/// Returns whether each put of a transaction passes `is_plain`, and the transaction compares no value.
+fn is_plain_txn(txn: &TxnRequest, is_plain: &dyn Fn(&PutRequest) -> bool) -> bool {
+    let is_plain_op = |op: &TxnOp| match op {
+        TxnOp::RequestPut(put) => is_plain(put),
+        TxnOp::RequestTxn(nested) => is_plain_txn(nested, is_plain),
+        TxnOp::RequestRange(_) | TxnOp::RequestDeleteRange(_) => true,
+    };
+    txn.compare.iter().all(|compare| compare.target() != CompareTarget::Value)
+        && txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()).all(is_plain_op)
+}
+
 impl EtcdV3Request {
+    /// Returns whether the request changes only keys and leases, needs no stored value for that, and puts no
+    /// key that `is_special`.
+    pub fn is_plain(&self, is_special: fn(&[u8]) -> bool) -> bool {
+        let is_plain_put = |put: &PutRequest| !put.ignore_value && !is_special(&put.key);
+        match &self.operation {
+            EtcdV3Op::Put(put) => is_plain_put(put),
+            EtcdV3Op::Txn(txn) => is_plain_txn(txn, &is_plain_put),
+            EtcdV3Op::DeleteRange(_) | EtcdV3Op::GrantLease(_) | EtcdV3Op::RevokeLease(_) => true,
+            _ => false,
+        }
+    }
+
     /// Converts the request to Weft's equivalent operation. Returns `None` for an alarm, or if etcd rejected
     /// the request too.
     fn op(self, users: &Users) -> Option<V3Op> {

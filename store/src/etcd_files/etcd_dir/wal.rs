@@ -1,6 +1,10 @@
 //! The format of etcd's write-ahead log (WAL), which holds its Raft entries. The log is a sequence of
 //! length-prefixed records, each with a running checksum over all data since the start of the log.
 
+use std::collections::BTreeMap;
+use std::io::Read;
+
+use bytes::Bytes;
 use prost::Message;
 
 use super::ConfState;
@@ -73,6 +77,19 @@ pub(super) struct WalEntry {
     pub(super) data: Vec<u8>,
 }
 
+/// The field that only a request of the v2 API has, with or without the wrapper `InternalRaftRequest`.
+#[derive(Clone, PartialEq, Message)]
+struct V2Field {
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    field: Option<Bytes>,
+}
+
+impl WalEntry {
+    fn is_v3_request(&self) -> bool {
+        self.kind == 0 && V2Field::decode(&*self.data).is_ok_and(|request| request.field.is_none())
+    }
+}
+
 impl WalRecord {
     /// Returns the record as it is in a file: its length, and its bytes padded to a multiple of eight.
     pub(super) fn framed(&self) -> Vec<u8> {
@@ -97,17 +114,32 @@ fn has_unwritten_sector(at: usize, record: &[u8]) -> bool {
     std::iter::once(first).chain(rest.chunks(SECTOR)).any(|part| part.iter().all(|byte| *byte == 0))
 }
 
+/// Replaces the contents of `buffer` with the next `count` bytes, or with fewer at the end of the file.
+fn read_next(file: &mut impl Read, count: usize, buffer: &mut Vec<u8>) -> Result<(), &'static str> {
+    buffer.clear();
+    file.take(count as u64).read_to_end(buffer).map(drop).map_err(|_| "the disk fails to read it")
+}
+
 /// The records and the running checksum of the WAL files that were read so far.
 #[derive(Default)]
 pub(super) struct WalContent {
     pub(super) identity: WalIdentity,
     pub(super) hard_state: WalHardState,
     pub(super) entries: Vec<WalEntry>,
+    /// The checksum of each entry's data, by index.
+    pub(super) checksums: BTreeMap<u64, u32>,
+    /// The v3 requests up to this index are kept without their data. They are most of a log.
+    skipped_v3: u64,
     snapshots: Vec<WalSnapshot>,
     crc: u32,
 }
 
 impl WalContent {
+    /// Creates a reader that needs only the v3 requests after `index`.
+    pub(super) fn with_v3_after(index: u64) -> Self {
+        Self { skipped_v3: index, ..Self::default() }
+    }
+
     /// Returns the last snapshot. As in etcd, one beyond the commit index does not count.
     pub(super) fn last_snapshot(&self) -> Option<&WalSnapshot> {
         self.snapshots.iter().rfind(|snapshot| (1..=self.hard_state.commit).contains(&snapshot.index))
@@ -115,10 +147,13 @@ impl WalContent {
 
     /// Reads the next file. The last file may end in a torn record, because etcd may have been killed while
     /// writing it.
-    pub(super) fn read(&mut self, file: &[u8], is_last: bool) -> Result<(), &'static str> {
-        let mut rest = file;
-        while let Some((length, body)) = rest.split_first_chunk() {
-            let mut length: [u8; 8] = *length;
+    pub(super) fn read(&mut self, mut file: impl Read, is_last: bool) -> Result<(), &'static str> {
+        let mut body = Vec::new();
+        let mut offset = 0;
+        loop {
+            read_next(&mut file, 8, &mut body)?;
+            let Ok(mut length) = <[u8; 8]>::try_from(&body[..]) else { return Ok(()) };
+            offset += length.len();
             // A zero length marks the start of preallocated space.
             if length == [0; 8] {
                 return Ok(());
@@ -127,17 +162,16 @@ impl WalContent {
             length[7] = 0;
             let padding = if flags & IS_PADDED == 0 { 0 } else { usize::from(flags & PADDING) };
             let bytes = usize::try_from(u64::from_le_bytes(length)).unwrap_or(usize::MAX);
+            read_next(&mut file, bytes.saturating_add(padding), &mut body)?;
             let written = body.get(..bytes);
             let record = written.and_then(|written| WalRecord::decode(written).ok());
             let Some(record) = record.filter(|record| self.verify_checksum(record)) else {
-                let is_torn =
-                    written.is_none_or(|written| has_unwritten_sector(file.len() - body.len(), written));
+                let is_torn = written.is_none_or(|written| has_unwritten_sector(offset, written));
                 return if is_last && is_torn { Ok(()) } else { Err("it is damaged") };
             };
             self.add(&record).map_err(|_| "it has a record that cannot be read")?;
-            rest = body.get(bytes.saturating_add(padding)..).unwrap_or_default();
+            offset += body.len();
         }
-        Ok(())
     }
 
     fn add(&mut self, record: &WalRecord) -> Result<(), prost::DecodeError> {
@@ -152,7 +186,12 @@ impl WalContent {
     }
 
     /// Appends an entry. One from a later leader replaces all entries with the same or a higher index.
-    pub(super) fn append(&mut self, entry: WalEntry) {
+    pub(super) fn append(&mut self, mut entry: WalEntry) {
+        self.checksums.insert(entry.index, crc32c::crc32c(&entry.data));
+        if entry.index <= self.skipped_v3 && entry.is_v3_request() {
+            entry.data = Vec::new();
+        }
+
         let kept = self.entries.partition_point(|known| known.index < entry.index);
         self.entries.truncate(kept);
         self.entries.push(entry);
