@@ -29,6 +29,7 @@ mod fast_path_observers;
 mod fast_path_ports;
 mod fast_path_rules;
 mod fast_path_services;
+mod fast_path_short;
 mod fast_path_spoofing;
 mod fast_path_underlay;
 mod firewall;

@@ -1,6 +1,9 @@
 //! Tests the logic of the eBPF fast path in user space: parsing, sampling, flow entries, header rewriting and
 //! VXLAN. `etherparse` builds and checks the packets.
 
+#[path = "young_tests.rs"]
+mod young;
+
 use core::net::IpAddr;
 
 use etherparse::{

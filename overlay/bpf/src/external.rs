@@ -7,10 +7,10 @@
 //! The flow entries of that destination miss the SYN and FIN packets in the meantime. That is safe, because
 //! a slot is never overwritten while it is valid, and so it outlives all entries that were learned before it.
 
-use crate::compiler_barrier;
 use crate::fast_path::Settings;
 use crate::packet::Address;
 use crate::sample::{FlowKey, Validity};
+use crate::{compiler_barrier, slot_index};
 
 /// The number of slots. Each destination has only one possible slot, and is not cached if that is taken.
 pub const SLOTS: u32 = 1 << 10;
@@ -34,11 +34,10 @@ fn scope(key: &FlowKey) -> u64 {
 }
 
 impl ExternalDestination {
-    /// Returns the index of the flow's slot, by Fibonacci hashing.
+    /// Returns the index of the flow's slot.
     pub fn slot(key: &FlowKey) -> u32 {
         let [first, .., last] = key.flow.destination;
-        let hash = (scope(key) ^ u64::from(first ^ last) << 8).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        u32::try_from(hash >> (u64::BITS - SLOTS.ilog2())).unwrap_or(0)
+        slot_index(scope(key) ^ u64::from(first ^ last) << 8, SLOTS)
     }
 
     /// Stores the flow's destination, unless the slot is in use. `now` is in jiffies.

@@ -130,6 +130,9 @@ pub struct Settings {
     /// The time after which no packet is sampled, in nanoseconds of the monotonic clock. overlayd keeps
     /// extending it while it monitors the host, so the fast path turns itself off if overlayd stops or hangs.
     pub learning_deadline: u64,
+    /// The time until which overlayd is expected to respond to notifications, on the same clock. It is later
+    /// than `learning_deadline` only on an idle host, where the next packet has to wake overlayd.
+    pub monitoring_deadline: u64,
     /// A generation number. Changing it invalidates all flow entries.
     pub epoch: u32,
     /// How long the result of a sample is valid.

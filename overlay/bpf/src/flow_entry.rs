@@ -89,6 +89,8 @@ pub struct FlowEntry {
     pub is_new_connection: bool,
     /// Whether the sender has sent a FIN.
     has_closed: bool,
+    /// The port to which the connection's SYN went, in network byte order, or 0 if it is unknown.
+    pub server_port: u16,
     /// The [digest](crate::packet::Flow::digest) of the flow that this entry describes. See [`Self::claim`].
     owner: u32,
     /// The length of the largest packet that the fast path may encapsulate itself, or 0 for none. If `device`
@@ -133,6 +135,7 @@ impl Default for FlowEntry {
             egress: Egress::SlowPath,
             is_new_connection: true,
             has_closed: false,
+            server_port: 0,
             owner: 0,
             max_encap_len: 0,
             uplink: 0,
@@ -147,8 +150,11 @@ impl FlowEntry {
     /// Decides which path a packet of this flow takes, and updates the entry's connection state. `now` is in
     /// jiffies.
     pub fn decide(&mut self, packet: &Packet, settings: &Settings, now: u64) -> Action {
-        if matches!(packet.tcp_event, TcpEvent::Syn | TcpEvent::SynAck) {
+        if packet.tcp_event.is_handshake() {
             self.invalidate();
+            let ports = u32::from_le_bytes(packet.flow.ports);
+            let port = if packet.tcp_event == TcpEvent::Syn { ports >> 16 } else { ports };
+            self.server_port = u16::from_le_bytes(read_at(&port.to_le_bytes(), 0));
         }
         compiler_barrier(self);
         let is_valid = self.validity.is_valid(settings, now);
@@ -221,6 +227,37 @@ impl FlowEntry {
         }
         self.counted_until = now + period;
         true
+    }
+
+    /// Keeps the entry from being [counted](Self::count_use) while it takes no space in the flow cache.
+    pub fn skip_count_until(&mut self, time: u64) {
+        self.counted_until = time;
+    }
+
+    /// Ends the validity period, so that the next packet is a sample. A suspension continues.
+    pub fn expire(&mut self, now: u64) {
+        if self.egress != Egress::SlowPath {
+            self.validity.expires_at = self.validity.expires_at.min(now);
+        }
+    }
+
+    /// Returns whether this is a new connection whose entry lacks only the [limit of its path](crate::path_mtu)
+    /// for this packet. A packet that is too large for the outer headers stays a sample, which raises the limit of
+    /// the peer entry.
+    pub fn needs_path_mtu(&self, packet: &Packet) -> bool {
+        packet.max_len > self.validity.max_len
+            && self.is_new_connection
+            && self.server_port != 0
+            && (self.uplink == 0 || packet.max_len <= self.max_encap_len)
+    }
+
+    /// Raises the size limit to that of the packet, if it fits the `path`. The entry then expires no later than
+    /// the sample that has validated this size.
+    pub fn adopt_path_mtu(&mut self, packet: &Packet, path: &Validity) {
+        if packet.max_len <= path.max_len {
+            self.validity.expires_at = self.validity.expires_at.min(path.expires_at);
+            self.validity.max_len = packet.max_len;
+        }
     }
 
     /// Returns the time at which the result of a sample expires, if that is normally `expires_at`.

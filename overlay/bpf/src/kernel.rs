@@ -330,6 +330,22 @@ impl<K, V> Map<K, V> {
     }
 }
 
+/// A ring buffer through which the programs wake overlayd. Its records have no meaning.
+#[derive(Debug)]
+#[repr(C)]
+pub struct Notifier(u8);
+
+impl Notifier {
+    /// Wakes overlayd, unless a notification is pending (`bpf_ringbuf_query` and `bpf_ringbuf_output`). The
+    /// `record` should be in a map, because a write to the stack is slow.
+    pub fn notify(&self, record: &u32) {
+        const BPF_RB_AVAIL_DATA: u64 = 0;
+        if helper!(134, fn(self => *const Self, BPF_RB_AVAIL_DATA => u64) -> u64) == 0 {
+            helper!(130, fn(self => *const Self, record => *const u32, size_of::<u32>() => usize, 0 => u64) -> i64);
+        }
+    }
+}
+
 /// `struct sk_reuseport_md`: a datagram for a port that several sockets share.
 #[derive(Debug)]
 #[repr(C)]

@@ -15,6 +15,8 @@
 //! | [`vxlan`] | reads and writes the outer headers |
 //! | [`sample`] | describes sampled packets, and decides which results can be cached |
 //! | [`flow_entry`] | defines the entries of the flow cache, and decides which path a packet takes |
+//! | [`young`] | holds the entries of TCP connections in their first second |
+//! | [`path_mtu`] | lets new connections share the packet sizes that samples have validated |
 //! | [`endpoint`] | identifies the container behind a bridge port |
 //! | [`external`] | remembers the external destinations, whose flows need no entry |
 //! | [`fast_path`] | defines the fast path's settings, counters and map sizes |
@@ -35,6 +37,7 @@ pub mod flow_entry;
 #[cfg(any(target_arch = "bpf", clippy))]
 pub mod kernel;
 pub mod packet;
+pub mod path_mtu;
 #[cfg(any(target_arch = "bpf", clippy))]
 pub mod programs;
 pub mod rewrite;
@@ -42,6 +45,7 @@ pub mod sample;
 pub mod socket;
 pub mod tunnel;
 pub mod vxlan;
+pub mod young;
 
 /// The compiled programs: an ELF object with one section per program.
 #[cfg(not(target_arch = "bpf"))]
@@ -72,7 +76,7 @@ mod plain {
         u64: 8,
         packet::Flow: 40,
         endpoint::Endpoint: 28,
-        fast_path::Settings: 392,
+        fast_path::Settings: 400,
         fast_path::Activity: 16,
         fast_path::RawCpuState: 840,
         tunnel::PeerKey: 8,
@@ -124,6 +128,12 @@ fn read_at<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
 /// bounds check.
 fn write_at<const N: usize>(bytes: &mut [u8], offset: usize, part: [u8; N]) {
     bytes[offset..offset + N].copy_from_slice(&part);
+}
+
+/// Maps a number to one of `slots` slots, which must be a power of two, by Fibonacci hashing.
+fn slot_index(number: u64, slots: u32) -> u32 {
+    let hash = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    u32::try_from(hash >> (u64::BITS - slots.ilog2())).unwrap_or(0)
 }
 
 /// Folds a sum of words into the 16-bit one's complement sum of the internet checksum (RFC 1071). This works

@@ -62,10 +62,17 @@ impl Flow {
 
     /// Returns a cheap digest of the addresses and ports.
     pub fn digest(&self) -> u32 {
-        // The rotations keep the two directions of a connection apart.
-        let source = (self.source[0] ^ self.source[3]).rotate_left(8);
-        let destination = self.destination[0] ^ self.destination[3];
-        source ^ destination ^ u32::from_ne_bytes(self.ports).rotate_left(3)
+        Self::address_digest(&self.source, &self.destination) ^ u32::from_ne_bytes(self.ports).rotate_left(3)
+    }
+
+    /// Returns the digest of the flow in the reply direction.
+    pub fn reply_digest(&self) -> u32 {
+        Self::address_digest(&self.destination, &self.source) ^ u32::from_ne_bytes(self.ports).rotate_left(19)
+    }
+
+    pub(crate) fn address_digest(source: &Address, destination: &Address) -> u32 {
+        // The rotation keeps the two directions of a connection apart.
+        (source[0] ^ source[3]).rotate_left(8) ^ destination[0] ^ destination[3]
     }
 }
 
@@ -131,6 +138,11 @@ pub enum TcpEvent {
 }
 
 impl TcpEvent {
+    /// Returns whether the packet begins its direction of a connection.
+    pub fn is_handshake(self) -> bool {
+        matches!(self, Self::Syn | Self::SynAck)
+    }
+
     fn from_header(tcp: &[u8]) -> Self {
         const FIN: u8 = 0x01;
         const SYN: u8 = 0x02;

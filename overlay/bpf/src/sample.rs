@@ -9,7 +9,7 @@ use crate::fast_path::Settings;
 use crate::packet::{Fingerprint, Flow, Packet};
 
 /// Packets up to this length fit the MTU of every path, so any sample validates at least this length.
-const MIN_PATH_MTU: u32 = 512;
+pub const MIN_PATH_MTU: u32 = 512;
 
 /// The index of a [`Sample`] in its map. The sampled packet carries it in `tc_index`.
 pub type SampleId = u16;

@@ -1,7 +1,7 @@
 //! The faults under which the tests of conntrack run: a flow cache that is always full, and an overlayd that
 //! is paused or killed at random.
 
-use std::net::UdpSocket;
+use std::net::{TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, sleep};
 use std::time::Duration;
@@ -62,15 +62,22 @@ pub(super) fn while_repeating<T>(
     })
 }
 
-/// Runs `work` while thousands of new UDP flows per second keep both hosts' flow caches full.
+/// Runs `work` while thousands of new UDP flows per second keep both hosts' flow caches full. Refused
+/// TCP connections take slots of the array of young connections, so that others collide or are displaced.
 pub(super) fn during_churn<T>(testbed: &Testbed<'_>, work: impl FnOnce() -> Result<T>) -> Result<T> {
     let path = testbed.path(A, B);
     let socket = path.from.enter(|| UdpSocket::bind("0.0.0.0:0"))??;
     let mut ports = (30_000..40_000).cycle();
+    let mut closed_ports = (20_000..30_000_u16).cycle();
     let churn = || {
         for port in ports.by_ref().take(20) {
             socket.send_to(&[0], (path.address, port))?;
         }
+        path.from.enter(|| {
+            for port in closed_ports.by_ref().take(10) {
+                let _ = TcpStream::connect_timeout(&(path.address, port).into(), Duration::from_millis(10));
+            }
+        })?;
         sleep(Duration::from_millis(10));
         Ok(())
     };

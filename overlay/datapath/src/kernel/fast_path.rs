@@ -16,10 +16,13 @@ use overlay_bpf::fast_path::{
 };
 use overlay_bpf::flow_entry::FlowEntry;
 use overlay_bpf::packet::{Address, Flow, address};
+use overlay_bpf::path_mtu::{self, PathMtu};
 use overlay_bpf::sample::{FlowKey, Sample};
+use overlay_bpf::young::{self, YoungFlow};
 
 use super::programs;
 use super::sys::bpf::{self, Map, MapKind, MapSpec, PerCpu, ProgramType};
+pub use super::sys::notifier::Notifier;
 use super::tunnel::PeerMap;
 use crate::status::PathCounts;
 
@@ -61,6 +64,10 @@ pub struct Programs {
     resets: Map<Flow, u64>,
     reported_resets: Map<u32, u64>,
     activity: Map<u32, Activity>,
+    /// Reports a packet that the programs may not sample, because the settings say that the host is idle.
+    pub traffic_notifier: Notifier,
+    /// Reports a new TCP reset for [`Self::drain_resets`].
+    pub reset_notifier: Notifier,
     /// The settings that depend on the kernel alone.
     pub base_settings: Settings,
 }
@@ -81,12 +88,16 @@ impl Programs {
             name: "flows",
             entries: max_flows,
         })?;
+        let young_flows = Map::<u32, YoungFlow>::create(array("young", young::SLOTS))?;
+        let path_mtus = Map::<u32, PathMtu>::create(array("path_mtus", path_mtu::SLOTS))?;
         let endpoints =
             Map::create(MapSpec { kind: MapKind::LRU_HASH, name: "endpoints", entries: MAX_ENDPOINTS })?;
         let resets = Map::create(MapSpec { kind: MapKind::HASH, name: "resets", entries: MAX_RESETS })?;
         let reported_resets = Map::create(array("reported", 1))?;
         let activity = Map::create(array("activity", 1))?;
         let external = Map::<u32, ExternalDestination>::create(array("external", external::SLOTS))?;
+        let traffic_notifier = Notifier::create("on_traffic")?;
+        let reset_notifier = Notifier::create("on_reset")?;
         let settings = programs::create_settings_map(Settings::default())?;
         let peers = peers.map_or_else(PeerMap::create, Ok)?.0;
         let maps = [
@@ -94,18 +105,33 @@ impl Programs {
             ("CPU_STATES", cpu_states.as_fd()),
             ("SAMPLES", samples.as_fd()),
             ("FLOWS", flows.as_fd()),
+            ("YOUNG_FLOWS", young_flows.as_fd()),
+            ("PATH_MTUS", path_mtus.as_fd()),
             ("ENDPOINTS", endpoints.as_fd()),
             ("RESETS", resets.as_fd()),
             ("REPORTED_RESETS", reported_resets.as_fd()),
             ("ACTIVITY", activity.as_fd()),
             ("EXTERNAL", external.as_fd()),
+            ("TRAFFIC_NOTIFIER", traffic_notifier.as_fd()),
+            ("RESET_NOTIFIER", reset_notifier.as_fd()),
             ("PEERS", peers.as_fd()),
         ];
         let load = |name| programs::load(ProgramType::SCHED_CLS, name, &maps);
         let base_settings = probe_kernel(&settings, load("probe_flags")?.as_fd())?;
         let loaded = NAMES.into_iter().map(|(program, name)| Ok((program, load(name)?)));
         let loaded = loaded.collect::<io::Result<_>>()?;
-        Ok(Self { loaded, settings, cpu_states, endpoints, resets, reported_resets, activity, base_settings })
+        Ok(Self {
+            loaded,
+            settings,
+            cpu_states,
+            endpoints,
+            resets,
+            reported_resets,
+            activity,
+            traffic_notifier,
+            reset_notifier,
+            base_settings,
+        })
     }
 
     pub fn fd(&self, program: Program) -> BorrowedFd<'_> {

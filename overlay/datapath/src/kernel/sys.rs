@@ -9,6 +9,7 @@
 //! * descriptors from another process: `nix` returns them as raw, unowned numbers.
 //! * [`bpf`]: loads and attaches programs, and fills their maps. ADR 10 (`docs/adr`) explains why no library
 //!   is used.
+//! * [`notifier`]: the shared memory of a BPF ring buffer.
 //!
 //! Everything else (`read`, `writev`, `ppoll`, eventfd, affinity, the other socket options) comes from the
 //! standard library, `nix` and `socket2`.
@@ -16,6 +17,7 @@
 #![allow(unsafe_code, reason = "the only module with unsafe code; each block says why it is sound")]
 
 pub(super) mod bpf;
+pub(super) mod notifier;
 
 use std::fmt;
 use std::io::{self, IoSlice, IoSliceMut};

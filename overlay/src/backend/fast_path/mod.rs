@@ -11,6 +11,7 @@
 //! | `permission` | decides from those rules which traffic may use the fast path |
 //! | `plan` | decides at which devices the programs belong |
 //! | `reconciler` | attaches and detaches the programs as containers come and go |
+//! | `idle` | lets the reconciler sleep while no packet flows |
 //! | `unattached_ports` | counts the packets at ports without programs |
 //! | `timeouts` | keeps conntrack's entries of live connections, and releases those of dead ones |
 //! | `flow_cache` | measures how full the flow cache is |
@@ -20,6 +21,7 @@ mod captures;
 mod conflicts;
 mod firewall;
 mod flow_cache;
+mod idle;
 mod permission;
 mod plan;
 mod reconciler;
@@ -40,8 +42,10 @@ use overlay_datapath::kernel::fast_path::Programs;
 use overlay_datapath::kernel::tunnel::PeerMap;
 use overlay_datapath::status::Source;
 use overlay_types::{Subnet, Vni};
+use tokio::time::Instant;
 use tracing::info;
 
+use self::idle::Activity;
 use self::permission::Permission;
 use self::plan::AttachPlan;
 use self::reconciler::{PolledState, Reconciler};
@@ -158,6 +162,7 @@ async fn run(host: Host, options: Options, switch: Arc<Switch>) {
         programs: Arc::clone(&programs),
         switch,
         polled: PolledState::default(),
+        activity: Activity::new(Instant::now()),
         plan: AttachPlan::default(),
         attached: BTreeMap::new(),
         last_logged: None,

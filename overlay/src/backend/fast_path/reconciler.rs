@@ -16,13 +16,14 @@ use overlay_datapath::kernel::shared_files::close_later;
 use overlay_datapath::status::{FastPathReport, Source as _};
 use overlay_types::{Family, Subnet};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tracing::info;
 
 use super::FamilyConfig;
 use super::captures::Captures;
 use super::conflicts::ForeignConfig;
 use super::firewall::{self, Traffic};
+use super::idle::{Activity, Pace, notified};
 use super::permission::{Permission, RULES_ARE_CHANGING};
 use super::plan::{AttachMode, AttachPlan, PlanInputs};
 use super::switch::{Findings, Switch};
@@ -36,9 +37,6 @@ use crate::host::kernel::{conntrack, offloads, sysctl};
 use crate::host::system::cpu_time::measure_cpu_time;
 use crate::host::system::tick::until_tick;
 
-/// How often the reconciler polls the state for which the kernel sends no notifications, and sends the
-/// programs a heartbeat.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// The intervals at which all devices are checked even without a notification. The short one applies while a
 /// port waits for its container, or after a failure.
 const RECONCILE_SOON: Duration = Duration::from_secs(1);
@@ -85,6 +83,7 @@ pub(super) struct Reconciler {
     pub(super) is_requested: bool,
     pub(super) permission: Permission,
     pub(super) polled: PolledState,
+    pub(super) activity: Activity,
     pub(super) programs: Arc<Programs>,
     pub(super) switch: Arc<Switch>,
     /// The desired state.
@@ -117,17 +116,41 @@ impl Reconciler {
                 false
             });
             let due = Instant::now() + if is_complete { RECONCILE_LATER } else { RECONCILE_SOON };
+            if !is_complete {
+                self.activity.wake(Instant::now());
+            }
             loop {
-                self.publish();
-                if timeout(until_tick(HEARTBEAT_INTERVAL), changes.next()).await.is_ok() {
-                    sleep(CHANGE_DELAY).await;
-                    break;
+                let pace = self.pace();
+                self.publish(pace);
+                // The programs may learn flows again only after the poll below, or after that of `reconcile`.
+                tokio::select! {
+                    () = changes.next() => {
+                        self.activity.wake(Instant::now());
+                        sleep(CHANGE_DELAY).await;
+                        break;
+                    }
+                    () = notified(&self.programs.traffic_notifier), if pace == Pace::Idle => {
+                        self.activity.wake(Instant::now());
+                    }
+                    () = self.switch.report_requested.notified(), if pace == Pace::Idle => {}
+                    () = sleep(until_tick(pace.interval())) => {}
                 }
                 if due <= Instant::now() || self.poll().await.unwrap_or(true) {
                     break;
                 }
             }
         }
+    }
+
+    fn pace(&mut self) -> Pace {
+        // Any notification so far is older than the counters, or from a flow whose next packet repeats it.
+        self.programs.traffic_notifier.clear();
+        // No flow is eligible while the rules are unknown, so no packet would end the sleep.
+        if !self.polled.are_rules_current {
+            self.activity.wake(Instant::now());
+        }
+        let packets = self.programs.counters().iter().map(|counts| counts.fast_path + counts.slow_path).sum();
+        self.activity.pace(packets, Instant::now())
     }
 
     /// Polls for other programs' TCX links, captures and firewall rules. Returns whether any has changed.
@@ -237,7 +260,7 @@ impl Reconciler {
                 }
             }
             // With many ports this loop takes seconds, so keep up the heartbeat.
-            self.publish();
+            self.publish(Pace::Active);
         }
         if self.attached.len() > before {
             // Tell the programs which containers are behind the ports. A container that only receives would
@@ -366,7 +389,7 @@ impl Reconciler {
     }
 
     /// Publishes the current settings to the programs and to the status report. This is also the heartbeat.
-    fn publish(&mut self) {
+    fn publish(&mut self, pace: Pace) {
         let mut limitations: Vec<String> = self.plan.limitations.iter().cloned().collect();
         limitations.extend(self.polled.captures.failure.clone());
         let mut protocols = self.enable_protocols(&mut limitations);
@@ -416,7 +439,7 @@ impl Reconciler {
             needs_route: self.plan.needs_route.into(),
             ..self.programs.base_settings
         };
-        self.switch.publish(&self.programs, Findings { settings, report, unattached_ports });
+        self.switch.publish(&self.programs, Findings { settings, report, unattached_ports, pace });
     }
 
     fn prefixes(&self, family: Family) -> Prefixes {

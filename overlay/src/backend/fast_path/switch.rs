@@ -14,26 +14,25 @@ use overlay_bpf::fast_path::Settings;
 use overlay_datapath::capture::Capture;
 use overlay_datapath::kernel::fast_path::Programs;
 use overlay_datapath::status::{FastPathReport, Kind, Report, Source, TOO_BUSY};
+use tokio::sync::Notify;
 
 use super::flow_cache::FlowCacheMeter;
+use super::idle::Pace;
 use super::unattached_ports::UnattachedPorts;
 use crate::host::kernel::device_counts;
 use crate::host::system::mutex::lock;
 use crate::problem::log_warn;
 
-/// How long the programs keep learning flows after the reconciler's last heartbeat. They must then stop,
-/// because overlayd would no longer notice changes such as traffic shaping at a port.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// The result of the reconciler's latest check of the host.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Findings {
-    /// The settings, except for `learning_deadline` and `epoch`, which the switch fills in.
+    /// The settings, except for the deadlines and `epoch`, which the switch fills in.
     pub(super) settings: Settings,
     /// The status without packet counts. `on` says whether the host's configuration allows the fast path.
     pub(super) report: FastPathReport,
     /// The containers' ports that have no programs.
     pub(super) unattached_ports: Vec<String>,
+    pub(super) pace: Pace,
 }
 
 #[derive(Default)]
@@ -57,6 +56,8 @@ pub(super) struct Switch {
     /// The containers' MTU.
     mtu: u16,
     state: Mutex<State>,
+    /// Tells the reconciler on an idle host that somebody is reading its findings.
+    pub(super) report_requested: Notify,
 }
 
 /// Returns the time of the monotonic clock, which the programs also read.
@@ -68,7 +69,7 @@ impl Switch {
     /// Creates a switch that is off.
     pub(super) fn new(inner: Arc<dyn Source>, max_flows: u32) -> Self {
         let state = State { flow_cache: FlowCacheMeter::new(max_flows), ..State::default() };
-        Self { mtu: inner.report().mtu, inner, state: Mutex::new(state) }
+        Self { mtu: inner.report().mtu, inner, state: Mutex::new(state), report_requested: Notify::new() }
     }
 
     pub(super) fn turn_off(&self, reason: &str) {
@@ -83,13 +84,13 @@ impl Switch {
         self.turn_off(reason);
     }
 
-    /// Applies the reconciler's latest findings, and extends the learning deadline.
+    /// Applies the reconciler's latest findings, and extends the programs' deadlines.
     pub(super) fn publish(&self, programs: &Arc<Programs>, findings: Findings) {
         let mut state = lock(&self.state);
         state.programs = Some(Arc::clone(programs));
         state.findings = findings;
         state.is_declined = false;
-        state.valid_until = now() + HEARTBEAT_TIMEOUT;
+        state.valid_until = now() + state.findings.pace.heartbeat_timeout();
         state.flow_cache.record(now(), programs.flow_uses());
         self.count_unattached_ports(&mut state);
         self.write_settings(&mut state, false);
@@ -111,15 +112,16 @@ impl Switch {
     }
 
     /// Writes the settings to the programs. A new epoch invalidates all cached flows if `invalidate` is set,
-    /// the fast path is off, or any setting other than the deadline has changed.
+    /// the fast path is off, or any setting other than the deadlines has changed.
     fn write_settings(&self, state: &mut State, invalidate: bool) {
         let Some(programs) = &state.programs else { return };
         let is_on = state.findings.report.on && self.suspension_reason(state).is_none();
-        let learning_deadline =
+        let monitoring_deadline =
             if is_on { u64::try_from(state.valid_until.as_nanos()).unwrap_or(0) } else { 0 };
-        let mut settings =
-            Settings { learning_deadline, epoch: state.written.epoch, ..state.findings.settings };
-        if invalidate || !is_on || (Settings { learning_deadline, ..state.written }) != settings {
+        let learning_deadline = if state.findings.pace == Pace::Active { monitoring_deadline } else { 0 };
+        let renewed = |settings| Settings { learning_deadline, monitoring_deadline, ..settings };
+        let mut settings = Settings { epoch: state.written.epoch, ..renewed(state.findings.settings) };
+        if invalidate || !is_on || renewed(state.written) != settings {
             settings.epoch = settings.epoch.wrapping_add(1);
         }
         match programs.write_settings(settings) {
@@ -135,6 +137,7 @@ impl Switch {
 
 impl Source for Switch {
     fn report(&self) -> Report {
+        self.report_requested.notify_one();
         let mut report = self.inner.report();
         let mut state = lock(&self.state);
         if state.is_declined {

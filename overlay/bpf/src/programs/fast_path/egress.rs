@@ -5,15 +5,17 @@
 //! also maintains the outbound *peer entries*, which cache the outer VXLAN headers for each remote host, and
 //! uses them to encapsulate the packets of new TCP connections.
 
+use super::entries::find_entry;
 use super::{
-    ACTIVITY, CpuState, ENDPOINTS, EXTERNAL, FLOWS, HEADROOM, LinkType, RESETS, SETTINGS, TAG_FAST_PATH,
-    TAG_NEW_CONNECTION, TAG_RESET, inner_bytes,
+    ACTIVITY, CpuState, ENDPOINTS, EXTERNAL, HEADROOM, LinkType, PATH_MTUS, RESET_NOTIFIER, RESETS, SETTINGS,
+    TAG_FAST_PATH, TAG_NEW_CONNECTION, TAG_RESET, inner_bytes,
 };
 use crate::external::ExternalDestination;
 use crate::flow_entry::{Egress, FlowEntry, SampleResult};
 use crate::kernel::{self, Skb, Verdict};
 use crate::packet::{ETHER_IPV4, ETHER_IPV6, TCP, TcpEvent};
-use crate::sample::{Ingress, NO_SAMPLE, Origin};
+use crate::path_mtu::PathMtu;
+use crate::sample::{Ingress, MIN_PATH_MTU, NO_SAMPLE, Origin};
 use crate::{compiler_barrier, vxlan, write_at};
 
 /// Counts a slow-path packet that leaves through a container's bridge port, and learns from it if it is a
@@ -94,6 +96,7 @@ impl CpuState {
         RESETS.set(&self.reset_key, &self.reset_deadline);
         // Count the reset only now, so that overlayd never sees the new count together with an empty set.
         kernel::atomic_add(&mut ACTIVITY.get(&SETTINGS.zero)?.resets, 1);
+        RESET_NOTIFIER.notify(&SETTINGS.zero);
         Some(())
     }
 
@@ -107,12 +110,16 @@ impl CpuState {
         if !was_fragmented && !sample.matches(&self.packet, skb.hash()) {
             return None;
         }
-        let entry = FLOWS.get(&sample.key)?;
+        let entry = find_entry(&sample.key, &mut self.slot)?;
         if skb.has_ipsec() || !sample.is_cacheable(&self.packet, egress.is_port(), &SETTINGS) {
             entry.mark_uncacheable(&SETTINGS, kernel::jiffies());
+            if self.packet.is_fragment {
+                self.slot = PathMtu::slot(&sample.key.flow, entry);
+                PATH_MTUS.get(&self.slot)?.revoke();
+            }
             if !egress.is_port() && sample.has_left_overlay(&self.packet, &SETTINGS) {
-                self.external_slot = ExternalDestination::slot(&sample.key);
-                EXTERNAL.get(&self.external_slot)?.insert(&sample.key, &SETTINGS, kernel::jiffies());
+                self.slot = ExternalDestination::slot(&sample.key);
+                EXTERNAL.get(&self.slot)?.insert(&sample.key, &SETTINGS, kernel::jiffies());
             }
             return None;
         }
@@ -127,6 +134,16 @@ impl CpuState {
         };
         entry.learn(sample, result, &SETTINGS, now);
         entry.release(skb.sample_id());
+        if sample.validity.max_len > MIN_PATH_MTU && entry.server_port != 0 {
+            self.slot = PathMtu::slot(&sample.key.flow, entry);
+            PATH_MTUS.get(&self.slot)?.record(
+                &sample.key.flow,
+                entry,
+                &sample.validity,
+                &SETTINGS,
+                kernel::jiffies(),
+            );
+        }
         Some(entry)
     }
 
@@ -136,7 +153,7 @@ impl CpuState {
         self.parse(skb, LinkType::Vxlan)?;
         let sample = self.sample(skb, LinkType::Vxlan)?;
         sample.matches(&self.packet, skb.hash()).then_some(())?;
-        let entry = FLOWS.get(&sample.key)?;
+        let entry = find_entry(&sample.key, &mut self.slot)?;
         entry.is_new_connection = false;
         if entry.egress != Egress::Ethernet || entry.rewrite.to != self.packet.flow {
             return None;

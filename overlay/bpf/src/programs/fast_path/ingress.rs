@@ -7,15 +7,17 @@
 //!
 //! The functions that return `Option<Verdict>` return `None` to leave the packet on the slow path.
 
+use super::entries::find_entry;
 use super::{
-    ACTIVITY, CpuState, ENDPOINTS, EXTERNAL, FLOWS, HEADROOM, LinkType, REPORTED_RESETS, RESETS, SAMPLES,
-    SETTINGS, TAG_FAST_PATH, TAG_NEW_CONNECTION, TAG_RESET, inner_bytes,
+    ACTIVITY, CpuState, ENDPOINTS, EXTERNAL, HEADROOM, LinkType, PATH_MTUS, REPORTED_RESETS, RESETS, SAMPLES,
+    SETTINGS, TAG_FAST_PATH, TAG_NEW_CONNECTION, TAG_RESET, TRAFFIC_NOTIFIER, inner_bytes, is_monitored,
 };
 use crate::external::ExternalDestination;
 use crate::fast_path::SAMPLES_PER_CPU;
 use crate::flow_entry::{Action, FlowEntry};
 use crate::kernel::{self, Skb, Verdict};
 use crate::packet::{TCP, TcpEvent};
+use crate::path_mtu::PathMtu;
 use crate::sample::{Ingress, NO_SAMPLE, Origin, SampleId, Validity};
 use crate::{compiler_barrier, read_at, vxlan};
 
@@ -82,9 +84,9 @@ pub(super) fn from_network(skb: &mut Skb, link: LinkType) -> Option<Verdict> {
     if link == LinkType::Ethernet && cpu.observe_decapsulated(skb).is_some() {
         // The program at the uplink already tracks this flow. But an earlier connection with the same
         // addresses and ports may have left an entry for this device.
-        if matches!(cpu.packet.tcp_event, TcpEvent::Syn | TcpEvent::SynAck) && has_network_entries() {
+        if cpu.packet.tcp_event.is_handshake() && has_network_entries() {
             cpu.set_key(skb, link, Ingress::Network);
-            FLOWS.get(&cpu.key)?.invalidate();
+            find_entry(&cpu.key, &mut cpu.slot)?.invalidate();
         }
         return None;
     }
@@ -158,10 +160,7 @@ impl CpuState {
         if ingress == Ingress::Port && self.is_known_external() {
             return None;
         }
-        let entry = match FLOWS.get(&self.key) {
-            Some(entry) => entry,
-            None => self.insert_entry(skb)?,
-        };
+        let entry = self.find_or_create_entry(skb)?;
         compiler_barrier(self);
         entry.claim(self.key.flow.digest());
         let tcp_event = self.packet.tcp_event;
@@ -169,11 +168,7 @@ impl CpuState {
             // This SYN reuses the ports of a connection whose reset overlayd has not reported yet. Conntrack
             // would treat it as part of the old connection, and skip the firewall rules. Drop it, and the
             // client retransmits it. That retransmission passes even if overlayd is late.
-            TcpEvent::Syn
-                if self.follows_reset(entry) && kernel::monotonic_ns() < SETTINGS.learning_deadline =>
-            {
-                return Some(Verdict::DROP);
-            }
+            TcpEvent::Syn if self.follows_reset(entry) && is_monitored() => return Some(Verdict::DROP),
             // It is too late to report the old reset: overlayd would close the conntrack entry of the new
             // connection.
             TcpEvent::Syn | TcpEvent::SynAck if self.has_pending_reset() => RESETS.remove(&self.reset_key),
@@ -192,6 +187,10 @@ impl CpuState {
         if ingress == Ingress::Port && skb.hash() == 0 && entry.hash != 0 {
             skb.set_hash(entry.hash);
         }
+        if entry.needs_path_mtu(&self.packet) {
+            self.use_path_mtu(entry);
+        }
+        compiler_barrier(self);
         let now = kernel::jiffies();
         let action = entry.decide(&self.packet, &SETTINGS, now);
         if action != Action::FastPath && entry.count_use(&SETTINGS, now) {
@@ -200,7 +199,12 @@ impl CpuState {
         match action {
             Action::FastPath => return self.redirect(skb, link, entry),
             Action::Sample if may_learn(skb) => self.start_sample(skb, link, entry),
-            Action::Sample => entry.hold(NO_SAMPLE),
+            Action::Sample => {
+                entry.hold(NO_SAMPLE);
+                if SETTINGS.learning_deadline == 0 && is_monitored() {
+                    TRAFFIC_NOTIFIER.notify(&SETTINGS.zero);
+                }
+            }
             Action::SlowPath if entry.is_new_connection && skb.sample_id() == NO_SAMPLE => {
                 skb.set_sample_id(TAG_NEW_CONNECTION);
             }
@@ -238,10 +242,8 @@ impl CpuState {
             TcpEvent::Syn | TcpEvent::SynAck if has_resets() => return false,
             _ => {}
         }
-        self.external_slot = ExternalDestination::slot(&self.key);
-        EXTERNAL
-            .get(&self.external_slot)
-            .is_some_and(|slot| slot.covers(&self.key, &SETTINGS, kernel::jiffies()))
+        self.slot = ExternalDestination::slot(&self.key);
+        EXTERNAL.get(&self.slot).is_some_and(|slot| slot.covers(&self.key, &SETTINGS, kernel::jiffies()))
     }
 
     /// Returns whether the packet's receiver has sent a RST that overlayd has yet to report to conntrack.
@@ -282,16 +284,14 @@ impl CpuState {
         self.is_reset_recent()
     }
 
-    /// Inserts a blank entry for a new flow, unless the packet cannot be sampled.
-    fn insert_entry(&mut self, skb: &Skb) -> Option<&'static mut FlowEntry> {
-        if !SETTINGS.allows_packet(&self.packet) || !may_learn(skb) {
-            return None;
+    /// Raises the size limit of a new connection, if another one has just validated this size on the same path.
+    fn use_path_mtu(&mut self, entry: &mut FlowEntry) -> Option<()> {
+        self.slot = PathMtu::slot(&self.key.flow, entry);
+        let path = PATH_MTUS.get(&self.slot)?;
+        if path.covers(&self.key.flow, entry, &SETTINGS, kernel::jiffies()) {
+            entry.adopt_path_mtu(&self.packet, &path.validity);
         }
-        self.blank_entry.is_new_connection = true;
-        // Start at a random IP ID, to avoid the IDs of the kernel's own packets and of other flows.
-        self.blank_entry.outer_ip_id = kernel::random();
-        FLOWS.set(&self.key, &self.blank_entry);
-        FLOWS.get(&self.key)
+        Some(())
     }
 
     /// Records the packet in the next slot of this CPU's ring of samples, and tags it with the slot's ID. The

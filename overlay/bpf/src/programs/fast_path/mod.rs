@@ -14,10 +14,12 @@
 //! | file | purpose |
 //! |---|---|
 //! | `ingress` | looks up a packet's flow entry, or samples the packet |
+//! | `entries` | finds and creates flow entries |
 //! | `egress` | updates flow entries from sampled packets |
 //! | `redirect` | rewrites, encapsulates or decapsulates a packet, and redirects it |
 
 mod egress;
+mod entries;
 mod ingress;
 mod redirect;
 
@@ -25,17 +27,23 @@ use crate::endpoint::Endpoint;
 use crate::external::ExternalDestination;
 use crate::fast_path::{Activity, CpuCounters, RawCpuState, Settings};
 use crate::flow_entry::{Egress, FlowEntry};
-use crate::kernel::{self, Map, Skb, Verdict, extern_maps, programs};
+use crate::kernel::{self, Map, Notifier, Skb, Verdict, extern_maps, programs};
 use crate::packet::{ETHER_IPV4, ETHERNET_BYTES, Flow, HEAD_BYTES, IPV4_BYTES, Packet, Size};
+use crate::path_mtu::PathMtu;
 use crate::sample::{FlowKey, NO_SAMPLE, Sample, SampleId};
 use crate::tunnel::PeerKey;
 use crate::vxlan::{OUTER_HEADER_BYTES, OVERHEAD_BYTES, OuterHeaders};
+use crate::young::YoungFlow;
 
 extern_maps! {
     SETTINGS: Settings;
     /// The flow cache. It also holds the peer entries, which cache the VXLAN path to and from each remote
     /// host.
     FLOWS: Map<FlowKey, FlowEntry>;
+    /// The entries of TCP connections in their first validity period, indexed by slot.
+    YOUNG_FLOWS: Map<u32, YoungFlow>;
+    /// The packet sizes that new connections may use without a sample, indexed by slot.
+    PATH_MTUS: Map<u32, PathMtu>;
     /// The samples, indexed by sample ID. Each CPU uses its own range as a ring, so no other CPU can
     /// overwrite the sample of a packet that is passing through the stack.
     SAMPLES: Map<u32, Sample>;
@@ -52,6 +60,10 @@ extern_maps! {
     ACTIVITY: Map<u32, Activity>;
     /// The negative cache of external destinations, indexed by slot.
     EXTERNAL: Map<u32, ExternalDestination>;
+    /// Tells overlayd on an idle host that a flow is waiting for the fast path.
+    TRAFFIC_NOTIFIER: Notifier;
+    /// Tells overlayd that `RESETS` has a new entry.
+    RESET_NOTIFIER: Notifier;
 }
 
 /// A reserved sample ID that tags a packet on the fast path, so that the egress programs ignore it.
@@ -89,8 +101,8 @@ struct CpuState {
     sample_count: u32,
     /// The key for lookups in the map of samples. It also serves as the dummy value for `ENDPOINTS`.
     sample_id: u32,
-    /// The key for lookups in `EXTERNAL`.
-    external_slot: u32,
+    /// The key for lookups in `YOUNG_FLOWS`, `PATH_MTUS` and `EXTERNAL`.
+    slot: u32,
     frame: FrameBuffer,
 }
 
@@ -192,6 +204,11 @@ programs! {
         let can_encap = skb.adjust_room(OVERHEAD_BYTES.into(), SETTINGS.encap_flags).is_ok();
         Verdict(i64::from(can_encap) + 2 * i64::from(can_decap))
     }
+}
+
+/// Returns whether overlayd is running and wants the fast path, even if it is idle.
+fn is_monitored() -> bool {
+    kernel::monotonic_ns() < SETTINGS.monitoring_deadline
 }
 
 /// Returns the length of the inner IP packet, assuming that the frame is VXLAN.

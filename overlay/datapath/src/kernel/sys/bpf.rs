@@ -59,6 +59,8 @@ impl MapKind {
     pub(in crate::kernel) const ARRAY: Self = Self(2, 0);
     /// An array of sockets that share a UDP port. The kernel removes a socket when it is closed.
     pub(in crate::kernel) const REUSEPORT_SOCKARRAY: Self = Self(20, 0);
+    /// A ring buffer, whose size is its number of entries. It has neither keys nor values.
+    pub(in crate::kernel) const RINGBUF: Self = Self(27, 0);
 }
 
 /// The parameters for creating a map.

@@ -12,25 +12,23 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use overlay_datapath::kernel::fast_path::Programs;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::is_in_overlay;
 use crate::backend::fast_path::FamilyConfig;
+use crate::backend::fast_path::idle::notified;
 use crate::host::kernel::conntrack;
 use crate::host::kernel::conntrack::tcp::{self, Key, Lookup, Stage};
 use crate::host::kernel::sysctl::Timeout;
 use crate::host::kernel::tcp_sockets::HostSockets;
-use crate::host::system::tick::until_tick;
 use crate::problem::log_warn;
 
-/// The polling interval after resets were found. It is short, because a client that resets all of its
-/// connections soon reuses their ports.
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The polling interval when idle. The programs drop a SYN that reuses the ports of a pending reset, and the
-/// client retransmits it after a second.
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The time between two rounds while there are resets. It is short, because a client that resets all of its
+/// connections soon reuses their ports, and the programs drop such a SYN until the reset is handled.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How often the containers' addresses are listed at most.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The time after which a RST has certainly left all queues, even on a busy host.
@@ -64,17 +62,18 @@ impl ResetHandler {
     }
 
     pub(in crate::backend::fast_path) async fn run(mut self, programs: Arc<Programs>) {
-        let mut interval = MAX_POLL_INTERVAL;
         loop {
-            sleep(if interval == MAX_POLL_INTERVAL { until_tick(interval) } else { interval }).await;
-            let now = Instant::now();
-            let is_check_due = self.last_checks.values().any(|due| *due <= now);
-            if !programs.has_resets() && self.survivors.is_empty() && !is_check_due {
-                interval = MAX_POLL_INTERVAL.min(interval * 2);
-                continue;
+            programs.reset_notifier.clear();
+            if !programs.has_resets() && self.survivors.is_empty() {
+                let next_check = self.last_checks.values().min().copied();
+                tokio::select! {
+                    () = notified(&programs.reset_notifier) => {}
+                    Some(()) = OptionFuture::from(next_check.map(sleep_until)) => {}
+                }
             }
-            interval = MIN_POLL_INTERVAL;
+            sleep(POLL_INTERVAL).await;
 
+            let now = Instant::now();
             let programs = Arc::clone(&programs);
             let work = spawn_blocking(move || (self.handle_resets(&programs, now), self));
             let Ok((outcome, returned)) = work.await else { return };
