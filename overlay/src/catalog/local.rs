@@ -30,7 +30,8 @@ use crate::problem::Problems;
 
 /// How often the files are checked, with one system call each.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// That interval while there is a list, and nothing has changed for [`SETTLING_TIME`].
+/// That interval while the list is present or known to be missing, and nothing has changed for
+/// [`SETTLING_TIME`].
 const SETTLED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// One poll after a change is not enough: the kernel reports that the list's writer has closed it before it
 /// releases the lock, and a reused address must return as soon as it has cooled down.
@@ -155,8 +156,9 @@ impl HostFiles {
             self.poll();
             progress.advance();
 
-            let is_settled =
-                changed_at.elapsed() > SETTLING_TIME && self.list_seen_at.elapsed() < POLL_INTERVAL;
+            let is_list_known =
+                self.list_seen_at.elapsed() < POLL_INTERVAL || self.raw_list == LocalList::Missing;
+            let is_settled = changed_at.elapsed() > SETTLING_TIME && is_list_known;
             if let Some(events) = watching.filter(|_| is_settled) {
                 tokio::select! {
                     () = sleep(until_tick(SETTLED_POLL_INTERVAL)) => continue,

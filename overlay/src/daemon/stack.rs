@@ -16,6 +16,7 @@ use weft_common::watchdog::Progress;
 
 use super::DaemonError;
 use crate::backend::DataPath;
+use crate::host::system::tick::until_tick;
 use crate::host::watch::HostWatch;
 use crate::leases::peer_log;
 use crate::leases::source::LeaseMaintainer;
@@ -301,7 +302,7 @@ impl Stack {
         let is_ready = outcome.is_ok() && is_reachable;
         self.is_ready = is_ready;
         tokio::time::Instant::now()
-            + if is_ready && new.is_none() { RECONCILE_INTERVAL } else { RECONCILE_RETRY }
+            + if is_ready && new.is_none() { until_tick(RECONCILE_INTERVAL) } else { RECONCILE_RETRY }
     }
 }
 

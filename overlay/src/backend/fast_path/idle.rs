@@ -34,8 +34,8 @@ impl Pace {
         }
     }
 
-    /// Returns how long the programs rely on a heartbeat. They must then stop, because overlayd would no longer
-    /// notice changes such as traffic shaping at a port.
+    /// Returns how long the programs rely on a heartbeat. They must then stop, because overlayd would no
+    /// longer notice changes such as traffic shaping at a port.
     pub(super) fn heartbeat_timeout(self) -> Duration {
         self.interval() + Duration::from_millis(1500)
     }
@@ -69,7 +69,7 @@ impl Activity {
 /// Waits until a notification is pending. If the runtime cannot watch the notifier, it returns after a short
 /// time, so that the caller polls. This function is cancel safe.
 pub(super) async fn notified(notifier: &Notifier) {
-    // The kernel signals only the first pending notification, and a new registration finds even an earlier one.
+    // The kernel signals only the first pending notification, but a new registration finds an old one too.
     if let Ok(file) = async_fd::register(notifier.as_fd(), Interest::READABLE)
         && file.readable().await.is_ok()
     {

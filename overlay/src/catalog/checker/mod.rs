@@ -122,19 +122,17 @@ impl LivenessChecker {
                         );
                     }
                     Some(()) = loops.next() => {}
+                    () = sleep(until_tick(CHECK_INTERVAL)), if !loops.is_empty() => self.update_activity(),
                 }
             }
         };
-        tokio::join!(follow_table, check, self.follow_activity());
+        tokio::join!(follow_table, check);
     }
 
-    async fn follow_activity(&self) {
-        loop {
-            let is_idle = activity::is_idle();
-            if is_idle != *self.is_idle.borrow() {
-                self.is_idle.send_replace(is_idle);
-            }
-            sleep(until_tick(CHECK_INTERVAL)).await;
+    fn update_activity(&self) {
+        let is_idle = activity::is_idle();
+        if is_idle != *self.is_idle.borrow() {
+            self.is_idle.send_replace(is_idle);
         }
     }
 

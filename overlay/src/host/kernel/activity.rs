@@ -8,9 +8,11 @@
 
 #![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
 use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, Instant};
-use std::{fs, io};
 
 use netlink_sys::Socket;
 
@@ -31,18 +33,21 @@ pub(crate) fn is_idle() -> bool {
 struct Activity {
     /// The socket is kept, because closing it blocks on the kernel's clean-up.
     nftables: Option<Socket>,
+    /// The files `snmp` and `snmp6`. They stay open, so that reading one takes a single system call.
+    statistics: [Option<File>; 2],
     count: Option<u64>,
     changed_at: Instant,
 }
 
 impl Activity {
     fn new() -> Self {
-        Self { nftables: Socket::new(PROTOCOL).ok(), count: None, changed_at: Instant::now() }
+        let statistics =
+            ["snmp", "snmp6"].map(|name| File::open(format!("/proc/thread-self/net/{name}")).ok());
+        Self { nftables: Socket::new(PROTOCOL).ok(), statistics, count: None, changed_at: Instant::now() }
     }
 
     fn is_idle(&mut self) -> bool {
-        let [ipv4, ipv6] = ["snmp", "snmp6"]
-            .map(|name| fs::read_to_string(format!("/proc/thread-self/net/{name}")).unwrap_or_default());
+        let [ipv4, ipv6] = self.statistics.each_ref().map(|file| file.as_ref().map_or_default(read_start));
         let connections = match self.nftables.as_ref().map(own_service_connections) {
             Some(Ok(connections)) => Some(connections),
             Some(Err(error)) if !means_no_nftables(&error) => None,
@@ -61,6 +66,13 @@ impl Activity {
         }
         now >= self.changed_at + IDLE_AFTER
     }
+}
+
+/// Returns the first lines of a file of statistics, which are those of IP.
+fn read_start(file: &File) -> String {
+    let mut buffer = [0; 2048];
+    let length = file.read_at(&mut buffer, 0).unwrap_or(0);
+    String::from_utf8_lossy(&buffer[..length]).into_owned()
 }
 
 fn forwarded_packets(snmp: &str, snmp6: &str) -> Option<u64> {
