@@ -80,8 +80,8 @@ pub(crate) fn run(args: &PoliciesArgs) -> Result<BenchReport> {
     eprintln!("measuring packets");
     let mut rows = Vec::new();
     let mut costs = Vec::new();
-    for (name, exchange) in
-        [("a round trip of TCP", Exchange::RoundTrip), ("a short connection", Exchange::Connection)]
+    let connection = Exchange::Connection { response_bytes: 64 };
+    for (name, exchange) in [("a round trip of TCP", Exchange::RoundTrip), ("a short connection", connection)]
     {
         let round =
             |_| microseconds(paths, exchange, ClockId::CLOCK_THREAD_CPUTIME_ID, Duration::from_millis(100));

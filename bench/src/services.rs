@@ -56,9 +56,10 @@ pub(crate) fn run(args: &ServicesArgs) -> Result<BenchReport> {
             ("one", install(&testbed, ONE, 1)?),
             ("many", install(&testbed, MANY, args.services)?),
         ];
-        for (name, exchange) in
-            [("round trip", Exchange::RoundTrip), ("new connection", Exchange::Connection)]
-        {
+        for (name, exchange) in [
+            ("round trip", Exchange::RoundTrip),
+            ("new connection", Exchange::Connection { response_bytes: 64 }),
+        ] {
             let round = |_| {
                 microseconds(paths, exchange, ClockId::CLOCK_THREAD_CPUTIME_ID, Duration::from_millis(100))
             };

@@ -38,8 +38,8 @@ pub(crate) enum Exchange {
     Bulk,
     /// A one-way UDP datagram, cycling through `flows` flows.
     Datagram { bytes: usize, flows: usize },
-    /// A short TCP connection: connect, request, response, close.
-    Connection,
+    /// A short TCP connection: connect, a request of 64 bytes, the response, close.
+    Connection { response_bytes: usize },
 }
 
 /// Repeats `exchange` on each path until one of them has used `duration` on `clock`. Returns the microseconds
@@ -94,15 +94,15 @@ fn repeat(path: Path<'_>, exchange: Exchange, timer: Timer) -> Result<f64> {
             timer.repeat(|| client.write_all(&bytes).and_then(|()| server.read_exact(&mut bytes)))
         }
         Exchange::Datagram { bytes, flows } => datagrams(path, bytes, flows, timer),
-        Exchange::Connection => {
+        Exchange::Connection { response_bytes } => {
             let listener = listen(path)?;
             let target = (path.address, listener.local_addr()?.port());
-            let mut bytes = [0; 64];
+            let mut response = vec![0; response_bytes];
             Timer { batch: 20, max_exchanges: MAX_CONNECTIONS, ..timer }.repeat(|| {
                 let client = TcpStream::connect(target)?;
                 client.set_read_timeout(Some(TIMEOUT))?;
                 let mut ends = (client, listener.accept()?.0);
-                round_trip(&mut ends, &mut bytes)?;
+                round_trip(&mut ends, &mut response)?;
                 // The server closes first, so that the client's ports are free again at once.
                 drop(ends.1);
                 Ok(())
@@ -111,11 +111,15 @@ fn repeat(path: Path<'_>, exchange: Exchange, timer: Timer) -> Result<f64> {
     }
 }
 
-pub(crate) fn round_trip((client, server): &mut (TcpStream, TcpStream), bytes: &mut [u8]) -> io::Result<()> {
-    client.write_all(bytes)?;
-    server.read_exact(bytes)?;
-    server.write_all(bytes)?;
-    client.read_exact(bytes)
+pub(crate) fn round_trip(
+    (client, server): &mut (TcpStream, TcpStream),
+    response: &mut [u8],
+) -> io::Result<()> {
+    let mut request = [0; 64];
+    client.write_all(&request)?;
+    server.read_exact(&mut request)?;
+    server.write_all(response)?;
+    client.read_exact(response)
 }
 
 /// Opens a listener at the far end of `path`. Accepted connections inherit its read timeout.

@@ -27,6 +27,8 @@ pub(super) enum Metric {
     Bulk,
     /// CPU time of a short connection.
     Connect,
+    /// CPU time of a short connection with a response of 1,000 bytes.
+    Connect1000,
     /// CPU time of a 64-byte UDP datagram with 1,000 concurrent flows.
     Flows,
     /// Sixteen TCP streams. This metric and the following ones are not measured by default.
@@ -58,6 +60,7 @@ impl Metric {
             Self::Udp64 => ("cost of UDP, 64 bytes", TIME),
             Self::Bulk => ("cost of 60 KiB of TCP", TIME),
             Self::Connect => ("cost of a short connection", TIME),
+            Self::Connect1000 => ("cost of a short connection, 1,000-byte response", TIME),
             Self::Flows => ("cost of UDP, 64 bytes, 1,000 flows", TIME),
             Self::Tcp16 => ("TCP, 16 streams", "Gbit/s"),
             Self::Udp1400 => ("cost of UDP, 1400 bytes", TIME),

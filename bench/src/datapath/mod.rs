@@ -45,7 +45,7 @@ pub(crate) struct DatapathBenchArgs {
     /// Metrics besides the default: tcp16, udp1400, nginx, ping, jumbo1, jumbo4. Routes: direct, service,
     /// local, local-service, published, outside.
     #[arg(long, value_parser = Row::parse, value_delimiter = ',')]
-    #[arg(default_value = "redis1,redis50,tcp1,tcp4,pingpong,udp64,bulk,connect,flows")]
+    #[arg(default_value = "redis1,redis50,tcp1,tcp4,pingpong,udp64,bulk,connect,connect1000,flows")]
     only: Vec<Row>,
     /// Measure pingpong, bulk and connect on every route, Redis through a Service, and nginx.
     #[arg(long, conflicts_with = "only")]
@@ -131,7 +131,7 @@ fn measure_row(args: &DatapathBenchArgs, testbed: &Testbed<'_>, row: Row, round:
     not_interrupted()?;
     let figures = measure(args, metric, [("flannel", flannel), ("rust", rust), ("hosts", hosts)], round)
         .with_context(|| format!("round {round}, {title}"))?;
-    if matches!(metric, Metric::Connect | Metric::Nginx) {
+    if matches!(metric, Metric::Connect | Metric::Connect1000 | Metric::Nginx) {
         testbed.flush_conntrack()?;
     }
     let after = testbed.packets()?;
@@ -186,7 +186,8 @@ fn measure(
         Metric::Udp64 => cost(Exchange::Datagram { bytes: 64, flows: 1 }, duration),
         Metric::Udp1400 => cost(Exchange::Datagram { bytes: 1400, flows: 1 }, duration),
         Metric::Bulk => cost(Exchange::Bulk, duration),
-        Metric::Connect => cost(Exchange::Connection, duration),
+        Metric::Connect => cost(Exchange::Connection { response_bytes: 64 }, duration),
+        Metric::Connect1000 => cost(Exchange::Connection { response_bytes: 1000 }, duration),
         // Each flow is revalidated through the slow path once a second. Measure whole seconds to include that
         // cost.
         Metric::Flows => {
