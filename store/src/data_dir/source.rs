@@ -23,7 +23,7 @@ use crate::keyspace::v3::records::ArchiveError;
 use crate::os::dirs;
 use crate::state_machine::Machine;
 use crate::state_machine::membership::Membership;
-use crate::storage::backup::{self, Restored, SHA256_BYTES};
+use crate::storage::backup::{self, ContainerAddresses, Restored, SHA256_BYTES};
 use crate::storage::segments::builder::ArchiveBuilder;
 use crate::storage::segments::files::KeyspaceDirs;
 use crate::storage::snapshot::RecordSink;
@@ -39,6 +39,7 @@ pub(crate) struct RestoreSource {
     database: Option<Bolt>,
     /// The requests in etcd's log that are applied after the database has been read.
     changes: Vec<EtcdV3Request>,
+    addresses: ContainerAddresses,
     /// The v2 keys, if they are stored outside the database.
     tree: Option<Tree>,
     /// The thread that verifies a backup's checksum while the backup is read.
@@ -70,6 +71,7 @@ impl RestoreSource {
             return Ok(RestoreSource {
                 database: None,
                 changes: Vec::new(),
+                addresses: ContainerAddresses::Skipped,
                 tree: Some(tree),
                 checksum: None,
                 _locks: locks,
@@ -87,6 +89,7 @@ impl RestoreSource {
         Ok(RestoreSource {
             database: Some(database),
             changes,
+            addresses: ContainerAddresses::Kept,
             tree: Some(tree),
             checksum: None,
             _locks: locks,
@@ -116,7 +119,7 @@ impl RestoreSource {
     /// Reads the whole source, and passes the v3 records to `sink`. They may be corrupt if this fails.
     pub(crate) fn read(self, sink: &mut RecordSink<'_>) -> anyhow::Result<Restored> {
         let restored = match &self.database {
-            Some(database) => backup::read(database, sink),
+            Some(database) => backup::read_keys(database, self.addresses, sink),
             None => Ok(Restored { tree: None, keyspace: Keyspace::default() }),
         };
         // A wrong checksum is reported first, because it explains any other error.
@@ -151,6 +154,7 @@ impl From<Bolt> for RestoreSource {
         RestoreSource {
             database: Some(database),
             changes: Vec::new(),
+            addresses: ContainerAddresses::Skipped,
             tree: None,
             checksum: None,
             _locks: Vec::new(),
@@ -232,7 +236,7 @@ fn can_append(database: &Bolt, changes: &[EtcdV3Request]) -> Result<bool, BoltEr
             Ok::<_, BoltError>(())
         })?;
     }
-    Ok(!has_users && changes.iter().all(|change| change.is_plain(backup::holds_container_addresses)))
+    Ok(!has_users && changes.iter().all(EtcdV3Request::is_plain))
 }
 
 /// Applies the `changes` to a keyspace whose records have gone to `sink`, and passes the new ones there too.
@@ -253,7 +257,8 @@ fn append(
 /// Returns a copy of etcd's `database` with the `changes` from its log applied.
 fn with_changes(database: &Bolt, changes: Vec<EtcdV3Request>) -> anyhow::Result<Bolt> {
     let dir = tempfile::tempdir().context(TEMP_FILE_ERROR)?;
-    let Restored { mut keyspace, .. } = archived(dir.path(), |sink| Ok(backup::read(database, sink)?))?;
+    let Restored { mut keyspace, .. } =
+        archived(dir.path(), |sink| Ok(backup::read_keys(database, ContainerAddresses::Kept, sink)?))?;
     replay(database, changes, &mut keyspace)?;
     let mut machine = Machine::bootstrap(Membership::bootstrap(Vec::new()));
     machine.set_keyspace(keyspace, 0);
@@ -423,8 +428,9 @@ mod tests {
     }
 
     #[test]
-    fn appended_changes_give_the_same_keyspace_as_a_rewritten_database() {
-        let read = |source: RestoreSource| {
+    fn appended_changes_give_the_same_keyspace_as_a_database_that_has_them() {
+        let read = |database: Bolt, changes: Vec<EtcdV3Request>| {
+            let source = RestoreSource { changes, addresses: ContainerAddresses::Kept, ..database.into() };
             let mut records = Vec::new();
             let restored = source.read(&mut |at, record| {
                 records.push((at, record));
@@ -439,10 +445,11 @@ mod tests {
             let mut random = SeededRng(seed);
             let [applied, changes]: [Vec<_>; 2] =
                 [20, 3].map(|count| (0..count).map(|_| random_change(&mut random)).collect());
-            let database = with_changes(&empty, applied).unwrap();
+            let database = with_changes(&empty, applied.clone()).unwrap();
             if can_append(&database, &changes).unwrap() {
-                let expected = read(with_changes(&database, changes.clone()).unwrap().into());
-                assert_eq!(read(RestoreSource { changes, ..database.into() }), expected, "seed {seed}");
+                let expected =
+                    read(with_changes(&empty, [applied, changes.clone()].concat()).unwrap(), Vec::new());
+                assert_eq!(read(database, changes), expected, "seed {seed}");
                 appended += 1;
             }
         }

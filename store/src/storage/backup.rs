@@ -287,7 +287,7 @@ pub enum BackupError {
 /// Returns whether `key` holds the DNS records of a host's containers. A restore skips such keys, because
 /// other containers may have the addresses by then, and a restored lease would keep the stale key alive. Each
 /// host rewrites its own keys.
-pub(crate) fn holds_container_addresses(key: &[u8]) -> bool {
+fn holds_container_addresses(key: &[u8]) -> bool {
     let suffix = key.strip_prefix(NETWORK.as_bytes()).and_then(|rest| rest.strip_prefix(b"/names/"));
     // A key with a `+`, such as `+services`, holds no container addresses.
     suffix.is_some_and(|key| !key.contains(&b'+'))
@@ -300,6 +300,26 @@ pub(crate) fn holds_container_addresses(key: &[u8]) -> bool {
 /// # Errors
 /// Returns [`BackupError`].
 pub fn read(database: &Bolt, sink: &mut RecordSink<'_>) -> Result<Restored, BackupError> {
+    read_keys(database, ContainerAddresses::Skipped, sink)
+}
+
+/// What happens to the keys that hold container addresses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ContainerAddresses {
+    Skipped,
+    /// The database has the current state, and later requests may depend on those keys.
+    Kept,
+}
+
+/// Works like [`read`], with a choice about the keys that hold container addresses.
+///
+/// # Errors
+/// Returns [`BackupError`].
+pub fn read_keys(
+    database: &Bolt,
+    addresses: ContainerAddresses,
+    sink: &mut RecordSink<'_>,
+) -> Result<Restored, BackupError> {
     let mut leases = StoredLeases::new();
     database.for_each("lease", &mut |_, value| {
         let lease = StoredLease::decode(value).map_err(|_| BackupError::V3("list of leases"))?;
@@ -328,7 +348,7 @@ pub fn read(database: &Bolt, sink: &mut RecordSink<'_>) -> Result<Restored, Back
             kv = KeyValue { key: kv.key, mod_revision: at.main, ..KeyValue::default() };
         }
         last_revision = at.main.max(last_revision);
-        if holds_container_addresses(&kv.key) {
+        if addresses == ContainerAddresses::Skipped && holds_container_addresses(&kv.key) {
             skipped_leases.insert(kv.lease);
             return Ok(());
         }

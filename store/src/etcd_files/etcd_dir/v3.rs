@@ -180,25 +180,23 @@ impl Replay {
     }
 }
 
-/// Returns whether each put of a transaction passes `is_plain`, and the transaction compares no value.
-fn is_plain_txn(txn: &TxnRequest, is_plain: &dyn Fn(&PutRequest) -> bool) -> bool {
-    let is_plain_op = |op: &TxnOp| match op {
-        TxnOp::RequestPut(put) => is_plain(put),
-        TxnOp::RequestTxn(nested) => is_plain_txn(nested, is_plain),
-        TxnOp::RequestRange(_) | TxnOp::RequestDeleteRange(_) => true,
+/// Returns whether a transaction compares or keeps a stored value.
+fn needs_values(txn: &TxnRequest) -> bool {
+    let needs_value = |op: &TxnOp| match op {
+        TxnOp::RequestPut(put) => put.ignore_value,
+        TxnOp::RequestTxn(nested) => needs_values(nested),
+        TxnOp::RequestRange(_) | TxnOp::RequestDeleteRange(_) => false,
     };
-    txn.compare.iter().all(|compare| compare.target() != CompareTarget::Value)
-        && txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()).all(is_plain_op)
+    txn.compare.iter().any(|compare| compare.target() == CompareTarget::Value)
+        || txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()).any(needs_value)
 }
 
 impl EtcdV3Request {
-    /// Returns whether the request changes only keys and leases, needs no stored value for that, and puts no
-    /// key that `is_special`.
-    pub fn is_plain(&self, is_special: fn(&[u8]) -> bool) -> bool {
-        let is_plain_put = |put: &PutRequest| !put.ignore_value && !is_special(&put.key);
+    /// Returns whether the request changes only keys and leases, and needs no stored value for that.
+    pub fn is_plain(&self) -> bool {
         match &self.operation {
-            EtcdV3Op::Put(put) => is_plain_put(put),
-            EtcdV3Op::Txn(txn) => is_plain_txn(txn, &is_plain_put),
+            EtcdV3Op::Put(put) => !put.ignore_value,
+            EtcdV3Op::Txn(txn) => !needs_values(txn),
             EtcdV3Op::DeleteRange(_) | EtcdV3Op::GrantLease(_) | EtcdV3Op::RevokeLease(_) => true,
             _ => false,
         }
