@@ -27,13 +27,13 @@ pub(super) fn parse_event(message: &ResponseMessage<'_>) -> Option<TraceEvent> {
         return None;
     }
     // `NFT_TRACETYPE_POLICY` is 1, `NFT_TRACETYPE_RULE` 3. `NF_DROP` is 0, `NF_STOLEN` 2, and `NF_QUEUE` 3
-    // with the number of the queue.
+    // with the number of the queue in the upper half. The verdicts for jumps and returns are -1 to -5.
     let is_policy = number(value(4)?)? == 1;
     let verdict = if is_policy { number(value(16)?) } else { number(attribute(value(5)?, 0, 1)?) };
     let handle = value(3).and_then(|bytes| <[u8; 8]>::try_from(bytes).ok()).map(u64::from_be_bytes);
     let family = nftables::family_name(*body.first()?)?;
     let rule = RuleId { family, table: text(1)?, chain: text(2)?, handle: handle.filter(|_| !is_policy) };
-    let is_dropped = verdict.is_some_and(|verdict| verdict < 1 << 31 && matches!(verdict & 0xff, 0 | 2 | 3));
+    let is_dropped = verdict.is_some_and(|verdict| matches!(verdict & 0xff, 0 | 2 | 3));
     let is_outgoing = value(12).is_some();
     let packet = value(8).map(|header| packet(header, value(9).unwrap_or_default(), is_outgoing));
     Some(TraceEvent { id: number(value(6)?)?, packet, rule, is_dropped })
@@ -122,6 +122,7 @@ mod tests {
             expected(Some(7), true),
             "a packet queued to user space must count as dropped"
         );
+        assert_eq!(read(3, ((47_000_u32 << 16) | 3).cast_signed(), 1), expected(Some(7), true));
         assert_eq!(read(3, 1, 0), expected(Some(7), false));
         assert_eq!(read(3, -3, 0), expected(Some(7), false), "a jump must not count as a drop");
         assert_eq!(read(1, 0, 0), expected(None, true));
