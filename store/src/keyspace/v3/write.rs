@@ -102,9 +102,10 @@ impl Keyspace {
                 Ok(V3Response::Done)
             }
             V3Op::Users(change) => {
+                // Even a refused change copies the users, and the views of leases would keep the old copy.
+                self.leases.record_change_of_users();
                 if Arc::make_mut(&mut self.users).change(change).map_err(V3Refusal::from)? {
                     self.put_users();
-                    self.leases.record_change_of_users();
                 }
                 Ok(V3Response::Done)
             }

@@ -262,6 +262,8 @@ impl<L: LogStore> Driver<L> {
         // Try again, because the apply thread may have drained its queue before it saw that this thread is
         // waiting.
         let Ok(()) = self.send_tasks() else { return Ok(false) };
+        // No wake-up follows the entries that this thread has just applied itself.
+        self.update_applied();
         Ok(!self.stopping)
     }
 
