@@ -13,13 +13,14 @@ const ANONYMOUS_SET: u32 = 1;
 const ANONYMOUS_CHAIN: u32 = 4;
 /// `NFT_SET_MAP`.
 const MAP: u32 = 8;
-/// The rules of a larger table are not read back after a write, so only their comments can be compared.
+/// The rules of a larger table are compared only by their comments, if they have any.
 const MAX_COMPARED_RULES: usize = 256;
 
 /// Lists the encoded rules of a table that has just been written. The kernel lists rules in another encoding
 /// than it accepts, so [`matches()`] needs these.
 pub(super) fn rule_code(table: &NetlinkTable, layout: &Layout) -> Option<Vec<Vec<u8>>> {
-    if layout.comments().count() > MAX_COMPARED_RULES {
+    let has_comments = layout.comments().any(|(_, comment)| !comment.is_empty());
+    if has_comments && layout.comments().count() > MAX_COMPARED_RULES {
         return None;
     }
     Some(table.rules().ok()?.into_iter().map(|rule| rule.code).collect())

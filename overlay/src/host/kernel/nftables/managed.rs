@@ -221,6 +221,11 @@ impl Slot {
         if !self.is_contested.load(Ordering::SeqCst) {
             state.repair();
         }
+        // The holder of a handle may rely on the table of an earlier process, which nobody can repair.
+        let is_relied_on = state.written.is_none() && self.handles.load(Ordering::SeqCst) > 0;
+        if is_relied_on && state.open().is_ok_and(|table| !table.may_exist()) {
+            self.shared.repairs.send_replace(());
+        }
         state.try_deletion();
         state.deletion.is_some()
     }

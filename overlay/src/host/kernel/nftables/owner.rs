@@ -103,7 +103,8 @@ impl Nftables {
     }
 
     /// Subscribes to the repairs of any table, including those that fail. The table's next
-    /// [receipt](ManagedTable::set) tells the result.
+    /// [receipt](ManagedTable::set) tells the result. It also reports the loss of a table that has a handle,
+    /// but that this process has not written.
     pub(crate) fn repairs(&self) -> watch::Receiver<()> {
         self.0.shared.repairs.subscribe()
     }

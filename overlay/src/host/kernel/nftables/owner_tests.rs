@@ -138,3 +138,17 @@ fn table_is_repaired_for_as_long_as_it_has_a_handle() {
         assert!(listing("t").is_empty());
     });
 }
+
+#[test]
+#[ignore = "needs root: tests/run"]
+fn loss_of_an_earlier_runs_table_is_reported() {
+    in_namespace(async {
+        run("nft", &["add table ip t"]);
+        let nftables = Nftables::start();
+        let _table = nftables.table(Family::V4, "t".to_owned());
+        let mut repairs = nftables.repairs();
+
+        run("nft", &["flush ruleset"]);
+        timeout(TIMEOUT, repairs.changed()).await.unwrap().unwrap();
+    });
+}
