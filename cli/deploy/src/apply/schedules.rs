@@ -1,7 +1,7 @@
 //! Keeps a project's backup schedule on the hosts that have its data, and starts its backups.
 //!
 //! The store hosts have a copy too, which outlives a host with data, and says which copy is the true one.
-//! Only the hosts with data get the repository's credentials.
+//! Only the hosts with data get the repository's credentials, unless a host may run an older release.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -84,10 +84,11 @@ pub(crate) async fn distribute(
         }
     }
 
+    let strips = versioned.schedule.is_some() && may_strip(session, data_hosts).await;
     let assign = async |host: &&Host| {
         let name = host.name().to_owned();
         let has_data = data_hosts.contains(&name);
-        let versioned = if has_data { versioned.clone() } else { versioned.without_credentials() };
+        let versioned = if strips && !has_data { versioned.without_credentials() } else { versioned.clone() };
         let assignment = Assignment { versioned, host: name.clone(), has_data };
 
         let assignment = if has_data || host.listed.is_store { Some(assignment) } else { None };
@@ -96,6 +97,22 @@ pub(crate) async fn distribute(
     let obstacles: Vec<String> = all(holders.iter().map(assign)).await?.into_iter().flatten().collect();
     all(others.iter().map(assign)).await?;
     Ok(obstacles)
+}
+
+/// Returns whether the store hosts can do without the credentials. The `cli` of release 0.8.0 passes their
+/// copy on, so every host that has the data, or may get it, must refuse such a copy.
+async fn may_strip(session: &Session<'_>, data_hosts: &BTreeSet<String>) -> bool {
+    let cluster = &session.cluster;
+    if data_hosts.iter().any(|name| cluster.down.contains_key(name) || cluster.skipped.contains(name)) {
+        return false;
+    }
+    all(cluster.docker_hosts().map(|host| require_recent_agent(host, &session.project))).await.is_ok()
+}
+
+/// Fails if a host's agent is that of release 0.8.0 or older. A later build may have the same version number,
+/// so this sends a request that changes nothing, and that those releases reject.
+pub(crate) async fn require_recent_agent(host: &Host, project: &Name) -> Result<()> {
+    host.request(requests::ReadHistory { project: project.clone() }).await.map(drop)
 }
 
 /// Lets the schedule follow the project's data. A failure does not stop the command, but sets its exit
