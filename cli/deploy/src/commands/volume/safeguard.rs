@@ -26,6 +26,8 @@ use crate::{
     session::Session,
 };
 
+const CANNOT_BEGIN: &str = "a host cannot make the backup that comes first, which --no-backup declines";
+
 /// A backup that is yet to be made.
 pub(in crate::commands) struct Safeguard {
     schedule: Schedule,
@@ -44,7 +46,7 @@ pub(in crate::commands) struct Saved {
 
 impl Safeguard {
     /// Returns `None` if the project has no schedule, or no data that can be saved. Adds the reasons for any
-    /// data that is not saved to the `notes`.
+    /// data that is not saved to the `notes`. Fails if a host of the data runs an older release.
     pub(in crate::commands) async fn plan(
         session: &Session<'_>,
         world: &World,
@@ -58,6 +60,11 @@ impl Safeguard {
         }
 
         let scope = safeguard::scope(&schedule.excluded, world);
+        for name in scope.items.iter().map(|item| &item.host).collect::<BTreeSet<_>>() {
+            let host = session.cluster.host(name)?;
+            host.require_own_release().context(CANNOT_BEGIN)?;
+            schedules::require_recent_agent(host, &session.project).await.context(CANNOT_BEGIN)?;
+        }
         notes.extend(scope.notes(session.project.as_str(), world));
         Ok(if scope.items.is_empty() { None } else { Some(Self { schedule, scope }) })
     }
@@ -77,9 +84,6 @@ impl Safeguard {
 
     async fn copy(&self, session: &Session<'_>, world: &World) -> Result<Saved> {
         let (project, repository) = (&session.project, &self.schedule.repository);
-        for item in &self.scope.items {
-            session.cluster.host(&item.host)?.require_own_release()?;
-        }
 
         // All that can take time or fail precedes the dumps.
         session.screen.progress("opening the repository");
