@@ -170,7 +170,8 @@ fn text_row(snapshot: &Snapshot) -> [String; 6] {
         None => Default::default(),
         Some(contents) => {
             let deployed = contents.deployed_s.map_or_default(|time_s| format_time(time_s) + " ");
-            let data = joined(&contents.data) + if snapshot.is_partial { " (partial backup)" } else { "" };
+            let data =
+                joined(&contents.data) + if snapshot.is_partial { " (before a deployment)" } else { "" };
             [format_size(contents.bytes), data, deployed + &joined(&contents.images)]
         }
     };

@@ -90,8 +90,10 @@ impl Safeguard {
         let first = session.cluster.host(&self.scope.items[0].host)?;
         let (snapshots, _) = Reader::through(first, project, repository.clone()).list().await?;
         let manifest = self.manifest(session, world).await?;
+        // No part can tell whether the others will follow, and a bad release may have damaged the data. This
+        // backup therefore never stands in for a scheduled one, even if it omits nothing.
         let describe = |host: &str, part: &Manifest, follows_s| Description {
-            is_partial: !self.scope.omitted.is_empty(),
+            is_partial: true,
             ..part.description(host, &self.schedule, follows_s)
         };
 
