@@ -34,9 +34,14 @@ pub(crate) fn of_order(order: Order) -> String {
     format!("{ORDER}{}.{}", order.schedule, order.ledger)
 }
 
-/// Returns the host names of all kinds of a host's snapshots.
-pub(crate) fn host_names(host: &str) -> [String; 4] {
-    [host.to_owned(), format!("{host}{LIVE}"), format!("{host}{PARTIAL}"), format!("{host}{PARTIAL}{LIVE}")]
+/// Returns the host names of a host's scheduled snapshots.
+pub(crate) fn host_names(host: &str) -> [String; 2] {
+    [host.to_owned(), format!("{host}{LIVE}")]
+}
+
+/// Returns the host names of a host's snapshots from before deployments.
+pub(crate) fn partial_host_names(host: &str) -> [String; 2] {
+    host_names(&format!("{host}{PARTIAL}"))
 }
 
 /// Returns the options that give a snapshot its fields. restic reads the time in its own zone, which is UTC.

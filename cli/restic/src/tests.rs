@@ -59,6 +59,7 @@ with_each_release!(
     repository_is_created_only_where_there_is_none,
     retention_deletes_only_the_old_snapshots_of_one_host_and_project,
     retention_covers_live_copies_and_former_hosts,
+    backups_before_deployments_all_stay_for_the_days_of_the_retention,
     unreadable_snapshot_is_reported_and_stops_the_retention,
     upload_begins_only_with_the_lock,
     stalled_transfers_end_and_leave_no_snapshot,
@@ -287,6 +288,19 @@ fn retention_covers_live_copies_and_former_hosts(program: PathBuf) -> Result<()>
     site.restic().forget("web1", ONE_DAY)?;
     let hosts: Vec<String> = site.snapshots()?.into_iter().map(|snapshot| snapshot.host).collect();
     ensure!(hosts == ["down", "successor", "recent", "web1", "web1"], "{hosts:?}");
+    Ok(())
+}
+
+fn backups_before_deployments_all_stay_for_the_days_of_the_retention(program: PathBuf) -> Result<()> {
+    let site = Site::with_repository(program)?;
+    for hour in ["03-01 10", "03-20 10", "03-28 11", "03-28 12", "03-31 10"] {
+        site.back_up_on(hour, "web1:partial", "shop", 1, 1)?;
+    }
+    site.back_up_on("03-28 03", "web1", "shop", 1, 1)?;
+
+    let before = site.snapshots()?;
+    site.restic().forget("web1", Retention { daily: 3, weekly: 0, monthly: 0 })?;
+    ensure!(site.snapshots()? == before[1..]);
     Ok(())
 }
 

@@ -92,22 +92,40 @@ impl Restic<'_> {
         // The lock keeps another host from deleting a snapshot while it is being listed.
         let snapshots = self.list_with(&[])?.complete()?;
 
+        // restic keeps a day's last snapshot, even if a replaced host of the same name has made that one.
+        let protected = overtaken_orders(&snapshots, host);
+        self.apply_policy(&tags::host_names(host), KEEP_WITHIN_DAYS, retention, &protected)?;
+
+        // A day's last backup before a deployment may be that of the rollback, which has the damaged data.
+        if snapshots.iter().any(|snapshot| snapshot.host == host && snapshot.is_partial) {
+            let within_days = KEEP_WITHIN_DAYS.max(i64::from(retention.daily));
+            self.apply_policy(&tags::partial_host_names(host), within_days, retention, &protected)?;
+        }
+        Ok(())
+    }
+
+    /// Applies the retention to each of these host names. It also keeps all snapshots of some days before the
+    /// newest one, and those with the `protected` orders.
+    fn apply_policy(
+        &self,
+        names: &[String],
+        within_days: i64,
+        retention: Retention,
+        protected: &BTreeSet<Order>,
+    ) -> Result<()> {
         let Retention { daily, weekly, monthly } = retention;
         let mut policy = vec![
             self.tag(),
             // By default, each set of paths would keep its own last snapshots for ever.
             "--group-by=host".to_owned(),
-            format!("--keep-within={KEEP_WITHIN_DAYS}d"),
+            format!("--keep-within={within_days}d"),
             format!("--keep-daily={daily}"),
             format!("--keep-weekly={weekly}"),
             format!("--keep-monthly={monthly}"),
         ];
 
-        policy.extend(tags::host_names(host).map(|name| format!("--host={name}")));
-
-        // restic keeps a day's last snapshot, even if a replaced host of the same name has made that one.
-        let protected = overtaken_orders(&snapshots, host).into_iter().map(tags::of_order);
-        policy.extend(protected.map(|tag| format!("--keep-tag={tag}")));
+        policy.extend(names.iter().map(|name| format!("--host={name}")));
+        policy.extend(protected.iter().map(|order| format!("--keep-tag={}", tags::of_order(*order))));
 
         let mut arguments = vec!["forget", "--quiet"];
         arguments.extend(policy.iter().map(String::as_str));
