@@ -119,6 +119,7 @@ pub(crate) async fn run(args: &RunScheduleArgs) -> Result<Exit> {
 
     let screen = &Screen::new(OutputFormat::Simple);
     let mut began_s = now_s();
+    let mut interruptions = 0;
     let mut run = Run {
         project,
         screen,
@@ -132,7 +133,13 @@ pub(crate) async fn run(args: &RunScheduleArgs) -> Result<Exit> {
     while let Some((host, schedule)) = read_schedule(project)? {
         let setback = Box::pin(run.attempt(phase, &host, &schedule)).await.err();
         let outcome = setback.as_ref().map_or(Outcome::Done, |setback| setback.outcome);
-        let why = setback.map(|setback| setback.why).inspect(|why| screen.print(why));
+        let outcome = outcome.counted(&mut interruptions);
+        let why = if outcome == Outcome::InterruptedTooOften {
+            Some(format!("other commands have interrupted it {interruptions} times"))
+        } else {
+            setback.map(|setback| setback.why)
+        };
+        let why = why.inspect(|why| screen.print(why));
         if outcome == Outcome::Interrupted {
             // The snapshots that the other hosts have saved since `run.began_s` still count.
             began_s = now_s();

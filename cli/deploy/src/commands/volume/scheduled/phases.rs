@@ -11,10 +11,12 @@
 //! | `Forgetting` | Ends | Ends | `ForgettingLater`, and the backup counts as complete |
 //! | `ForgettingLater` | Ends | Ends | Waits for 12 hours, or until the next backup |
 //!
-//! A backup that another command has interrupted begins again, and so do these periods.
+//! A backup that another command has interrupted begins again, and so do these periods. Each round may stop
+//! services, so the run ends as a failure after [`MAX_INTERRUPTIONS`].
 
 use crate::planning::snapshots::RETRY_PERIOD_S;
 
+const MAX_INTERRUPTIONS: u32 = 3;
 const RETRY_DELAY_S: i64 = 60;
 const MIN_LOCK_DELAY_S: i64 = 2;
 const MAX_LOCK_DELAY_S: i64 = 300;
@@ -49,6 +51,18 @@ pub(super) enum Outcome {
     FailedAfterOutage,
     /// An operator's command has taken the project's lock, which is no failure either.
     Interrupted,
+    InterruptedTooOften,
+}
+
+impl Outcome {
+    /// Adds an interruption to the run's `interruptions`, and returns the outcome that counts.
+    pub(super) fn counted(self, interruptions: &mut u32) -> Self {
+        if self != Self::Interrupted {
+            return self;
+        }
+        *interruptions += 1;
+        if *interruptions < MAX_INTERRUPTIONS { self } else { Self::InterruptedTooOften }
+    }
 }
 
 /// The times of a run, in seconds since 1970.
@@ -81,7 +95,7 @@ pub(super) enum Action {
 pub(super) fn next(phase: Phase, outcome: Outcome, times: Times) -> (Report, Action) {
     use self::{
         Action::{End, Enter, Retry},
-        Outcome::{Done, Failed, FailedAfterOutage, Interrupted, Locked},
+        Outcome::{Done, Failed, FailedAfterOutage, Interrupted, InterruptedTooOften, Locked},
         Phase::{Checking, Following, Forgetting, ForgettingLater, Loading, MakingRoom, Saving, SavingLive},
         Report::{Failure, Nothing, Success, Waiting},
     };
@@ -95,6 +109,7 @@ pub(super) fn next(phase: Phase, outcome: Outcome, times: Times) -> (Report, Act
     match (phase, outcome) {
         // The command may change the release, which must be the same in all of a host's snapshots.
         (_, Interrupted) => (Waiting, Retry(Saving, RETRY_DELAY_S)),
+        (_, InterruptedTooOften) => (Failure, End),
 
         (MakingRoom, Locked) if elapsed_s < MAX_ROOM_WAIT_S => (Waiting, Retry(MakingRoom, MIN_LOCK_DELAY_S)),
         (MakingRoom, _) => (Nothing, Enter(Saving)),
@@ -133,8 +148,9 @@ mod tests {
     /// Plays a run, and returns its steps, each with its time.
     fn play(first: Phase, mut attempt: impl FnMut(Phase) -> Outcome) -> Vec<(i64, Phase, Outcome, Report)> {
         let (mut phase, mut now_s, mut steps) = (first, 0, Vec::new());
+        let mut interruptions = 0;
         loop {
-            let outcome = attempt(phase);
+            let outcome = attempt(phase).counted(&mut interruptions);
             let (report, action) = next(phase, outcome, Times { began_s: 0, now_s, next_backup_s: DAY_S });
             steps.push((now_s, phase, outcome, report));
 
@@ -190,6 +206,17 @@ mod tests {
             assert_eq!(steps.iter().filter(|step| step.1 == Phase::Saving).count(), 2, "{steps:?}");
             assert!(steps.iter().all(|step| step.3 != Report::Failure), "{steps:?}");
             assert_eq!(steps.last().map(|step| step.3), Some(Report::Success));
+        }
+    }
+
+    #[test]
+    fn backup_that_is_always_interrupted_ends_as_a_failure() {
+        for interrupted in [Phase::Saving, Phase::SavingLive] {
+            let attempt = |phase| if phase == interrupted { Outcome::Interrupted } else { Outcome::Done };
+            let steps = play(Phase::Saving, attempt);
+
+            assert_eq!(steps.iter().filter(|step| step.1 == Phase::Saving).count(), 3, "{steps:?}");
+            assert_eq!(steps.last().map(|step| step.3), Some(Report::Failure));
         }
     }
 
