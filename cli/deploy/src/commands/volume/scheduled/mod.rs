@@ -44,6 +44,8 @@ struct Run<'a> {
     manifest: Option<Manifest>,
     /// The reason why a service does not work after the backup, or why that is incomplete.
     fault: Option<String>,
+    /// The reason why the archive from before a deployment is still on this host.
+    unsent: Option<String>,
 }
 
 /// The reason why a phase is not done.
@@ -129,6 +131,7 @@ pub(crate) async fn run(args: &RunScheduleArgs) -> Result<Exit> {
         saved_s: None,
         manifest: None,
         fault: None,
+        unsent: None,
     };
     while let Some((host, schedule)) = read_schedule(project)? {
         let setback = Box::pin(run.attempt(phase, &host, &schedule)).await.err();
@@ -148,8 +151,8 @@ pub(crate) async fn run(args: &RunScheduleArgs) -> Result<Exit> {
 
         let times = Times { began_s, now_s: now_s(), next_backup_s: schedule.next_after(began_s) };
         let (report, action) = phases::next(phase, outcome, times);
-        let why = if report == Report::Success { &run.fault } else { &why };
-        record(project, report, why.as_deref())?;
+        let fault = run.fault.as_deref().or(run.unsent.as_deref());
+        record(project, report, if report == Report::Success { fault } else { why.as_deref() })?;
 
         phase = match action {
             Action::Enter(next) => next,
@@ -158,7 +161,7 @@ pub(crate) async fn run(args: &RunScheduleArgs) -> Result<Exit> {
                 sleep(Duration::from_secs(delay_s.unsigned_abs()) + jitter).await;
                 next
             }
-            Action::End if report == Report::Failure || run.fault.is_some() => {
+            Action::End if report == Report::Failure || fault.is_some() => {
                 return Ok(Exit::Failure);
             }
             Action::End => break,
@@ -230,7 +233,12 @@ impl Run<'_> {
         schedule: &Schedule,
         follows_s: Option<i64>,
     ) -> Result<(), Setback> {
-        let attempt = save::save(restic, self.screen, self.project, host, schedule, follows_s).await?;
+        // No other command has to wait for a repository that is locked or does not respond.
+        restic.prepare()?;
+        let attempt = save::save(restic, self.screen, self.project, host, schedule, follows_s).await;
+        self.upload_kept(restic);
+
+        let attempt = attempt?;
         (self.leaders, self.data_hosts) = (attempt.leaders, attempt.data_hosts);
         if let Err(error) = &attempt.aftermath {
             self.fault = Some(with_causes(error));
@@ -253,6 +261,18 @@ impl Run<'_> {
                     if attempt.has_stopped_services { Outcome::FailedAfterOutage } else { Outcome::Failed };
                 Err(Setback { outcome, why: with_causes(&error) })
             }
+        }
+    }
+
+    /// Uploads the backups that deployments have failed to upload. This follows the scheduled snapshot, whose
+    /// room they could take, and a failure stops neither its check nor the deletion of old snapshots.
+    fn upload_kept(&mut self, restic: &Restic<'_>) {
+        self.unsent = None;
+        if let Err(error) = restic.upload_kept(&files::kept_archives(self.project)) {
+            let why = format!("a backup from before a deployment is not saved: {}", with_causes(&error));
+            self.screen.print(&why);
+            self.unsent = Some(why);
+            let _ = update_status(self.project, |status| status.prunes_first = true);
         }
     }
 

@@ -3,12 +3,7 @@
 use std::{collections::BTreeSet, fs::File, iter, os::unix::fs::OpenOptionsExt as _, time::Duration};
 
 use anyhow::{Context as _, Result, bail};
-use cli_protocol::projects::{
-    CopyMode,
-    backups::{Schedule, files},
-    release::History,
-    requests,
-};
+use cli_protocol::projects::{CopyMode, backups::Schedule, release::History, requests};
 use cli_restic::{Restic, STALL_TIMEOUT};
 use cli_ssh::screen::Screen;
 use nix::fcntl::{Flock, FlockArg};
@@ -73,11 +68,6 @@ pub(super) async fn save(
     schedule: &Schedule,
     follows_s: Option<i64>,
 ) -> Result<Attempt> {
-    // No other command has to wait for a repository that is locked or does not respond.
-    restic.prepare()?;
-    // A deployment may have failed to upload its backup.
-    restic.upload_kept(&files::kept_archives(project))?;
-
     let turn = File::options().append(true).create(true).mode(0o600).open(TURN_LOCK).context(TURN_LOCK)?;
     let turn = Flock::lock(turn, FlockArg::LockExclusive).map_err(|(_, why)| why).context(TURN_LOCK)?;
 
