@@ -44,8 +44,8 @@ pub struct Snapshot {
     /// This is then the time of the newest snapshot whose data was copied before they began.
     #[serde(default)]
     pub follows_s: Option<i64>,
-    /// Whether the backup has preceded a deployment, and lacks data that the schedule saves. Such a backup
-    /// never stands in for a complete one, in a restore or in the retention.
+    /// Whether the backup has preceded a deployment, so that it may lack data that the schedule saves. Such a
+    /// backup never stands in for a scheduled one, in a restore or in the retention.
     #[serde(default)]
     pub is_partial: bool,
 }
