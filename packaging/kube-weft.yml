@@ -46,6 +46,8 @@ metadata:
 rules:
 - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
 - {apiGroups: [""], resources: [nodes/status], verbs: [patch]}
+# An annotation of this Namespace proves that an administrator runs `cli flows`.
+- {apiGroups: [""], resources: [namespaces], resourceNames: [kube-system], verbs: [list]}
 #policies - {apiGroups: [""], resources: [pods, namespaces], verbs: [list, watch]}
 #policies - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
 ---

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockProtocol, SockType, SockaddrStorage};
+use overlay_api::wire::mesh::flows::{FlowsRequest, KeyPair, Selection, Watch};
 use serde_json::{Value, json};
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::flows::{Path, first_packets::FirstPackets, stamped::StampedFlow, udp::SocketPair};
@@ -1113,7 +1114,28 @@ impl<'f> Cluster<'f> {
         Ok(())
     }
 
+    /// A kubelet can write a request to its Node, but no permit.
+    fn flows_need_a_permit(&self) -> Result<()> {
+        let key = KeyPair::generate().context("no key")?.public;
+        let watch = Watch { key, selection: Selection::All, is_last: false };
+        let id = "00000000000000ff";
+        let request = json!({"id": id, "probes": FlowsRequest::new(watch, BTreeSet::new())});
+        let patch = json!({"metadata": {"annotations": {"weft/request": request.to_string()}}});
+        self.api.request("PATCH", "/api/v1/nodes/a", &patch)?;
+        wait_for("the refusal", SOON, || {
+            let answer =
+                self.api.request("GET", &format!("/api/v1/nodes/a:8473/proxy/{id}"), &Value::Null)?;
+            ensure!(answer.to_string().contains("no administrator has permitted"), "{answer}");
+            Ok(())
+        })
+    }
+
     fn flows_name_pods_and_policies(&mut self) -> Result<()> {
+        let permits = "/api/v1/namespaces/kube-system";
+        let expired = json!({"metadata": {"annotations": {"weft/flows-expired": "1"}}});
+        self.api.request("PATCH", permits, &expired)?;
+        self.flows_need_a_permit()?;
+
         let mut command = self.fabric.outside.command(programs::ours("cli")?)?;
         command.args(["flows", "--follow", "--kubeconfig"]).arg(self.api.admin_kubeconfig()?);
         let log = tempfile::NamedTempFile::new()?;
@@ -1133,6 +1155,8 @@ impl<'f> Cluster<'f> {
         }
         cli.signal(nix::sys::signal::SIGINT)?;
         ensure!(cli.wait_exit(SOON)?.success(), "{}", cli.log_tail());
+        let left = self.api.request("GET", permits, &Value::Null)?["metadata"]["annotations"].to_string();
+        ensure!(!left.contains("weft/flows-"), "a permit is left: {left}");
 
         // The packet queue counts these refusals.
         let metrics =

@@ -176,7 +176,7 @@ pub(super) async fn start(
         tasks.spawn(health.serve(ready_rx, status_rx, reporter, table, netlink.clone()).boxed());
     }
 
-    let mailbox = Mailbox::default();
+    let mailbox = Mailbox::new(source.kubernetes());
     let startup = |(leases, network): Connected| Startup {
         config,
         netlink: netlink.clone(),

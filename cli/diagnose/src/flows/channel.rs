@@ -16,6 +16,7 @@ use overlay_types::Subnet;
 use serde_json::Value;
 
 use super::directory::{Directory, Names, Workload};
+use super::kube_permit;
 use crate::kube::{self, Cluster};
 use crate::network_state::NetworkState;
 use crate::ping_mesh::query::{StoreHosts, last_reports};
@@ -55,7 +56,14 @@ impl Channel {
 
     /// Proves to the hosts that an administrator is asking. The proof lasts for [`TTL_S`].
     pub(super) async fn permit(&self, key: PublicKey) -> Result<()> {
-        let Self::Store(network) = self else { return Ok(()) };
+        let network = match self {
+            Self::Store(network) => network,
+            Self::Kube(cluster) => {
+                return kube_permit::grant(&cluster.api, key).await.context(
+                    "watching flows needs an administrator, who may patch the Namespace kube-system",
+                );
+            }
+        };
         let key = permit_key(&network.prefix, key);
         let write = network.keys.put(&key, String::new(), Some(TTL_S), Condition::Always);
         network.with_timeout(write).await?.map(drop).with_context(|| {
@@ -64,6 +72,14 @@ impl Channel {
                 network.prefix
             )
         })
+    }
+
+    /// Removes the permit, unless it expires by itself.
+    pub(super) async fn revoke_permit(&self, key: PublicKey) {
+        if let Self::Kube(cluster) = self {
+            // Ignore errors: nobody else has the private key, and a later `cli flows` removes the permit.
+            let _ = kube_permit::revoke(&cluster.api, key).await;
+        }
     }
 
     /// Sends a request, and waits for the responses of `awaited`. Those that are known to be `running` get

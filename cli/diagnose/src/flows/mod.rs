@@ -4,6 +4,7 @@
 //! | Module | Responsibility | Free of I/O |
 //! |---|---|---|
 //! | [`channel`] | reaches the hosts, and reads the names | |
+//! | [`kube_permit`] | writes and removes the permit in Kubernetes | |
 //! | [`session`] | repeats the request, and keeps the reports | |
 //! | [`directory`] | finds the name and the host of an address | yes |
 //! | [`rows`] | joins the reports | yes |
@@ -12,6 +13,7 @@
 mod channel;
 pub(crate) mod directory;
 mod filter;
+mod kube_permit;
 mod rows;
 mod session;
 mod show;
@@ -134,6 +136,7 @@ async fn run_async(args: &FlowsArgs, out: &mut (dyn Write + Send)) -> Result<Exi
     let watched = Box::pin(watch(args, &mut session, out)).await;
     // The hosts should stop watching after a failure too.
     let finished = Box::pin(session.finish()).await;
+    Box::pin(session.revoke_permit()).await;
     watched.and(finished)?;
 
     print_result(args, &session, out)?;

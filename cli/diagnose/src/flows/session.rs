@@ -69,7 +69,10 @@ impl Session {
         };
 
         session.refresh().await?;
-        session.ask(session.all_hosts(), BTreeSet::new(), false).await?;
+        if let Err(error) = session.ask(session.all_hosts(), BTreeSet::new(), false).await {
+            session.revoke_permit().await;
+            return Err(error);
+        }
         session.started = Instant::now();
         session.duration = Duration::ZERO;
         Ok(session)
@@ -90,6 +93,10 @@ impl Session {
     pub(super) async fn finish(&mut self) -> Result<()> {
         self.refresh().await?;
         self.ask(self.all_hosts(), self.reports.keys().copied().collect(), true).await
+    }
+
+    pub(super) async fn revoke_permit(&self) {
+        self.channel.revoke_permit(self.keys.public).await;
     }
 
     fn all_hosts(&self) -> BTreeSet<Subnet> {

@@ -264,6 +264,7 @@ impl Session<'_> {
                     "group": rule["apiGroups"][0],
                     "resource": resource,
                     "subresource": subresource,
+                    "name": rule["resourceNames"][0],
                 });
                 let review =
                     json!({"spec": {"user": user, "groups": groups, "resourceAttributes": attributes}});

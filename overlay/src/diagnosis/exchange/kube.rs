@@ -13,12 +13,16 @@ use http_body_util::Full;
 use hyper::Response;
 use hyper::body::Bytes;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue};
+use overlay_api::wire::mesh::flows::{PublicKey, permit_key};
 use overlay_api::wire::mesh::{self, TTL_S};
 use overlay_api::wire::problem::Code;
+use overlay_kube::Client;
 use overlay_kube::mailbox::{ANNOTATION, Answer, NodeRequest, PORT};
+use serde_json::Value;
 use tokio::sync::{Notify, mpsc};
+use tokio::time::timeout;
 
-use super::Request;
+use super::{NO_PERMIT, PERMIT_TIMEOUT, Request};
 use crate::host::system::mutex::lock;
 use crate::problem::Problems;
 
@@ -28,6 +32,9 @@ const MAX_OPEN: usize = 8;
 /// of its Node, until `cli` removes it.
 const MAX_REMEMBERED_IDS: usize = 256;
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The Namespace whose annotations hold the permits of `cli flows`. It is listed, because the role for
+/// NetworkPolicies allows that too.
+const PERMITS_PATH: &str = "/api/v1/namespaces?fieldSelector=metadata.name%3Dkube-system";
 
 /// The requests of the last minute, with their answers. This type performs no I/O.
 #[derive(Default)]
@@ -91,13 +98,19 @@ impl Requests {
 }
 
 /// Holds the requests that the Node watch finds, and the reports until `cli` fetches them.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct Mailbox {
+    /// The API server's client, if the leases come from Kubernetes.
+    client: Option<Client>,
     requests: Arc<Mutex<Requests>>,
     arrived: Arc<Notify>,
 }
 
 impl Mailbox {
+    pub(crate) fn new(client: Option<Client>) -> Self {
+        Self { client, requests: Arc::default(), arrived: Arc::default() }
+    }
+
     fn requests(&self) -> MutexGuard<'_, Requests> {
         lock(&self.requests)
     }
@@ -106,6 +119,22 @@ impl Mailbox {
     pub(crate) fn handle_annotations(&self, annotations: &BTreeMap<String, String>) {
         if annotations.get(ANNOTATION).is_some_and(|text| self.requests().add(text, Instant::now())) {
             self.arrived.notify_one();
+        }
+    }
+
+    /// Any kubelet or overlayd may write a request to a Node, but none of them may annotate a Namespace.
+    pub(super) async fn check_permit(&self, key: PublicKey) -> Result<(), String> {
+        let Some(client) = &self.client else { return Err(NO_PERMIT.to_owned()) };
+        let name = permit_key("", key).replace("/mesh/flows/", "weft/flows-");
+        match timeout(PERMIT_TIMEOUT, client.get::<Value>(PERMITS_PATH)).await {
+            Ok(Ok(list)) if list["items"][0]["metadata"]["annotations"][&name].is_string() => Ok(()),
+            Ok(Ok(_)) => Err(NO_PERMIT.to_owned()),
+            Ok(Err(error)) if error.code() == Some(403) => {
+                Err("to read the permit, overlayd's ClusterRole needs `list` on `namespaces` for kube-system"
+                    .to_owned())
+            }
+            Ok(Err(error)) => Err(format!("the permit cannot be read: {error}")),
+            Err(_) => Err("the Kubernetes API does not respond".to_owned()),
         }
     }
 

@@ -8,12 +8,18 @@
 pub(crate) mod kube;
 mod store;
 
+use std::time::Duration;
+
 use overlay_api::wire::mesh::flows::PublicKey;
 use overlay_types::Subnet;
 use store_client::ClientError;
 use tokio::sync::mpsc;
 
 pub(crate) use self::store::{REPORT_LEASE, StoreKeys};
+
+/// How long the check of a permit may delay the running watches of `cli flows`.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(3);
+const NO_PERMIT: &str = "no administrator has permitted this watch";
 
 /// A request from `cli`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,8 +77,7 @@ impl Exchange {
     pub(crate) async fn check_permit(&self, key: PublicKey) -> Result<(), String> {
         match self {
             Self::Store(store) => store.check_permit(key).await,
-            // The API server has checked that the requester may change a Node.
-            Self::Kube(_) => Ok(()),
+            Self::Kube(mailbox) => mailbox.check_permit(key).await,
         }
     }
 

@@ -14,12 +14,10 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
-use super::Request;
+use super::{NO_PERMIT, PERMIT_TIMEOUT, Request};
 use crate::problem::log_warn;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long the check of a permit may delay the running watches of `cli flows`.
-const PERMIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a watch may be idle before the requests, which expire after a minute, are listed again. The
 /// listing is a quorum read, so it also detects a member that hangs or is partitioned.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
@@ -84,7 +82,7 @@ impl StoreKeys {
     pub(super) async fn check_permit(&self, key: PublicKey) -> Result<(), String> {
         match timeout(PERMIT_TIMEOUT, self.keys.value(&permit_key(&self.prefix, key))).await {
             Ok(Ok((Some(_), _))) => Ok(()),
-            Ok(Ok((None, _))) => Err("no administrator has permitted this watch".to_owned()),
+            Ok(Ok((None, _))) => Err(NO_PERMIT.to_owned()),
             Ok(Err(error)) => Err(format!("the permit cannot be read from the store: {error}")),
             Err(_) => Err("the store does not respond".to_owned()),
         }
