@@ -556,8 +556,6 @@ fn start_threads(
     let mut raft_node = RaftNode::new(&raft_config, voters, applied, log)?;
     if is_only_voter {
         raft_node.campaign();
-    } else {
-        raft_node.elect_first_leader();
     }
     let (jobs, job_queue) = sync_channel(JOB_QUEUE);
     let settings = ReplicaSettings {

@@ -73,21 +73,8 @@ impl<L: LogStore> RaftNode<L> {
         tracing::info!(leader = format_args!("{:x}", raft.leader_id), reason, "trying to replace the leader");
         // This also ends the time during which raft ignores other candidates.
         raft.leader_id = INVALID_ID;
-        self.start_early_election();
-    }
-
-    /// Starts an early election if the cluster has never had a leader, so that there is none to wait for. The
-    /// clients of a cluster that was restored or converted are waiting already.
-    pub fn elect_first_leader(&mut self) {
-        let raft = &self.raw.raft;
-        if raft.term <= 1 && raft.raft_log.last_term() <= 1 && raft.promotable() {
-            self.start_early_election();
-        }
-    }
-
-    fn start_early_election(&mut self) {
         self.failover.election = Some(EarlyElection {
-            term: self.raw.raft.term,
+            term: raft.term,
             ticks_left: EARLY_ELECTION_TICKS,
             supported: None,
             is_campaign_due: true,
